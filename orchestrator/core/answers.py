@@ -26,7 +26,8 @@ def take(state: State, result: Result) -> None:
     if result.failure is not None:
         _failed(state, flight, result, result.failure)
         return
-    state.troubles.succeeded(worker)
+    if work.counts is not Counts.TRANSFER:
+        state.troubles.succeeded(worker)
     told = Told(work, result, flight.dispatched_s)
     if round_ is not None:
         round_.pending.discard(work.id)

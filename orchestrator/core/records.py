@@ -49,6 +49,10 @@ LEAST = "least"
 RESIDUAL = "residual"
 """The output, and next time the input, of a worker whose answers are compressed: what they do not say."""
 
+SEND, RECEIVE, SENT_LATER = "send", "receive", "sent_later"
+"""Kinds of work that only have a value travel, from a worker and to it; and a parameter of work whose outputs stay with
+its worker until then."""
+
 LACKED = "lacked."
 """How the figure begins that names an input which had stayed with another process: the work was done without it."""
 
@@ -59,6 +63,7 @@ class Counts(StrEnum):
     QUORUM = "quorum"  # counted by the quorum
     REQUIRED = "required"  # the round cannot close without it
     ASIDE = "aside"  # neither: told as soon as it is in (evaluation)
+    TRANSFER = "transfer"  # as ASIDE, and it computes nothing: it says neither how well its worker is, nor how fast
 
 
 class Late(StrEnum):

@@ -15,7 +15,7 @@ PATIENCE, LEAST_S = 3, 1.0
 
 def accept(state: State, work: Work) -> None:
     """Work for the quorum of a round that is over begins it anew: so an endless one goes on."""
-    if work.counts is Counts.ASIDE:
+    if work.counts in (Counts.ASIDE, Counts.TRANSFER):
         return
     round_ = state.rounds.get(work.round)
     if round_ is not None and round_.met and not round_.required and work.counts is Counts.QUORUM:

@@ -90,6 +90,8 @@ class Spent:
     def _count(self, wake: Wake, answers: Sequence[Answer]) -> None:
         computed_s = {event.work_id: event.computed_s for event in wake.events if isinstance(event, Result)}
         for answer in answers:
+            if answer.counts is Counts.TRANSFER:
+                continue  # beside what its worker does
             if answer.worker not in self._there:
                 self._count_elsewhere(answer, wake.now_s)
             elif answer.counts is Counts.ASIDE:

@@ -24,6 +24,7 @@ from cluster.shared_memory import SharedFolder
 from orchestrator.core.records import (
     Assignment,
     Cause,
+    Counts,
     Event,
     Failure,
     Joined,
@@ -132,7 +133,7 @@ class RemotePool:
         self._cancelled: set[Key] = set()  # of those outstanding
         self._due: list[tuple[float, Key]] = []  # a heap, of what has begun; what has ended stays until it comes up
         self._unmeasured: set[Key] = set()  # of those that began when nobody knew what is long
-        self._longest_s: dict[str, float] = {}  # by kind of work, by the workers' clocks
+        self._longest_s: dict[str, float] = {}  # by kind of work
         self._stragglers = Stragglers()
         self._values = SharedFolder(folder, create=False)
         self._launcher, self._wanted = launcher, frozenset[str]()
@@ -266,16 +267,19 @@ class RemotePool:
         work = self._outstanding[key].work
         if peer.site:
             result = self._inspected(work, result)
+        took_s = result.computed_s
         if result.failure is None and not peer.site:
-            self._compare(peer.worker, work, result.received_s - self._since_s[key])
+            waited_s = result.received_s - self._since_s[key]
+            self._compare(peer.worker, work, waited_s)
+            took_s = max(took_s, waited_s)  # on a slow network most of it is the way
         self._forget(key)
-        self._longest_s[work.kind] = max(self._longest_s.get(work.kind, 0.0), result.computed_s)
+        self._longest_s[work.kind] = max(self._longest_s.get(work.kind, 0.0), took_s)
         return [result]
 
     def _compare(self, worker: str, work: Work, took_s: float) -> None:
         """Has who is much slower than the others leave its node. Work of endless rounds, which keep what is late, says
         nothing: one trial takes longer than another."""
-        if self._launcher is None or work.late is Late.KEEP:
+        if self._launcher is None or work.late is Late.KEEP or work.counts is Counts.TRANSFER:
             return
         self._stragglers.answered(worker, work.kind, took_s)
         for slow in self._stragglers.found(self._now_s()):

@@ -86,7 +86,7 @@ class VirtualPool:
     """Nothing happens between events: `wait` moves the clock to the next one. O(log outstanding) an event.
 
     Args:
-        workers: how many, >= 0, named worker-0, worker-1, …; one slot each.
+        workers: how many, >= 0, named worker-0, worker-1, …. slots: of each; none waits for another.
         execute: computes the answer when it is due, at no virtual time; what it costs is `latency`'s to say.
         aggregators: workers of role "aggregator", named aggregator-0, …; they fail like all others.
     """
@@ -100,6 +100,7 @@ class VirtualPool:
         latency: Latency | None = None,
         faults: Faults | None = None,
         aggregators: int = 1,
+        slots: int = 1,
     ) -> None:
         self._execute, self._seed = execute, seed
         self._latency, self._faults = latency or Latency(), faults or Faults()
@@ -117,11 +118,11 @@ class VirtualPool:
         for number in range(aggregators):
             self._push(0.0, Joined(f"{AGGREGATOR}-{number}", role=AGGREGATOR))
         for number in range(workers):
-            self._push(0.0, Joined(f"worker-{number}"))
+            self._push(0.0, Joined(f"worker-{number}", slots))
         for at_s, worker in self._faults.leaves:
             self._push(at_s, Left(worker, Cause.PREEMPTED))
         for at_s, worker in self._faults.joins:
-            self._push(at_s, Joined(worker))
+            self._push(at_s, Joined(worker, slots))
 
     def submit(self, assignments: Sequence[Assignment]) -> None:
         latency, faults, now_s, seed = self._latency, self._faults, self._now_s, self._seed

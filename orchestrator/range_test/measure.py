@@ -109,6 +109,7 @@ def _tested(spec: Spec, state: str) -> Spec:
         learning_rate_rule="constant",
         elastic_batch=None,
         local_steps=1,
+        overlap=False,
         outer_optimizer=None,
         quorum=Quorum.model_validate("full"),
         start=str(given["start"]) if given else None,

@@ -44,8 +44,8 @@ def time_saved(spec: Spec, timings: Timings) -> TimeSaved | None:
     assert spec.train is not None
     drawn = timings.drawn_from()
     interrupted = spec.train.late == "interrupt" or Need.PARTS in spec.train.quorum.needs
-    elastic = spec.train.elastic_batch is not None  # which waits for all
-    if not timings.waited_for or not timings.init or not timings.gradients_s or interrupted or elastic:
+    for_all = spec.train.elastic_batch is not None or spec.train.overlap
+    if not timings.waited_for or not timings.init or not timings.gradients_s or interrupted or for_all:
         return None
     played = timings.waited_for[:: ceil(len(timings.waited_for) / MOST_STEPS)]
     steps, gradients, times = len(played), sum(played), len(timings.waited_for) / len(played)

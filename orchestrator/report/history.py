@@ -67,7 +67,7 @@ class History:
                 joined_s, _ = self.there[event.worker].pop()
                 self.there[event.worker].append((joined_s, now_s))
         for answer in self._attendance.answers(wake, actions):
-            if answer.worker in self.there:
+            if answer.worker in self.there and answer.counts is not Counts.TRANSFER:
                 started_s, is_counted = now_s - answer.round_trip_s, answer.counts is Counts.QUORUM
                 self.timeline.add(answer.worker, started_s, now_s, answer.verdict, is_counted=is_counted)
         for row in actions.rows:

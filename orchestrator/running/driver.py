@@ -11,7 +11,7 @@ from typing import Protocol
 
 from orchestrator.core import Core
 from orchestrator.core.protocols import Journal, Observer, Pool, Values
-from orchestrator.core.records import NOTHING, RESIDUAL, Actions, Assignment, Counts, Json, Late, Ref, Result, Wake
+from orchestrator.core.records import NOTHING, Actions, Assignment, Counts, Json, Late, Ref, Result, Wake
 from orchestrator.errors import RunFailed
 from orchestrator.journal.records import Kept, Snapshot
 from orchestrator.journal.snapshots import to_json
@@ -118,9 +118,7 @@ class Engine:
     def _of_others(self, wake: Wake) -> list[Ref]:
         """What came with a value that stayed with its worker, and without that could not be made again: a resume from
         the last snapshot needs it."""
-        parted = [
-            result for result in remembered(self.core, wake) if is_elsewhere(self.values.get(result.outputs[RESIDUAL]))
-        ]
+        parted = [result for result, own in remembered(self.core, wake) if is_elsewhere(self.values.get(own))]
         return [ref for result in parted for ref in result.outputs.values()]
 
     def _show(self, wake: Wake, actions: Actions) -> None:

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import sqrt
 from statistics import fmean
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
-from orchestrator.core.records import Actions, Told
+from orchestrator.core.records import Actions
 
 
 class Step(NamedTuple):
@@ -39,7 +39,7 @@ class Watch:
 
     steps: list[Step] = field(default_factory=list)
     init: Mapping[str, float] = field(default_factory=dict)
-    _counted: list[Told] = field(default_factory=list)
+    _counted: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics, by work id
 
     def seen(self, actions: Actions) -> None:
         for told in actions.told:
@@ -47,10 +47,10 @@ class Watch:
                 continue
             match told.work.kind:
                 case "gradient" | "local_steps":
-                    self._counted.append(told)
+                    self._counted[told.work.id] = told.result.metrics
                 case "aggregate":
-                    self.steps.append(_step([told.result.metrics for told in self._counted], told.result.metrics))
-                    self._counted = []
+                    used = cast(Sequence[int], told.work.params["gradients"])
+                    self.steps.append(_step([self._counted.pop(work_id) for work_id in used], told.result.metrics))
                 case "init":
                     self.init = told.result.metrics
 

@@ -75,7 +75,7 @@ def play(
     assert spec.train is not None
     epochs, workers = spec.train.epochs, spec.train.most_workers
     core = core_of(spec, ready=True)
-    pool = VirtualPool(workers, learner.execute, seed=spec.seed, latency=latency, faults=faults)
+    pool = VirtualPool(workers, learner.execute, seed=spec.seed, latency=latency, faults=faults, slots=spec.train.slots)
     played = Played()
     try:
         for wake, actions in turns(core, pool):

@@ -42,6 +42,10 @@ def simulated(
             f"this spec is {what}, and simulate plays train specs: give one with a section train and no then."
         )
     workers, epochs = workers or spec.train.most_workers, spec.train.epochs
+    if spec.train.overlap:
+        raise CannotSimulate(
+            "train.overlap hides the time on the network, of which a simulation knows nothing; leave it out here."
+        )
     if spec.train.local_steps > 1 and not given.compute:
         raise CannotSimulate(
             "train.local_steps is above 1, and the modelled curve takes single steps; --compute takes real ones."

@@ -168,6 +168,10 @@ class Train(VerbSection):
         description="steps along the mean of what the workers' own steps changed; null: sgd, lr 0.7, momentum 0.9, "
         "nesterov; of one worker, or one step, or with top_k, sgd with lr 1: as they went",
     )
+    overlap: bool = Field(
+        default=False,
+        description="workers take their next local steps while the last ones are exchanged, for slow networks",
+    )
     trainer: Trainer | None = TRAINER
     quorum: Quorum = Field(
         default_factory=lambda given: Quorum.model_validate(_usual_quorum(**given)),
@@ -205,6 +209,11 @@ class Train(VerbSection):
     def steps_itself(self) -> bool:
         """Whether workers step, and not the aggregator."""
         return _stepping(self.workers, self.local_steps, self.trainer)
+
+    @property
+    def slots(self) -> int:
+        """With `overlap` a worker sends, steps and receives at one time."""
+        return 3 if self.overlap else 1
 
     @property
     def shared_out(self) -> int:

@@ -33,6 +33,7 @@ def train_contradictions(spec: Spec) -> Iterator[Complaint]:
     yield from _micro_batches(train)
     yield from _interrupted(train)
     yield from _local_steps(train)
+    yield from _overlap(train)
     yield from _compression(train)
     yield from trainer_contradictions(spec, train)
     stopping, best = train.early_stopping, train.checkpoints.best
@@ -124,6 +125,20 @@ def _compression(train: Train) -> Iterator[Complaint]:
         )
         remedy = "." if train.steps_itself else f", or local_steps > 1 with any optimizer, or another than {name}."
         yield complaint(("train", keys), why + remedy, ("train", "compression"))
+
+
+def _overlap(train: Train) -> Iterator[Complaint]:
+    if not train.overlap:
+        return
+    if train.local_steps == 1:
+        why = "exchanges while workers take steps of their own, and train.local_steps is 1. Use local_steps > 1."
+        yield complaint(("train", "overlap"), why, ("train", "local_steps"))
+    elif train.quorum.name != "full" and Need.PARTS not in train.quorum.needs:
+        why = (
+            f"is {train.quorum.name}, which drops the steps of who is late, and with train.overlap each worker goes "
+            "on from its own. Use bell or full."
+        )
+        yield complaint(("train", "quorum"), why, ("train", "overlap"))
 
 
 def _local_steps(train: Train) -> Iterator[Complaint]:

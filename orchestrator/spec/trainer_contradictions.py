@@ -50,9 +50,6 @@ def trainer_contradictions(spec: Spec, train: Train) -> Iterator[Complaint]:
     if train.learning_rate_rule == "knee" and not train.steps_itself:
         why = f"is knee, whose tests have the whole model in one process, and not {name}. Use constant or proportional."
         yield complaint(("train", "learning_rate_rule"), why, TRAINER)
-    if train.compression is not None:
-        why = f"is {train.compression.name}, and what the processes of {name} answer together travels as it is. "
-        yield complaint(("train", "compression"), f"{why}Leave one of them out.", TRAINER)
     if train.trainer.deepspeed is not None:
         yield from _config(train, train.trainer.deepspeed, ranks)
 

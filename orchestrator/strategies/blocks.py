@@ -77,21 +77,33 @@ class Blocks(Struct):
             heappush(self.left, span)
         return spans[0].first
 
-    def use(self, done: Mapping[int, int]) -> None:
-        """By the ids of works how many of their blocks are used, in this order; all others that are out come back."""
-        used = []
+    def use(self, done: Mapping[int, int]) -> dict[int, list[Span]]:
+        """By the ids of works how many of their blocks are used, in this order; all others that are out come back.
+
+        Returns the used ones, by these ids.
+        """
+        by_work: dict[int, list[Span]] = {work_id: [] for work_id in done}
         for work_id, count in done.items():
             for first, end in self.out.pop(work_id):
                 cut = min(end, first + count)
                 if first < cut:
-                    used.append((first, cut))
+                    by_work[work_id].append(Span(first, cut))
                     count -= cut - first
                 if cut < end:
                     heappush(self.left, Span(cut, end))
         for work_id in list(self.out):
             self.give_back(work_id)
+        used = [(first, end) for spans in by_work.values() for first, end in spans]
         self.used += sum(end - first for first, end in used)
         self.order = sha256(f"{self.order} {used}".encode()).hexdigest()
+        return by_work
+
+    def lose(self, spans: Sequence[Span]) -> None:
+        """What was made of these used blocks never came: they go out again."""
+        for span in spans:
+            heappush(self.left, span)
+            self.used -= span.end - span.first
+        self.order = sha256(f"{self.order} but {[tuple(span) for span in spans]}".encode()).hexdigest()
 
     def all_used(self, below: int) -> bool:
         """Whether every block with a number less than `below` has been used."""

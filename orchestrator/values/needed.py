@@ -6,7 +6,20 @@ from collections.abc import Iterator
 from itertools import chain
 
 from orchestrator.core import Core
-from orchestrator.core.records import LACKED, LEAST, RESIDUAL, STEPS, STOP_AFTER, Ref, Result, Told, Wake, Work
+from orchestrator.core.records import (
+    LACKED,
+    LEAST,
+    RESIDUAL,
+    SEND,
+    SENT_LATER,
+    STEPS,
+    STOP_AFTER,
+    Ref,
+    Result,
+    Told,
+    Wake,
+    Work,
+)
 from trainers.gangs import RANKS, TRAINER
 
 
@@ -49,9 +62,18 @@ def lasting(core: Core, wake: Wake) -> list[Ref]:
     return [ref for work, result in _awaited(core, wake) if work.lasting for ref in result.outputs.values()]
 
 
-def remembered(core: Core, wake: Wake) -> list[Result]:
-    """The answers that a wake brings, before it is handled, of workers that are to go on from what they remember."""
-    return [result for _, result in _awaited(core, wake) if RESIDUAL in result.outputs]
+def remembered(core: Core, wake: Wake) -> list[tuple[Result, Ref]]:
+    """The answers that a wake brings, before it is handled, of workers that go on from what they remember; each with
+    a value that has stayed with its worker, if that is on another host."""
+    found = []
+    for work, result in _awaited(core, wake):
+        if RESIDUAL in result.outputs:
+            found.append((result, result.outputs[RESIDUAL]))
+        elif result.outputs and SENT_LATER in work.params:
+            found.append((result, result.outputs["gradient"]))
+        elif result.outputs and work.kind == SEND:
+            found.append((result, work.inputs["own"]))
+    return found
 
 
 def _awaited(core: Core, wake: Wake) -> Iterator[tuple[Work, Result]]:

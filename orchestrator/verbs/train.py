@@ -24,6 +24,7 @@ from orchestrator.strategies.training import (
     LearningRate,
     LocalSteps,
     OnPlateau,
+    OverlappedTraining,
     Shared,
 )
 from orchestrator.verbs.start import given_start, given_training, start_by_id
@@ -52,7 +53,7 @@ def _strategy(spec: Spec) -> SyncTraining:
     stopping, checkpoints = train.early_stopping, train.checkpoints
     best = stopping or checkpoints.best
     average = train.average
-    return SyncTraining(
+    return (OverlappedTraining if train.overlap else SyncTraining)(
         SyncTrainingSettings(
             batch_size=train.batch_size,
             drop_last=train.drop_last,
@@ -139,7 +140,8 @@ def _describe(spec: Spec) -> Pairs:
         where = f" on {each.hosts} hosts" if each.hosts > 1 else ""
         pairs.append(("trainer", f"{train.trainer.name}, {ranks_of(each)} processes a worker{where}"))
     if train.local_steps > 1:
-        pairs.append(("local steps", f"{train.local_steps}, then {train.outer}"))
+        meanwhile = "; exchanged during the next ones" if train.overlap else ""
+        pairs.append(("local steps", f"{train.local_steps}, then {train.outer}{meanwhile}"))
     if train.compression is not None:
         pairs.append(("compression", f"{train.compression}"))
     if train.learning_rate_schedule is not None:

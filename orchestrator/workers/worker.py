@@ -15,7 +15,10 @@ from cluster.shared_memory import SharedMemoryFull
 from orchestrator.core.records import (
     HOST,
     PREPARE,
+    RECEIVE,
     RESIDUAL,
+    SEND,
+    SENT_LATER,
     STOP_AFTER,
     WORKER,
     Assignment,
@@ -46,7 +49,7 @@ class WorkerSettings:
     """How one worker is to be; travels as JSON, secret included.
 
     slow_factor: >= 1; its work takes so many times as long, by sleeping, for demonstrations; see `Pace` too.
-    delay: and so much longer, drawn for each work by its id; what it does but once (PREPARE) is neither.
+    delay: and so much longer, drawn for each work by its id; getting ready and transfers are neither.
     share: False: as if the engine's shared memory were on another host. slots: pieces of work that it is given at a
     time, of which it does one after the other. training: None: for entries that do something
         else.
@@ -64,7 +67,7 @@ class WorkerSettings:
 
     def extra_s(self, work: Work, computed_s: float) -> float:
         """How long to sleep after a work that took so long."""
-        if work.kind == PREPARE:
+        if work.kind in (PREPARE, SEND, RECEIVE):
             return 0.0
         late_s = 0.0 if self.delay is None else self.delay.seconds(chance(DELAYS, work.id))
         return late_s if STOP_AFTER in work.params else (self.slow_factor - 1) * computed_s + late_s
@@ -131,7 +134,7 @@ def answers(
         except ValueError as error:
             result = _failed(assignment, Failure(Cause.USER_ERROR, str(error)), result.computed_s)
             message = result_to_proto(result)
-        session.answer(given, message, _marks(result))
+        session.answer(given, message, _marks(work, result))
         yield work, result
 
 
@@ -147,15 +150,17 @@ def _do(assignment: Assignment, execute: Execute) -> Result:
     return Result(work.id, attempt, worker, outputs, metrics, time.perf_counter() - started_s, NOT_YET_S)
 
 
-def _marks(result: Result) -> Mapping[str, bytes]:
-    """What a worker remembers for its next answer stays with it, for it would be as long as an answer uncompressed."""
-    if RESIDUAL not in result.outputs:
+def _marks(work: Work, result: Result) -> Mapping[str, bytes]:
+    """What a worker remembers for its next answer stays with it, for it would be as long as an answer uncompressed;
+    and all of what is sent later."""
+    later = SENT_LATER in work.params
+    if not later and RESIDUAL not in result.outputs:
         return {}
     from trainers.numbers.tensors import encode
     from trainers.weights.elsewhere import mark
 
     marked = b"".join(encode(mark()))
-    return {ref: marked for output, ref in result.outputs.items() if output in (RESIDUAL, "inner")}
+    return {ref: marked for output, ref in result.outputs.items() if later or output in (RESIDUAL, "inner")}
 
 
 def _slowed(work: Work, result: Result, sleep_s: float, interrupted: Callable[[], bool]) -> Result:

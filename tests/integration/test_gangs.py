@@ -21,7 +21,7 @@ from orchestrator.running.lifecycle import resume, start
 from orchestrator.spec import Spec
 from orchestrator.spec.common import Resources
 from orchestrator.workers.launch import open_pool_of
-from tests.support.runs import StopAfter
+from tests.support.runs import StopAfter, inline
 from tests.support.warm import warm
 
 
@@ -98,6 +98,36 @@ def test_a_slow_worker_is_no_slower_at_each_step_than_at_the_one_before(
     train = {"workers": 1, "trainer": "ddp", "batch_size": 5, "local_steps": 10, "epochs": 2}
     spec = spec_of(tmp_path, "Tiny", inject={"slow": {"worker": 0, "factor": 5}}, **train)
     assert start(spec, open_pool=forked).outcome == "done"
+
+
+@pytest.mark.parametrize(
+    ("trainer", "more"),
+    [
+        ("fsdp", {"local_steps": 2, "overlap": True, "hosts": 2}),
+        ("ddp", {"local_steps": 2, "compression": "int8"}),
+        pytest.param({"deepspeed": {"stage": 3}}, {"local_steps": 2, "overlap": True}, marks=pytest.mark.soak),
+        pytest.param("fsdp", {"compression": {"subspace": {"fraction": 0.5}}, "hosts": 2}, marks=pytest.mark.soak),
+    ],
+    ids=["overlap", "int8", "overlap, zero 3", "subspace"],
+)
+def test_workers_of_several_processes_spare_the_network_as_those_of_one_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: Any, more: Mapping[str, Any]
+) -> None:
+    monkeypatch.setenv(ZYGOTE, json.dumps(asdict(warm())))
+    train = {
+        "workers": 2,
+        "batch_size": 4,
+        "quorum": "full",
+        "epochs": 2,
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        **more,
+    }
+    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    together = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
+    assert together.outcome == "done", together.reason
+    assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
+    assert dict(together.rows).get("answers") == dict(alone.rows).get("answers")
+    assert replay(together.folder).weights_sha256 == together.weights_sha256
 
 
 class Steps:

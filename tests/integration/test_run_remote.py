@@ -21,13 +21,13 @@ from orchestrator.journal.reader import JournalReader
 from orchestrator.journal.records import Started
 from orchestrator.outcome.outcome import Outcome
 from orchestrator.replay.verify import replay
-from orchestrator.running.lifecycle import start
+from orchestrator.running.lifecycle import resume, start
 from orchestrator.spec import Spec
 from orchestrator.storage.folder import shared_memory_of
 from orchestrator.workers.launch import open_pool_of
 from orchestrator.workers.open_pool import OpenPool
 from orchestrator.workers.worker import WorkerSettings
-from tests.support.runs import digits_spec, inline
+from tests.support.runs import StopAfter, digits_spec, inline
 from tests.support.warm import warm
 
 STEPS = 6  # before something happens
@@ -108,6 +108,23 @@ def test_what_workers_of_other_hosts_remember_stays_with_them_and_the_run_is_sti
     lacking = [result for result in results if "lacked.residual" in result.metrics]
     assert [result.worker for result in lacking] == ["worker-1"]
     assert "lacked.inner" in lacking[0].metrics
+
+
+@pytest.mark.parametrize("compression", [None, pytest.param("int8", marks=pytest.mark.soak)])
+def test_ways_that_are_still_on_other_hosts_are_lost_with_the_engine_and_the_run_goes_on_as_its_replay(
+    tmp_path: Path, compression: str | None
+) -> None:
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_pool_of(started, spec, values, OtherHosts(warm()), host="127.0.0.1")
+
+    spec = digits_spec(tmp_path, workers=2, epochs=5, compression=compression, local_steps=2, overlap=True)
+    stop = StopAfter(40)
+    stopped = start(spec, open_pool=open_pool, observers=[stop], stop=stop)
+    assert stopped.outcome == "interrupted"
+    outcome = resume(stopped.folder, open_pool=open_pool)
+    require_the_bits_of_its_replay(outcome)
+    results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
+    assert any("lacked.inner" in result.metrics for result in results)
 
 
 def records(outcome: Outcome) -> list[Wake]:

@@ -67,6 +67,7 @@ TRAIN: Options = {
     "epochs": [0.3, 1.7],
     "evaluate_every": [{"rounds": 3}, {"epochs": 0.4}],
 }
+OVERLAP = {"local_steps": 3, "overlap": True}
 FEDERATE: Options = {
     "min_workers": [2],
     "model": [{"width": 16}],
@@ -189,7 +190,7 @@ ELSEWHERE = {
     *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # said of every spec here
     *("start", "start_from", "continues", "registered_as", "sources", "base"),  # other runs, and MLflow
     *("trainer", "budget_gpu_s"),  # other processes, GPUs
-    "secure_aggregation",  # see SECURE
+    *("secure_aggregation", "overlap"),  # see SECURE, OVERLAP
 }
 """Keys that have no place here."""
 
@@ -208,8 +209,9 @@ def drawn_spec(draw: Random, state: Path) -> Spec:
 
 def _given(draw: Random, state: Path, kind: str, options: int) -> Mapping[str, Any]:
     federation = {"workers": 4, "rounds": 3, "proxy": {"samples": 50}}
+    training = {"workers": 4, "batch_size": 50, "optimizer": SGD, **draw.choice(({}, {}, OVERLAP))}
     sections: Mapping[str, Mapping[str, Any]] = {
-        "train": {"workers": 4, "batch_size": 50, "optimizer": SGD, **_some(draw, TRAIN, options)},
+        "train": {**training, **_some(draw, TRAIN, options)},
         "federate": {**federation, "clients": 10, **_some(draw, FEDERATE, options)},
         "sites": {**federation, "clients": "sites", **_some(draw, OF_SITES, options), **draw.choice(({}, SECURE))},
         "search": {"workers": 3, "trials": 5, "space": draw.choice(SPACES), **_some(draw, SEARCH, options)},

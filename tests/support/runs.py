@@ -59,7 +59,8 @@ def virtual(faults: Faults | None = None) -> OpenPool:
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
         execute = Local(spec, started.paths).execute(SharedValues(values))
-        return VirtualPool(spec.section.most_workers, execute, seed=spec.seed, latency=latency, faults=faults)
+        workers, slots = spec.section.most_workers, spec.section.slots
+        return VirtualPool(workers, execute, seed=spec.seed, latency=latency, faults=faults, slots=slots)
 
     return open_pool
 

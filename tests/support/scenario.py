@@ -99,7 +99,9 @@ class World:
             factors={3: 5.0},
             by_kind={kind: Constant(seconds) for kind, seconds in QUICK.items()},
         )
-        self.pool = VirtualPool(WORKERS, self.execute(), seed=self.seed, latency=latency, faults=self.faults)
+        self.pool = VirtualPool(
+            WORKERS, self.execute(), seed=self.seed, latency=latency, faults=self.faults, slots=self.case.slots
+        )
 
 
 @dataclass(slots=True)

@@ -1,6 +1,6 @@
 """The kinds of work that the ranks of a gang do together, each as the plain worker does it alone.
 
-All ranks call the same function with the same arguments, and all return the same metrics. Outputs are in memory that
+All ranks call the same function with the same arguments, and the first one's answer counts. Outputs are in memory that
 they share: `Context.room` gives all of them the same tensors.
 """
 
@@ -8,17 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import isfinite
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 import torch
 
+from trainers.compression import make_codec
 from trainers.gangs.gang import Gang, GangModel
 from trainers.gangs.optimizer import GRADIENT
 from trainers.gangs.ranks import Ranks
 from trainers.gangs.shared import chance, collect_together, norm2_of, room_for, step, training_of
 from trainers.gangs.trial import trial
 from trainers.gangs.update import local_update
+from trainers.kinds.compressed import COMPRESSION, compressed
 from trainers.kinds.evaluate import Evaluate, evaluated
 from trainers.kinds.gradient import Gradient, fits, require_finite, scaled, weighed
 from trainers.kinds.kind import Json, Outputs
@@ -28,9 +30,10 @@ from trainers.numbers.tensors import Tensors
 from trainers.optimizing.optimizers import set_options
 from trainers.training.backward import scales
 from trainers.training.blocks import block_of, kept
-from trainers.training.context import Context
+from trainers.training.context import Context, own_room
 from trainers.training.effort import effort, operations_of
-from trainers.weights.layout import PARAMETERS, moving
+from trainers.weights.elsewhere import here
+from trainers.weights.layout import PARAMETERS, counters, moving
 
 Together: TypeAlias = Callable[[Mapping[str, Tensors], Mapping[str, Json], Context, Gang], Outputs]
 
@@ -75,7 +78,7 @@ def local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
     Exact: as one process but for the order of sums.
     """
     asked, training = msgspec.convert(params, LocalSteps), training_of(params)
-    ranks, weights = gang.ranks, inputs["weights"]
+    ranks, weights = gang.ranks, _beginning(inputs, context, gang.ranks)
     model = gang.model(asked.model, training, context)
     shards = model.engine.shards
     if asked.scheduled is not None:
@@ -125,15 +128,43 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     return {}, {**metrics, "rehearsed": 1.0, "parameters": float(model.layout.parameters)}
 
 
+def sending(kind: Together) -> Together:
+    """The same kind, with its "gradient" compressed by the first rank if its parameters say so; see `kinds.sending`."""
+
+    def do(inputs: Mapping[str, Tensors], params: Mapping[str, Any], context: Context, gang: Gang) -> Outputs:
+        inputs, lacked = here(inputs)
+        outputs, metrics = kind(inputs, params, context, gang)
+        if COMPRESSION in params and gang.ranks.rank == 0:
+            layout = gang.model(params["model"], training_of(params), context).layout
+            codec = make_codec(params[COMPRESSION]).fitted(lambda: layout.shapes)
+            outputs, metrics = compressed((outputs, metrics), "gradient", inputs, codec, own_room)
+        return outputs, {**metrics, **lacked}
+
+    return do
+
+
 TOGETHER: Mapping[str, Together] = {
     "evaluate": evaluate,
-    "gradient": gradient,
-    "local_steps": local_steps,
+    "gradient": sending(gradient),
+    "local_steps": sending(local_steps),
     "local_update": local_update,
     "prepare": prepare,
     "trial": trial,
 }
 """By the name of the kind."""
+
+
+def _beginning(inputs: Mapping[str, Tensors], context: Context, ranks: Ranks) -> Tensors:
+    """Where local steps begin, in memory that ranks share."""
+    weights, own = inputs["weights"], inputs.get("own")
+    if own is None:
+        return weights
+    flat = context.room({PARAMETERS: weights[PARAMETERS]})
+    torch.sub(
+        *(ranks.near_share(value[PARAMETERS]) for value in (weights, own)), out=ranks.near_share(flat[PARAMETERS])
+    )
+    ranks.meet()
+    return {**weights, **counters(own), **flat}
 
 
 def _steps(model: GangModel, asked: LocalSteps, scale: float, context: Context, ranks: Ranks) -> dict[str, float]:

@@ -32,6 +32,7 @@ from trainers.kinds.secure import secure_keys, secure_opening, secure_shares, se
 from trainers.kinds.share import share
 from trainers.kinds.shared_updates import joining, parting
 from trainers.kinds.summarise import summarise
+from trainers.kinds.transfer import receive, send
 from trainers.kinds.trial import trial
 from trainers.numbers.tensors import Tensors
 from trainers.training.context import Context
@@ -58,6 +59,7 @@ KINDS: Mapping[str, Kind] = {
     "predict": predict,
     "prepare": prepare,
     "range_test": range_test,
+    "receive": receive,
     "regmean": regmean,
     "regmean_plusplus": regmean_plusplus,
     "secure_keys": secure_keys,
@@ -65,6 +67,7 @@ KINDS: Mapping[str, Kind] = {
     "secure_shares": secure_shares,
     "secure_sum": secure_sum,
     "secure_update": secure_update,
+    "send": sending(send, "gradient"),
     "share": share,
     "summarise": summarise,
     "trial": trial,

@@ -7,7 +7,7 @@ Source: Seide et al. 2014, 1-bit SGD; Karimireddy et al. 2019, arXiv:1901.09847.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -19,13 +19,11 @@ from trainers.compression.vector import decode, encode, forms
 from trainers.kinds.kind import Answer, Json, Kind, Outputs
 from trainers.numbers.tensors import Tensors
 from trainers.training.context import Context, own_room
-from trainers.weights.elsewhere import is_elsewhere, mark
+from trainers.weights.elsewhere import LACKED, here, mark
 from trainers.weights.layout import PARAMETERS
 
 COMPRESSION, RESIDUAL = "compression", "residual"
 """The parameter that says how, as `make_codec` takes it; and the value that is added next time."""
-
-LACKED = "lacked."
 
 CODES = f"{PARAMETERS}."
 """How the names of a codec's tensors begin, in place of "parameters"."""
@@ -45,28 +43,35 @@ def sending(kind: Kind, output: str) -> Kind:
     """
 
     def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+        inputs, lacked = here(inputs)
         settings: Any = params.get(COMPRESSION)
-        if settings is None:
-            return kind(inputs, params, context)
-        lacked = {name for name, value in inputs.items() if is_elsewhere(value)}
-        inputs = {name: value for name, value in inputs.items() if name not in lacked}
-        outputs, metrics = kind(inputs, params, replace(context, room=own_room))
-        codec, value = _codec(settings, params, context), outputs[output]
-        vector = value[PARAMETERS]
-        if output == UPDATE:
-            vector = vector - inputs["weights"][PARAMETERS]
-        sent = context.room(compressed_form(codec, value))
-        for name in sent.keys() & value.keys():
-            sent[name].copy_(value[name])
-        residual = context.room({PARAMETERS: torch.empty(len(vector), device="meta")})
-        before = inputs.get(RESIDUAL, {}).get(PARAMETERS)
-        norm2 = encode(codec, vector, before, _codes(sent), residual[PARAMETERS])
-        sizes = {"sent_bytes": _size_bytes(sent), "full_bytes": _size_bytes(value)}
-        of_sent = {"norm2": norm2} if "norm2" in metrics else {}
-        of_lacked = {f"{LACKED}{name}": 1.0 for name in lacked}
-        return {**outputs, output: sent, RESIDUAL: residual}, {**metrics, **of_sent, **sizes, **of_lacked}
+        outputs, metrics = kind(inputs, params, context if settings is None else replace(context, room=own_room))
+        if settings is not None and output in outputs:
+            codec = _codec(settings, params, context)
+            outputs, metrics = compressed((outputs, metrics), output, inputs, codec, context.room)
+        return outputs, {**metrics, **lacked}
 
     return do
+
+
+def compressed(
+    answer: Outputs, output: str, inputs: Mapping[str, Tensors], codec: Codec, room: Callable[[Tensors], Tensors]
+) -> Outputs:
+    """The answer to work with these inputs, as it is sent; see `sending`."""
+    outputs, metrics = answer
+    value = outputs[output]
+    vector = value[PARAMETERS]
+    if output == UPDATE:
+        vector = vector - inputs["weights"][PARAMETERS]
+    sent = room(compressed_form(codec, value))
+    for name in sent.keys() & value.keys():
+        sent[name].copy_(value[name])
+    residual = room({PARAMETERS: torch.empty(len(vector), device="meta")})
+    before = inputs.get(RESIDUAL, {}).get(PARAMETERS)
+    norm2 = encode(codec, vector, before, _codes(sent), residual[PARAMETERS])
+    sizes = {"sent_bytes": _size_bytes(sent), "full_bytes": _size_bytes(value)}
+    of_sent = {"norm2": norm2} if "norm2" in metrics else {}
+    return {**outputs, output: sent, RESIDUAL: residual}, {**metrics, **of_sent, **sizes}
 
 
 def receiving(kind: Kind, prefix: str) -> Kind:
@@ -109,7 +114,7 @@ def compressed_form(codec: Codec, value: Tensors) -> Tensors:
 def _codec(settings: Any, params: Mapping[str, Json], context: Context) -> Codec:
     """For answers of the work's model, which is made only if the codec asks."""
     model: Any = params["model"]
-    return make_codec(settings).fitted(lambda: tuple(piece.shape for piece in context.model(model).layout.pieces))
+    return make_codec(settings).fitted(lambda: context.model(model).layout.shapes)
 
 
 def _codes(value: Tensors) -> Tensors:

@@ -22,7 +22,7 @@ from trainers.optimizing.schedules import Scheduled
 from trainers.training.backward import Backward, backward, scales
 from trainers.training.blocks import block_of, kept
 from trainers.training.context import Context
-from trainers.weights.layout import PARAMETERS, UNUSED, moving
+from trainers.weights.layout import PARAMETERS, UNUSED, counters, moving
 
 
 class Part(NamedTuple):
@@ -60,6 +60,7 @@ def local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
     """Inputs "weights" w, and "inner", what the inner optimizer remembers, if it does. Outputs "gradient": w - w' with
     the weights w' after the steps, and the buffers as they are then; and "inner", anew.
 
+    With input "own", a "gradient" of this worker's that the weights do not have yet, w is the weights less that.
     A parameter that got no gradient in any step, and that nothing else moved, is unused in the "gradient".
     Asked to stop, it answers with the steps that it has.
     Metrics: steps that it took, loss (mean over their samples, each batch before its step), norm2 (‖w - w'‖²), samples
@@ -74,6 +75,8 @@ def local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
     asked = msgspec.convert(params, LocalSteps)
     model = context.model(asked.model)
     weights = inputs["weights"]
+    if (own := inputs.get("own")) is not None:
+        weights = {**weights, **counters(own), PARAMETERS: weights[PARAMETERS] - own[PARAMETERS]}
     for scale in scales(asked):
         model.load(weights)
         live, trainable = _inner(model, asked, inputs.get("inner", {}), context)

@@ -106,6 +106,11 @@ class Layout:
         return sum(piece.size for piece in self.pieces)
 
     @property
+    def shapes(self) -> tuple[tuple[int, ...], ...]:
+        """Of what lies in the flat tensor."""
+        return tuple(piece.shape for piece in self.pieces)
+
+    @property
     def parameters(self) -> int:
         """Numbers in all parameters, frozen ones too."""
         return self.size + sum(tensor.numel() for tensor in self.frozen.values())
@@ -221,6 +226,11 @@ def in_parts(name: str, tensor: Tensor) -> bool:
 def moving(value: Tensors) -> dict[str, Tensor]:
     """What training moves of weights: parameters and buffers."""
     return {name: tensor for name, tensor in value.items() if name == PARAMETERS or name.startswith(BUFFER)}
+
+
+def counters(value: Tensors) -> dict[str, Tensor]:
+    """The buffers of which no mean is taken."""
+    return {name: tensor for name, tensor in moving(value).items() if not tensor.is_floating_point()}
 
 
 def standing(value: Tensors) -> dict[str, Tensor]:

@@ -1,5 +1,6 @@
 """Synchronous training: the strategy, and what it is made of."""
 
+from orchestrator.strategies.training.overlapped import OverlappedTraining
 from orchestrator.strategies.training.plateau import OnPlateau
 from orchestrator.strategies.training.settings import (
     Checkpoints,
@@ -19,6 +20,7 @@ __all__ = [
     "LearningRate",
     "LocalSteps",
     "OnPlateau",
+    "OverlappedTraining",
     "Shared",
     "SyncTraining",
     "SyncTrainingSettings",

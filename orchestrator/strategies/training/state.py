@@ -8,7 +8,7 @@ from enum import StrEnum
 from msgspec import Struct, field
 
 from orchestrator.core.records import NONE, Ref
-from orchestrator.strategies.blocks import CLOSE, Blocks
+from orchestrator.strategies.blocks import CLOSE, Blocks, Span
 from orchestrator.strategies.evaluation import Evaluation
 from orchestrator.strategies.final_figures import FinalFigures
 from orchestrator.strategies.traffic import Traffic
@@ -23,6 +23,7 @@ class Phase(StrEnum):
     INIT = "init"  # the first weights are being made
     RANGE = "range"  # how the learning rate may follow k is being tested
     GRADIENTS = "gradients"  # workers compute gradients of the newest weights
+    SENDING = "sending"  # where exchanges overlap with steps: the ways that the quorum counted travel
     AGGREGATE = "aggregate"  # the quorum is there, the optimizer steps
     JUDGEMENT = "judgement"  # the newest version is evaluated, for the next learning rate depends on it
     CHOICE = "choice"  # all is trained; the last version is evaluated, for it may be the best
@@ -56,6 +57,22 @@ class Judged(Struct):
     metrics: dict[str, float] = {}
 
 
+class Sending(Struct):
+    """A way that travels, and the blocks of its steps."""
+
+    way: Gradient
+    blocks: list[Span]
+
+
+class Ahead(Struct):
+    """Where exchanges overlap with steps, the round that workers are at: one ahead of that which is exchanged."""
+
+    round: int = 0
+    open: bool = False  # its quorum is not there yet
+    ways: list[Gradient] = []  # that its quorum counted; they are with their workers
+    delivered: Ref = NONE  # the newest weights that its workers were sent
+
+
 class State(Struct):
     """All that `SyncTraining` remembers."""
 
@@ -78,6 +95,8 @@ class State(Struct):
     blocks: Blocks = field(default_factory=lambda: Blocks(1))
     asked: dict[str, None] = {}  # workers that got a gradient of the newest weights
     gradients: list[Gradient] = []  # counted, in order of work id
+    ahead: Ahead = field(default_factory=Ahead)
+    sending: dict[int, Sending] = {}  # by the id of the work that sends it
     failures: dict[int, list[str]] = {}  # block -> workers that failed at it, each time
     suspects: dict[str, None] = {}  # workers that failed and did not succeed since
     losses: dict[int, int] = {}  # block -> workers lost that were at it
@@ -143,7 +162,7 @@ class State(Struct):
             self.best.weights,
         }
         held.update(self.kept, self.inner.values(), self.residuals.values(), self.checkpoints.values())
-        for gradient in self.gradients:
+        for gradient in (*self.gradients, *self.ahead.ways):
             held.update((gradient.ref, gradient.inner))
         if self.evaluation is not None:
             held.update(self.evaluation.refs())

@@ -47,15 +47,8 @@ class SyncTraining:
 
     def ask(self, idle: Idle) -> Sequence[Work]:
         state = self.state
-        asked: list[Work] = []
-        if state.phase is Phase.GRADIENTS and self.settings.shared is not None:
-            asked.extend(self._share_out(self.settings.shared, len(idle.free)))
-        elif state.phase is Phase.GRADIENTS:
-            candidates: Iterable[str] = idle.free if state.published else idle.fresh
-            trusted_first = sorted(candidates, key=state.suspects.__contains__)  # a block that failed goes to them
-            asked.extend(self._gradient(worker) for worker in trusted_first if self._may_ask(worker, idle))
-            state.published = False
-        elif not state.asked_aside:
+        asked = self._of_workers(idle)
+        if state.phase is not Phase.GRADIENTS and not state.asked_aside:
             asked.extend(self._work(question) for question in self._aside())
         if state.final is not None:
             asked.extend(self._work(question) for question in state.final.to_ask())
@@ -165,25 +158,41 @@ class SyncTraining:
             return [works.aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1))]
         return []
 
-    def _may_ask(self, worker: str, idle: Idle) -> bool:
-        if worker in self.state.asked or worker not in idle.free:
-            return False
-        self.state.asked[worker] = None
-        return True
+    def _of_workers(self, idle: Idle) -> list[Work]:
+        """What they are to do for the next step."""
+        if self.state.phase is not Phase.GRADIENTS:
+            return []
+        if self.settings.shared is not None:
+            return self._share_out(self.settings.shared, len(idle.free))
+        return [self._gradient(worker) for worker in self._not_yet_asked(idle)]
 
-    def _share_out(self, shared: Shared, free: int) -> Sequence[Work]:
+    def _not_yet_asked(self, idle: Idle) -> Iterable[str]:
+        """In this round, of those who are free; from now on they have been."""
+        state = self.state
+        candidates: Iterable[str] = idle.free if state.published else idle.fresh
+        trusted_first = sorted(candidates, key=state.suspects.__contains__)  # a block that failed goes to them
+        found = dict.fromkeys(worker for worker in trusted_first if worker in idle.free and worker not in state.asked)
+        state.asked |= found
+        state.published = False
+        return found
+
+    def _share_out(self, shared: Shared, free: int) -> list[Work]:
         """All gradients of a step at once, as soon as somebody is free."""
         state = self.state
         if state.blocks.out or not free:
-            return ()
+            return []
         state.batches.shared_by = free
         return [self._gradient(ANY) for _ in range(shared.among(free))]
 
     def _gradient(self, worker: str) -> Work:
+        return self._work(works.compressed(self._on_next_blocks(worker), self.settings, self.state))
+
+    def _on_next_blocks(self, worker: str) -> Question:
+        """For the next work, which has them from now on."""
         state, local = self.state, self.settings.local
         count = 1 if local is None else local.steps
         blocks = state.blocks.take(state.next_id, count, below=state.last_block(self.settings.epochs))
-        return self._work(works.gradient(self.settings, state, worker, blocks))
+        return works.gradient(self.settings, state, worker, blocks)
 
     def _lawa_due(self, step: int) -> bool:
         lawa, state = self.settings.lawa, self.state
@@ -228,15 +237,15 @@ class SyncTraining:
         state = self.state
         if told.work.id not in state.blocks.out:
             return  # its round is over: the block has come back already
-        block = state.blocks.give_back(told.work.id)
-        if failure.cause not in NOBODYS:
-            self._blame(block, told.result.worker, failure)
+        self._blame(state.blocks.give_back(told.work.id), told)
         if failure.cause in TRIES_AGAIN:
             state.asked.pop(told.work.place.worker, None)
 
-    def _blame(self, block: int, worker: str, failure: Failure) -> None:
+    def _blame(self, block: int, told: Told) -> None:
         """Counts a failure against the worker and its block of data. Raises RunFailed when it must be the block."""
-        state = self.state
+        state, worker, failure = self.state, told.result.worker, told.result.failure
+        if failure is None or failure.cause in NOBODYS:
+            return
         if failure.cause in LOST:
             state.losses[block] = state.losses.get(block, 0) + 1
             happened = f"ended its worker {LOSSES} times" if state.losses[block] >= LOSSES else ""
@@ -253,6 +262,15 @@ class SyncTraining:
 
     def _quorum_met(self, counted: Sequence[Told]) -> None:
         state = self.state
+        state.gradients = self._gradients_of(counted)
+        for told in counted:
+            self._came(told)
+        state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
+        state.phase = Phase.AGGREGATE
+
+    def _gradients_of(self, counted: Sequence[Told]) -> list[Gradient]:
+        """In order of work id. Their workers are trusted again, and go on with what their optimizers remember."""
+        state, gradients = self.state, []
         for told in sorted(counted, key=lambda told: told.work.id):
             outputs, metrics = told.result.outputs, told.result.metrics
             gradient = Gradient(
@@ -268,15 +286,17 @@ class SyncTraining:
                 outputs.get("inner", NONE),
                 metrics.get("loss_scale", state.scale.scale),
             )
-            state.gradients.append(gradient)
+            gradients.append(gradient)
             state.suspects.pop(gradient.worker, None)
             if gradient.inner:
                 state.inner[gradient.worker] = gradient.inner
-            if "residual" in outputs:
-                state.residuals[gradient.worker] = outputs["residual"]
-        state.traffic.add(told.result.metrics for told in counted)
-        state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
-        state.phase = Phase.AGGREGATE
+        return gradients
+
+    def _came(self, told: Told) -> None:
+        """Notes what compression has made of a gradient that is used."""
+        if "residual" in told.result.outputs:
+            self.state.residuals[told.work.place.worker] = told.result.outputs["residual"]
+            self.state.traffic.add([told.result.metrics])
 
     def _stepped(self, told: Told) -> Sequence[Row]:
         state, settings = self.state, self.settings

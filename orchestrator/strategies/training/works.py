@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from orchestrator.core.records import AGGREGATOR, STOP_AFTER, WORKER, Counts, Json, Place
+from orchestrator.core.records import (
+    AGGREGATOR,
+    RECEIVE,
+    SEND,
+    SENT_LATER,
+    STOP_AFTER,
+    WORKER,
+    Counts,
+    Json,
+    Place,
+    Ref,
+)
 from orchestrator.strategies.blocks import Span
 from orchestrator.strategies.question import Question
 from orchestrator.strategies.start import LEFT_OFF, START
@@ -17,7 +28,7 @@ from orchestrator.strategies.training.learning_rate import (
     tested,
 )
 from orchestrator.strategies.training.settings import SyncTrainingSettings
-from orchestrator.strategies.training.state import Phase, State
+from orchestrator.strategies.training.state import Gradient, Phase, State
 
 RANGE_STEPS = 60
 BY_GANGS = ("evaluate", "gradient", "local_steps")
@@ -74,11 +85,30 @@ def gradient(settings: SyncTrainingSettings, state: State, worker: str, blocks: 
         params |= _scheduled(settings, state)
         if worker in state.inner:
             inputs["inner"] = state.inner[worker]
-    if settings.compression is not None:
-        params["compression"] = settings.compression
-        if worker in state.residuals:
-            inputs["residual"] = state.residuals[worker]
     return Question(kind, inputs, params, Place(worker=worker), Counts.QUORUM, settings.late)
+
+
+def compressed(question: Question, settings: SyncTrainingSettings, state: State) -> Question:
+    """With its answer in fewer bytes, where answers are."""
+    if settings.compression is None:
+        return question
+    residual = state.residuals.get(question.place.worker)
+    inputs = {**question.inputs, **({"residual": residual} if residual else {})}
+    return question._replace(inputs=inputs, params={**question.params, "compression": settings.compression})
+
+
+def ahead(steps: Question, own: Ref) -> Question:
+    """Local steps whose way is sent later. own: the worker's way that the weights do not have yet, or NONE."""
+    inputs = {**steps.inputs, **({"own": own} if own else {})}
+    return steps._replace(inputs=inputs, params={**steps.params, SENT_LATER: True})
+
+
+def send(way: Gradient) -> Question:
+    return Question(SEND, {"own": way.ref}, {}, Place(worker=way.worker), Counts.TRANSFER)
+
+
+def receive(weights: Ref, worker: str) -> Question:
+    return Question(RECEIVE, {"weights": weights}, {}, Place(worker=worker), Counts.TRANSFER)
 
 
 def aggregate(settings: SyncTrainingSettings, state: State, lawa: bool) -> Question:
@@ -141,8 +171,9 @@ def _scheduled(settings: SyncTrainingSettings, state: State) -> Mapping[str, Jso
     rate = settings.learning_rate
     if rate.schedule is None:
         return {}
-    before = state.passed - len(state.gradients)
-    count = int(state.batches.worth if rate.per == "round" else before // state.blocks.per_epoch)
+    before = state.passed - (0 if settings.local else len(state.gradients))
+    exchanged = settings.local is not None and state.phase in (Phase.SENDING, Phase.AGGREGATE)  # the round before
+    count = int(state.batches.worth + exchanged if rate.per == "round" else before // state.blocks.per_epoch)
     if not in_parts(rate.schedule):
         return {"scheduled": {"schedule": rate.schedule, "count": count}}
     blocks = state.last_block(settings.epochs)

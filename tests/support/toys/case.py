@@ -19,11 +19,15 @@ Kinds = Mapping[str, Callable[[Mapping[str, Any], Any, int, int], Answer]]
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Makes a new strategy and quorum each time; kinds: does their work, without a model and in no time."""
+    """Makes a new strategy and quorum each time; kinds: does their work, without a model and in no time.
+
+    slots: of each worker.
+    """
 
     strategy: Callable[[], Strategy]
     quorum: Callable[[], Quorum]
     kinds: Kinds
+    slots: int = 1
 
 
 def execute(kinds: Kinds, values: Values, seed: int, did: Callable[[int], None] | None = None) -> Execute:

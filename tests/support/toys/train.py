@@ -24,6 +24,7 @@ from orchestrator.strategies.training import (
     LearningRate,
     LocalSteps,
     OnPlateau,
+    OverlappedTraining,
     Shared,
 )
 from tests.support.toys.case import Answer, Case, Kinds, execute
@@ -73,6 +74,7 @@ def compressed(outputs: Any, inputs: Mapping[str, Any], params: Any, metrics: di
 def _local_steps(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
     """So many steps along gradients that differ by their block; the inner optimizer remembers how many it took."""
     w, taken = inputs["weights"]["w"], inputs["inner"]["taken"] if "inner" in inputs else torch.zeros(())
+    w = w - inputs["own"]["g"] if "own" in inputs else w
     moved = w.clone()
     blocks = [(epoch, first + further) for epoch, first, count in params["blocks"] for further in range(count)]
     for epoch, block in blocks[: params["stop_after"]]:
@@ -83,6 +85,10 @@ def _local_steps(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int
     metrics = {"loss": float((CURVATURE * w * w).sum() / 2), "norm2": float(way @ way), "samples": 10 * steps}
     metrics |= {"steps": steps, "reach": 0.4}
     return {"gradient": {"g": way}, "inner": {"taken": taken + params["stop_after"]}}, metrics
+
+
+def _send(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
+    return compressed({"gradient": inputs["own"]}, inputs, params, {})
 
 
 def _range_test(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
@@ -146,13 +152,15 @@ def kinds(train_samples: int = 240) -> dict[str, Any]:
         "init": partial(init, train_samples=train_samples),
         "gradient": _gradient,
         "local_steps": _local_steps,
+        "send": _send,
+        "receive": lambda *_: ({}, {}),
         "range_test": _range_test,
         "aggregate": _aggregate,
         "evaluate": evaluate,
     }
 
 
-def strategy(quorum: str = "full", **more: Any) -> SyncTraining:
+def strategy(quorum: str = "full", overlap: bool = False, **more: Any) -> SyncTraining:
     settings: dict[str, Any] = {
         "batch_size": 10,
         "epochs": 2,
@@ -160,7 +168,7 @@ def strategy(quorum: str = "full", **more: Any) -> SyncTraining:
         "evaluate_every": {"rounds": 7},
         "gradient_statistics": quorum in ("dynamic", "dbw"),
     }
-    return SyncTraining(SyncTrainingSettings(**{**settings, **more}))
+    return (OverlappedTraining if overlap else SyncTraining)(SyncTrainingSettings(**{**settings, **more}))
 
 
 OPTIONS: Mapping[str, Mapping[str, object]] = {"static": {"k": 3}}
@@ -175,6 +183,10 @@ IN_FULL: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "shared out": ("static", {"shared": Shared(5, 5)}),
     "elastic batch": ("full", {"shared": Shared(2, 6), "learning_rate": LearningRate(schedule={"name": "StepLR"})}),
     "the bell": ("bell", {"local": LocalSteps(7, {"name": "sgd", "lr": 0.7})}),
+    "overlapped": (
+        "bell",
+        {"local": LocalSteps(2, {"name": "sgd", "lr": 0.7}), "overlap": True, "compression": {"name": "int8"}},
+    ),
     "best, lawa": (
         "static",
         {
@@ -195,7 +207,8 @@ IN_FULL: Mapping[str, tuple[str, Mapping[str, Any]]] = {
 
 def _case(quorum: str, more: Mapping[str, Any]) -> Case:
     own = kinds() | (SUMMARISED if "best" in more else {})
-    return Case(partial(strategy, quorum, **more), partial(make_quorum, quorum, **OPTIONS.get(quorum, {})), own)
+    slots = 3 if "overlap" in more else 1
+    return Case(partial(strategy, quorum, **more), partial(make_quorum, quorum, **OPTIONS.get(quorum, {})), own, slots)
 
 
 CASES: Mapping[str, Case] = {quorum: _case(quorum, {}) for quorum in QUORUMS} | {

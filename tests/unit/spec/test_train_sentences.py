@@ -74,10 +74,8 @@ GOOD = {
         ),
         (["trainer=fsdp", "learning_rate_rule=knee"], "is knee, whose tests have the whole model in one process"),
         (["trainer=fsdp", "late=interrupt", "micro_batch_size=8"], "is interrupt, and with fsdp each gradient is fin"),
-        (
-            ["trainer=ddp", "compression=int8"],
-            "is int8, and what the processes of ddp answer together travels as it is",
-        ),
+        (["overlap=true"], "train.overlap exchanges while workers take steps of their own"),
+        (["overlap=true", "local_steps=4", "quorum=rate"], "is rate, which drops the steps of who is late"),
         (["compression=top_k", "optimizer={name: adamw, lr: 0.1}"], "train.optimizer remembers the steps before"),
         (
             ["compression=top_k", "local_steps=4", "outer_optimizer={name: sgd, lr: 1.0, momentum: 0.9}"],

@@ -1,0 +1,92 @@
+"""Local steps that do not wait for the network: a round's ways are exchanged while workers take the next one's steps.
+
+a worker         | steps r           | steps r + 1                     | steps r + 2
+its network                          | send r |          | receive r   | send r + 1 …
+the aggregator                                | step r   |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from orchestrator.core.records import NONE, SEND, Counts, Idle, Ref, Row, Told, Work
+from orchestrator.strategies.training import works
+from orchestrator.strategies.training.state import Ahead, Phase, Sending
+from orchestrator.strategies.training.sync_training import SyncTraining
+
+OVER = (Phase.CHOICE, Phase.TEST, Phase.DONE)
+
+
+class OverlappedTraining(SyncTraining):
+    """A worker begins a round at w - Δ: the newest weights, and its own last way Δ, which these do not have yet.
+
+    `State.phase` is that of the exchange, which in Phase.GRADIENTS waits for the round `State.ahead`. The next round
+    begins when both are over, so that it takes as long as the slower of them, and no way is more than one round late.
+    Holds: the blocks of a way that was lost with its worker go out again.
+    Exact: bits depend on who did how many steps, not on how long anything travelled. One worker, with an outer step of
+        1, takes the steps that it takes without overlap.
+    Source: Shen et al. 2019, CoCoD-SGD, arXiv:1906.12043. Ours adds the outer optimizer and the quorum.
+    """
+
+    def tell(self, results: Sequence[Told]) -> Sequence[Row]:
+        for told in results:
+            if told.work.kind == SEND:
+                self._sent(told)
+        return super().tell([told for told in results if told.work.counts is not Counts.TRANSFER])
+
+    def may_ask(self, worker: str) -> bool:
+        return self._stepping
+
+    @property
+    def _stepping(self) -> bool:
+        return self.state.ahead.open and self.state.phase not in OVER
+
+    def _of_workers(self, idle: Idle) -> list[Work]:
+        state = self.state
+        asked = self._turn() if state.phase is Phase.GRADIENTS and not state.ahead.open else []
+        if not self._stepping:
+            return asked
+        if state.ahead.delivered != state.weights:
+            state.ahead.delivered = state.weights
+            asked += [self._work(works.receive(state.weights, worker)) for worker in state.asked]
+        return asked + [self._steps(worker, NONE) for worker in self._not_yet_asked(idle)]
+
+    def _turn(self) -> list[Work]:
+        """The ways of the last round are sent, and if there are data left, their workers go on behind that."""
+        state, ways, asked = self.state, self.state.ahead.ways, list[Work]()
+        blocks = state.blocks.use({way.work_id: way.steps for way in ways})
+        for way in ways:
+            asked.append(self._work(works.compressed(works.send(way), self.settings, state)))
+            state.sending[asked[-1].id] = Sending(way, blocks[way.work_id])
+        state.phase = Phase.SENDING if ways else Phase.GRADIENTS
+        if state.blocks.all_used(below=state.last_block(self.settings.epochs)):
+            state.ahead.ways = []
+            return asked
+        state.ahead = Ahead(state.ahead.round + 1, open=True, delivered=state.weights)
+        state.asked, state.published = dict.fromkeys(way.worker for way in ways), True
+        return asked + [self._steps(way.worker, way.ref) for way in ways]
+
+    def _steps(self, worker: str, own: Ref) -> Work:
+        return self._work(works.ahead(self._on_next_blocks(worker), own))._replace(round=self.state.ahead.round)
+
+    def _quorum_met(self, counted: Sequence[Told]) -> None:
+        self.state.ahead.open, self.state.ahead.ways = False, self._gradients_of(counted)
+
+    def _sent(self, told: Told) -> None:
+        state = self.state
+        sent = state.sending.pop(told.work.id)
+        if "gradient" in told.result.outputs:
+            state.gradients.append(replace(sent.way, ref=told.result.outputs["gradient"]))
+            self._came(told)
+        else:
+            state.blocks.lose(sent.blocks)
+            self._blame(sent.blocks[0].first, told)
+        if not state.sending:
+            state.gradients.sort(key=lambda gradient: gradient.work_id)
+            state.phase, state.asked_aside = Phase.AGGREGATE if state.gradients else Phase.GRADIENTS, False
+
+    def _publish(self) -> None:
+        """Who is at a round stays at it."""
+        self.state.phase = Phase.GRADIENTS
