@@ -166,7 +166,7 @@ class Train(VerbSection):
     outer_optimizer: Optimizer | None = Field(
         default=None,
         description="steps along the mean of what the workers' own steps changed; null: sgd, lr 0.7, momentum 0.9, "
-        "nesterov; of one worker, or one step, or with top_k, sgd with lr 1: as they went",
+        "nesterov, with overlap lr 0.5; of one worker, or one step, or with top_k, sgd with lr 1: as they went",
     )
     overlap: bool = Field(
         default=False,
@@ -240,7 +240,8 @@ class Train(VerbSection):
         """The outer optimizer, where workers step."""
         several = self.local_steps > 1 and self.most_workers > 1
         delayed = self.compression is not None and self.compression.delays
-        return self.outer_optimizer or (OUTER if several and not delayed else AS_THEY_WENT)
+        with_momentum = OVERLAPPED if self.overlap else OUTER
+        return self.outer_optimizer or (with_momentum if several and not delayed else AS_THEY_WENT)
 
 
 def _usual_quorum(
@@ -263,5 +264,8 @@ def _stepping(workers: Workers, local_steps: int, trainer: Trainer | None) -> bo
 
 OUTER = Optimizer.model_validate({"name": "sgd", "lr": 0.7, "momentum": 0.9, "nesterov": True})
 """Source: Douillard et al. 2023, DiLoCo, arXiv:2311.08105, section 3."""
+
+OVERLAPPED = Optimizer.model_validate({**OUTER.settings, "lr": 0.5})
+"""Goes lr·(1 + momentum) of the newest ways at once: about all of them, as a worker does that goes on from its own."""
 
 AS_THEY_WENT = Optimizer.model_validate({"name": "sgd", "lr": 1.0})

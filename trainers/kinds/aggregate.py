@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+import torch
 from torch import Tensor
 
 from trainers.aggregation.values import mean_of_buffer
@@ -24,7 +25,7 @@ class Aggregate(msgspec.Struct, frozen=True, kw_only=True):
 
     keep_mean: also put out the mean. lr_factor: > 0, multiplies the learning rate, the scheduled one if there is one.
     ema: in (0, 1), how much of the averaged weights stays; None: there are none. lawa: inputs whose mean with the new
-    weights is put out as "average". model, optimizer: see Init.
+    weights is put out as "average". coast: also put out "coasted". model, optimizer: see Init.
     """
 
     gradients: list[int]
@@ -38,6 +39,7 @@ class Aggregate(msgspec.Struct, frozen=True, kw_only=True):
     lr_factor: float = 1.0
     ema: float | None = None
     lawa: list[str] | None = None
+    coast: bool = False
 
 
 def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -49,6 +51,7 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
 
     Output "mean", if kept: {"parameters": ḡ before clipping}. Output "average", with `ema`: input "average", or the new
         weights if there is none, moved towards the new weights; with `lawa`: their mean with earlier ones.
+    Output "coasted": the new weights after one step more, along a gradient of zeros: where momentum is taking them.
     Metrics: norm2 (‖ḡ‖² before clipping), learning_rate (of this step) and, if the mean is kept,
         effective_learning_rate (see `Stepper`); with input "previous_weights" also step_norm2 = ‖Δ‖² and
         step_dot_gradient = ḡ·Δ, Δ = weights - previous weights; with "previous_mean" also change_norm2 = ‖ḡ - it‖².
@@ -93,6 +96,9 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     metrics["learning_rate"] = float(options["lr"])
     if asked.keep_mean:
         metrics["effective_learning_rate"] = stepper.effective_learning_rate(kept["mean"][PARAMETERS], state)
+    if asked.coast:
+        kept["coasted"] = {**new, PARAMETERS: new[PARAMETERS].clone()}
+        stepper.step(kept["coasted"][PARAMETERS], torch.zeros_like(mean), state, None, options)
     return {"weights": new, "optimizer": state, **kept, **_average(asked, inputs, new)}, metrics
 
 

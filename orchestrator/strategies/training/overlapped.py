@@ -20,14 +20,15 @@ OVER = (Phase.CHOICE, Phase.TEST, Phase.DONE)
 
 
 class OverlappedTraining(SyncTraining):
-    """A worker begins a round at w - Δ: the newest weights, and its own last way Δ, which these do not have yet.
+    """A worker begins a round at w - Δ, its guess at the weights that are being made: w is where the outer
+    optimizer's momentum alone would take the newest ones, Δ its own last way, in place of the mean of all.
 
     `State.phase` is that of the exchange, which in Phase.GRADIENTS waits for the round `State.ahead`. The next round
     begins when both are over, so that it takes as long as the slower of them, and no way is more than one round late.
     Holds: the blocks of a way that was lost with its worker go out again.
     Exact: bits depend on who did how many steps, not on how long anything travelled. One worker, with an outer step of
         1, takes the steps that it takes without overlap.
-    Source: Shen et al. 2019, CoCoD-SGD, arXiv:1906.12043. Ours adds the outer optimizer and the quorum.
+    Source: Shen et al. 2019, CoCoD-SGD, arXiv:1906.12043. Ours adds the outer optimizer, with its guess, and the quorum.
     """
 
     def tell(self, results: Sequence[Told]) -> Sequence[Row]:
@@ -48,9 +49,9 @@ class OverlappedTraining(SyncTraining):
         asked = self._turn() if state.phase is Phase.GRADIENTS and not state.ahead.open else []
         if not self._stepping:
             return asked
-        if state.ahead.delivered != state.weights:
-            state.ahead.delivered = state.weights
-            asked += [self._work(works.receive(state.weights, worker)) for worker in state.asked]
+        if state.ahead.delivered != state.given:
+            state.ahead.delivered = state.given
+            asked += [self._work(works.receive(state.given, worker)) for worker in state.asked]
         return asked + [self._steps(worker, NONE) for worker in self._not_yet_asked(idle)]
 
     def _turn(self) -> list[Work]:
@@ -64,7 +65,7 @@ class OverlappedTraining(SyncTraining):
         if state.blocks.all_used(below=state.last_block(self.settings.epochs)):
             state.ahead.ways = []
             return asked
-        state.ahead = Ahead(state.ahead.round + 1, open=True, delivered=state.weights)
+        state.ahead = Ahead(state.ahead.round + 1, open=True, delivered=state.given)
         state.asked, state.published = dict.fromkeys(way.worker for way in ways), True
         return asked + [self._steps(way.worker, way.ref) for way in ways]
 

@@ -83,6 +83,7 @@ class State(Struct):
     asked_aside: bool = False  # the one-off work of this phase (init, range tests, aggregate) is out
     weights: Ref = NONE
     optimizer: Ref = NONE
+    coasted: Ref = NONE  # where exchanges overlap with steps: the weights after an outer step more, along zeros
     previous_weights: Ref = NONE
     previous_mean: Ref = NONE
     average: Ref = NONE  # of EMA or LAWA, as of the last step or interval
@@ -122,6 +123,11 @@ class State(Struct):
         return self.average or self.weights
 
     @property
+    def given(self) -> Ref:
+        """The weights that workers get."""
+        return self.coasted or self.weights
+
+    @property
     def passed(self) -> float:
         """How far training is, in blocks, each as many as it was worth."""
         return self.blocks.used - self.batches.surplus
@@ -156,6 +162,7 @@ class State(Struct):
         held = {
             self.weights,
             self.optimizer,
+            self.coasted,
             self.previous_weights,
             self.previous_mean,
             self.average,

@@ -307,6 +307,7 @@ class SyncTraining:
         if settings.gradient_statistics:
             state.previous_weights, state.previous_mean = state.weights, outputs["mean"]
         state.weights, state.optimizer = outputs["weights"], outputs["optimizer"]
+        state.coasted = outputs.get("coasted", NONE)
         state.step += 1
         state.scale.stepped(min(gradient.scale for gradient in state.gradients))
         if "average" in outputs:

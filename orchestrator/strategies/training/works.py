@@ -72,7 +72,7 @@ def gradient(settings: SyncTrainingSettings, state: State, worker: str, blocks: 
         "drop_last": settings.drop_last,
         **_backward(settings, state),
     }
-    inputs = {"weights": state.weights}
+    inputs = {"weights": state.given}
     kind = "gradient"
     if settings.local is None:
         ((params["epoch"], params["block"], _),) = parts
@@ -133,6 +133,8 @@ def aggregate(settings: SyncTrainingSettings, state: State, lawa: bool) -> Quest
         params["compression"] = settings.compression
     if settings.local is None:
         params |= _scheduled(settings, state)
+    if state.ahead.round:
+        params["coast"] = True
     if settings.ema is not None:
         params["ema"] = min(settings.ema, (1 + state.step) / (10 + state.step))
         inputs |= {"average": state.average} if state.average else {}

@@ -117,6 +117,8 @@ def _aggregate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) 
     if params["keep_mean"]:
         outputs["mean"] = {"g": mean}
     new = outputs["weights"]["w"]
+    if "coast" in params:
+        outputs["coasted"] = {"w": new - rate * mean / 2}
     if "ema" in params:
         average = inputs["average"]["w"] if "average" in inputs else new
         outputs["average"] = {"w": params["ema"] * average + (1 - params["ema"]) * new}

@@ -67,7 +67,7 @@ def blocks_of(told: Told) -> list[tuple[int, int]]:
 def test_the_weights_are_those_of_a_plain_loop_in_which_workers_are_a_round_ahead() -> None:
     run, context, model = Run(optimizer=SGD), Context(Digits(), seed=0), Digits().model()
     shared = torch.nn.Parameter(run.values.get(run.of("init")[0].result.outputs["weights"])[PARAMETERS].clone())
-    outer = torch.optim.SGD([shared], lr=0.7, momentum=0.9, nesterov=True)
+    outer = torch.optim.SGD([shared], lr=0.5, momentum=0.9, nesterov=True)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     batches = (context.batch(Split.TRAIN, block) for epoch in (0, 1) for block in context.order(epoch).split(50))
 
@@ -83,7 +83,8 @@ def test_the_weights_are_those_of_a_plain_loop_in_which_workers_are_a_round_ahea
     ways = [way_from(shared.detach()) for _ in range(WORKERS)]
     for left in reversed(range(ROUNDS)):
         shared.grad = torch.stack(ways).mean(0)
-        ways = [way_from(shared.detach() - own) for own in ways] if left else []
+        coasted = shared.detach() - 0.5 * 0.9**2 * outer.state[shared].get("momentum_buffer", 0.0)
+        ways = [way_from(coasted - own) for own in ways] if left else []
         outer.step()
     torch.testing.assert_close(run.weights, shared.detach())
 

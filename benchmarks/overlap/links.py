@@ -1,0 +1,50 @@
+"""Workers that reach their engine as from other hosts, by gRPC over TLS, each through a slow link of its own."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from threading import Thread
+
+from cluster.launchers import LocalProcesses, Member
+from cluster.launchers.member import Watcher
+from orchestrator.core.records import WORKER
+from orchestrator.workers.worker import WorkerSettings
+
+HOST = "127.0.0.1"
+PIECE_BYTES = 1 << 16
+
+
+class BehindLinks(LocalProcesses):
+    """bytes_per_s: of each worker, in each direction. The aggregator is on the engine's host."""
+
+    def __init__(self, bytes_per_s: float) -> None:
+        super().__init__(None)
+        self._bytes_per_s = bytes_per_s
+
+    def want(self, members: Sequence[Member], watcher: Watcher) -> None:
+        super().want([self._distant(member) for member in members], watcher)
+
+    def _distant(self, member: Member) -> Member:
+        settings = WorkerSettings.from_json(member.argument)
+        if settings.role != WORKER:
+            return member
+        listener = socket.create_server((HOST, 0))
+        Thread(target=self._link, args=(listener, int(settings.door.address.rpartition(":")[2])), daemon=True).start()
+        door = replace(settings.door, address=f"{HOST}:{listener.getsockname()[1]}")
+        return replace(member, argument=replace(settings, door=door, share=False).to_json())
+
+    def _link(self, listener: socket.socket, port: int) -> None:
+        with listener, listener.accept()[0] as worker, socket.create_connection((HOST, port)) as engine:
+            Thread(target=self._carry, args=(worker, engine), daemon=True).start()
+            self._carry(engine, worker)
+
+    def _carry(self, source: socket.socket, sink: socket.socket) -> None:
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+            while piece := source.recv(PIECE_BYTES):
+                time.sleep(len(piece) / self._bytes_per_s)
+                sink.sendall(piece)

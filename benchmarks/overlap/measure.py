@@ -1,0 +1,99 @@
+"""What `train.overlap` saves where the network is slow, and what it costs that workers are a round ahead.
+
+- links: real runs, two worker processes, ten steps of a tenth of a second a round. Plain SGD, which remembers nothing,
+  so that as many bytes travel with overlap as without.
+- accuracy: four workers on the virtual clock train a real perceptron on Fashion-MNIST, on equally many samples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import pairwise
+from statistics import fmean, median, stdev
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from benchmarks.harness import Report
+from benchmarks.overlap.links import HOST, BehindLinks
+from orchestrator.core.records import Actions, Wake
+from orchestrator.pools.latency import Latency
+from orchestrator.pools.virtual import Faults
+from orchestrator.running.lifecycle import start
+from orchestrator.simulation.learner import Computed
+from orchestrator.simulation.play import play
+from orchestrator.spec import Spec
+from orchestrator.workers.launch import open_pool_of
+from orchestrator.workers.local import Local
+
+MBIT_PER_S = (1000, 40, 20, 10)
+INNER = {"adamw": {"name": "adamw", "lr": 0.001}, "sgd": {"name": "sgd", "lr": 0.05}}
+LOCAL_STEPS = (10, 30)
+WORKERS = 4
+
+
+class Steps(list[float]):
+    """An observer: when each outer step was taken."""
+
+    def seen(self, wake: Wake, actions: Actions) -> None:
+        self.extend(wake.now_s for row in actions.rows if "waited_for" in row.metrics)
+
+
+def measure(*, quick: bool, part: str = "") -> Report:
+    """part: "links" or "accuracy"; "": both. quick: half of the rounds, two seeds."""
+    report = Report("overlap", {"quick": quick, "part": part})
+    if part != "accuracy":
+        report.rows.extend(_links(epochs=1 if quick else 2))
+    if part != "links":
+        report.rows.extend(_accuracies(epochs=2 if quick else 4, seeds=2 if quick else 5))
+    return report
+
+
+def _links(epochs: int) -> Iterator[dict[str, Any]]:
+    for speed in MBIT_PER_S:
+        row: dict[str, Any] = {"Mbit/s": speed}
+        for name, overlap in (("a round, s", False), ("with overlap", True)):
+            took_s = _rounds_s(speed, epochs, overlap)
+            row |= {name: median(took_s), f"{name}: from": min(took_s), f"{name}: to": max(took_s)}
+        yield {**row, "times faster": row["a round, s"] / row["with overlap"]}
+
+
+def _rounds_s(mbit_per_s: float, epochs: int, overlap: bool) -> Sequence[float]:
+    """Of all but the first and the last, which has the data that are left."""
+    train = {"workers": 2, "batch_size": 8, "local_steps": 10, "optimizer": INNER["sgd"], "quorum": "full"}
+    with TemporaryDirectory() as state:
+        spec = _spec("overlap.task:Paced", {**train, "epochs": epochs, "overlap": overlap}, state=state)
+        open_pool, steps = partial(open_pool_of, launcher=BehindLinks(mbit_per_s * 1e6 / 8), host=HOST), Steps()
+        outcome = start(spec, open_pool=open_pool, observers=[steps])
+    assert outcome.outcome == "done", outcome.reason
+    return [after - before for before, after in pairwise(steps[:-1])]
+
+
+def _accuracies(epochs: int, seeds: int) -> Iterator[dict[str, Any]]:
+    for name, optimizer in INNER.items():
+        for steps in LOCAL_STEPS:
+            train = {"workers": WORKERS, "epochs": epochs, "optimizer": optimizer, "local_steps": steps}
+            plain, ahead = (
+                [_accuracy({**train, "overlap": overlap}, seed) for seed in range(seeds)] for overlap in (False, True)
+            )
+            lost = [one - other for one, other in zip(plain, ahead, strict=True)]
+            yield {
+                "inner": name,
+                "local steps": steps,
+                "accuracy %": fmean(plain),
+                "with overlap": fmean(ahead),
+                "points lost": fmean(lost),
+                "± standard error": stdev(lost) / seeds**0.5,
+            }
+
+
+def _accuracy(train: dict[str, Any], seed: int) -> float:
+    spec = _spec("bell.task:Perceptron", train, seed=seed)
+    played = play(spec, Computed(Local(spec), WORKERS), latency=Latency(), faults=Faults())
+    assert played.finished, played.failed
+    return 100 * played.metrics["test_accuracy"]
+
+
+def _spec(task: str, train: dict[str, Any], **more: Any) -> Spec:
+    train = {**train, "evaluate_every": {"rounds": 10**9}}
+    return Spec.model_validate({"task": f"benchmarks.{task}", "train": train, "tracking": {"enabled": False}, **more})
