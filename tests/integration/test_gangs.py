@@ -130,6 +130,22 @@ def test_workers_of_several_processes_spare_the_network_as_those_of_one_do(
     assert replay(together.folder).weights_sha256 == together.weights_sha256
 
 
+@pytest.mark.parametrize(
+    ("trainer", "workers"), [("fsdp", 1), pytest.param({"deepspeed": {"stage": 3}}, 2, marks=pytest.mark.soak)]
+)
+def test_a_trained_model_is_fine_tuned_with_a_part_of_it_frozen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: Any, workers: int
+) -> None:
+    monkeypatch.setenv(ZYGOTE, json.dumps(asdict(warm())))
+    train = {"workers": workers, "batch_size": 6, "quorum": "full", "optimizer": {"name": "sgd", "lr": 0.3}}
+    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    train |= {"start": str(base.folder / "model.safetensors"), "frozen": ["*blocks.0.*"]}
+    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    together = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
+    assert together.outcome == "done", together.reason
+    assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-5)
+
+
 class Steps:
     """That were done, by worker."""
 

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from trainers.errors import ModelUnsupported
 from trainers.gangs.ddp import ddp
 from trainers.gangs.engine import Engine, Training
 from trainers.gangs.fsdp import fsdp
@@ -22,8 +20,6 @@ from trainers.randomness import seeded
 from trainers.training.context import Context, Latest
 from trainers.weights.layout import BUFFER, PARAMETERS, Layout, others_frozen
 from trainers.weights.places import places_of
-
-NOTHING: Tensors = MappingProxyType({})
 
 ENGINES: Mapping[str, Callable[[nn.Module, Layout, Training, Ranks], Engine]] = {
     "ddp": ddp,
@@ -42,24 +38,19 @@ class GangModel:
         ModelUnsupported: see `Layout.of`. OptimizerInvalid.
     """
 
-    def __init__(self, module: nn.Module, training: Training, ranks: Ranks, frozen: Tensors = NOTHING) -> None:
-        self.layout, self.module, self._frozen = Layout.of(module), module, frozen
+    def __init__(self, module: nn.Module, training: Training, ranks: Ranks, frozen: Tensors) -> None:
+        self.layout, self.module = Layout.of(module), module
         module.load_state_dict(frozen, strict=False)
         self.engine = ENGINES[training.engine](module, self.layout, training, ranks)
         self._places = {place.name: place for place in places_of(module)}
 
     def load(self, weights: Tensors) -> None:
-        """Takes over the weights, by copying, in training mode.
+        """Takes over what training moves of the weights, by copying, in training mode.
 
         Raises:
-            WeightsMismatch: they are another model's. ModelUnsupported: they have frozen parameters of their own.
+            WeightsMismatch: they are another model's.
         """
         self.layout.require_fits("weights", weights)
-        if not self._frozen and (frozen := others_frozen(weights)):
-            name = next(iter(frozen)).partition(".")[2]
-            raise ModelUnsupported(
-                f"{name} is frozen and not as Task.model makes it, which a gang cannot take over yet"
-            )
         self.engine.model.train()
         self.engine.shards.read(weights[PARAMETERS])
         for name, buffer in self.buffers():
@@ -80,14 +71,12 @@ class Gang:
     ranks: Ranks
     _models: Latest[GangModel] = field(default_factory=Latest)
 
-    def model(
-        self, arguments: Mapping[str, Any], training: Training, context: Context, weights: Tensors = NOTHING
-    ) -> GangModel:
+    def model(self, arguments: Mapping[str, Any], training: Training, context: Context, weights: Tensors) -> GangModel:
         """Made anew where anything differs from the last one. weights: whose frozen parameters it is to have.
 
         Cost: 0.5 s a GB of those that Task.model makes otherwise.
         """
-        frozen = {name.partition(".")[2]: tensor.clone() for name, tensor in others_frozen(weights).items()}
+        frozen = {name.partition(".")[2]: tensor for name, tensor in others_frozen(weights).items()}
 
         def make() -> GangModel:
             with seeded(context.run_seed, torch.device("cpu")):

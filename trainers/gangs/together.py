@@ -7,6 +7,7 @@ they share: `Context.room` gives all of them the same tensors.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from math import isfinite
 from typing import Any, TypeAlias
 
@@ -48,7 +49,7 @@ def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     """
     asked, training = msgspec.convert(params, Gradient), training_of(params)
     ranks = gang.ranks
-    model = gang.model(asked.model, training, context)
+    model = gang.model(asked.model, training, context, inputs["weights"])
     order = kept(context.order(asked.epoch), asked.batch_size, asked.drop_last)
     batch = block_of(order, asked.block, asked.batch_size)
     for scale in scales(asked):
@@ -79,7 +80,7 @@ def local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
     """
     asked, training = msgspec.convert(params, LocalSteps), training_of(params)
     ranks, weights = gang.ranks, _beginning(inputs, context, gang.ranks)
-    model = gang.model(asked.model, training, context)
+    model = gang.model(asked.model, training, context, inputs["weights"])
     shards = model.engine.shards
     if asked.scheduled is not None:
         set_options(shards.optimizer, context.scheduled(asked.scheduled, asked.optimizer))
@@ -119,7 +120,7 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     for split_ in asked.splits if asked.same_data else ():
         metrics |= context.likeness(split_)
     assert asked.model is not None, "a gang has one model"
-    model = gang.model(asked.model, training, context)
+    model = gang.model(asked.model, training, context, {})
     model.engine.model.train()
     ranks, block = gang.ranks, block_of(context.order(0), 0, asked.batch_size)
     with chance(context, ranks):
@@ -135,8 +136,8 @@ def sending(kind: Together) -> Together:
         inputs, lacked = here(inputs)
         outputs, metrics = kind(inputs, params, context, gang)
         if COMPRESSION in params and gang.ranks.rank == 0:
-            layout = gang.model(params["model"], training_of(params), context).layout
-            codec = make_codec(params[COMPRESSION]).fitted(lambda: layout.shapes)
+            model = partial(gang.model, params["model"], training_of(params), context, inputs["weights"])
+            codec = make_codec(params[COMPRESSION]).fitted(lambda: model().layout.shapes)
             outputs, metrics = compressed((outputs, metrics), "gradient", inputs, codec, own_room)
         return outputs, {**metrics, **lacked}
 

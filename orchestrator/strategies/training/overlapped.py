@@ -28,7 +28,7 @@ class OverlappedTraining(SyncTraining):
     Holds: the blocks of a way that was lost with its worker go out again.
     Exact: bits depend on who did how many steps, not on how long anything travelled. One worker, with an outer step of
         1, takes the steps that it takes without overlap.
-    Source: Shen et al. 2019, CoCoD-SGD, arXiv:1906.12043. Ours adds the outer optimizer, with its guess, and the quorum.
+    Source: Shen et al. 2019, CoCoD-SGD, arXiv:1906.12043. Ours adds the outer optimizer, its momentum and the quorum.
     """
 
     def tell(self, results: Sequence[Told]) -> Sequence[Row]:
