@@ -170,6 +170,8 @@ class SyncTraining:
         """In this round, of those who are free; from now on they have been."""
         state = self.state
         candidates: Iterable[str] = idle.free if state.published else idle.fresh
+        if self.settings.local or self.settings.compression:  # workers remember, so it matters who gets which block
+            candidates = sorted(candidates)
         trusted_first = sorted(candidates, key=state.suspects.__contains__)  # a block that failed goes to them
         found = dict.fromkeys(worker for worker in trusted_first if worker in idle.free and worker not in state.asked)
         state.asked |= found

@@ -130,3 +130,9 @@ def test_every_block_is_in_the_model_once_though_ways_are_lost_while_they_travel
 def test_a_worker_that_can_still_receive_has_diverged_all_the_same() -> None:
     with pytest.raises(RunFailed, match="every present worker returned NaN or Inf"):
         Run(slower=3, diverges=3)
+
+
+@pytest.mark.parametrize("remembered", [{"local_steps": STEPS}, {"local_steps": 1, "compression": "int4"}])
+def test_also_without_overlap_no_bit_depends_on_who_is_faster_where_all_are_waited_for(remembered: Any) -> None:
+    one, other = (Run(slower=slower, overlap=False, **remembered) for slower in (0.5, 2))
+    assert torch.equal(one.weights, other.weights)
