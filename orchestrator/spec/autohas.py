@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Literal
 
 from pydantic import Field
 
+from orchestrator.searching.architectures import searches_training
+from orchestrator.searching.basis import Category
 from orchestrator.spec.common import Section
 from orchestrator.spec.quorum import Quorum
 
@@ -72,6 +74,11 @@ class AutohasOptions(Section):
         le=1_000_000,
         description="steps of each architecture of an update on the shared weights, with the default optimizer",
     )
+    group_by: list[str] = Field(
+        default=[],
+        description="parameters of the model in the space, such as model.activation: only architectures that are alike "
+        "in these share weights",
+    )
     warm_up: int | None = Field(
         default=None,
         ge=0,
@@ -96,3 +103,9 @@ class AutohasOptions(Section):
     confident: float = Field(
         default=0.9, gt=0, le=1, description="stop where one configuration has more than this probability"
     )
+
+    def weights_for(self, decisions: Sequence[Category]) -> Literal["fresh", "young", "kept"]:
+        """Warm shared weights mislead where training is searched: a large learning rate first costs them accuracy."""
+        if self.weights != "auto":
+            return self.weights
+        return "fresh" if searches_training(decisions) else "kept"

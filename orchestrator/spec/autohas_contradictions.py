@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orchestrator.quorum import Need
+from orchestrator.searching.architectures import MODEL
+from orchestrator.searching.basis import basis
+from orchestrator.searching.declaration import read_space
 from orchestrator.spec.autohas import AutohasOptions
 from orchestrator.spec.problems import Complaint, Keys, complaint
 from orchestrator.spec.quorum import without
@@ -26,6 +29,25 @@ def autohas_contradictions(search: Search, options: AutohasOptions) -> Iterator[
             (*AUTOHAS, "cost"), "says of nothing how much it is to be. Give parameters, flops or latency_s."
         )
     yield from _quorum(search, options)
+    yield from _groups(search, options)
+
+
+def _groups(search: Search, options: AutohasOptions) -> Iterator[Complaint]:
+    if not options.group_by:
+        return
+    space, faults = read_space(search.space)
+    if faults:  # which are told
+        return
+    decisions = basis(space, options.values)
+    known = list(dict.fromkeys(one.name for one in decisions if one.name.startswith(MODEL)))
+    for number, name in enumerate(options.group_by):
+        if name not in known:
+            remedy = f"Use {' or '.join(known)}." if known else "Leave it out."
+            why = f"is {name!r}, which is no parameter of the model in search.space. {remedy}"
+            yield complaint((*AUTOHAS, "group_by", number), why, ("search", "space"))
+    if options.weights_for(decisions) == "fresh":
+        why = "says who shares weights, and here each candidate has fresh ones. Use weights: young or kept."
+        yield complaint((*AUTOHAS, "group_by"), why, (*AUTOHAS, "weights"))
 
 
 def _quorum(search: Search, options: AutohasOptions) -> Iterator[Complaint]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -67,6 +68,7 @@ class AutohasSettings:
     validation: samples of a candidate, >= 1, as many as there are at most.
     renew: updates, >= 1, after which young weights are made anew.
     share_steps: >= 1, of each architecture that an update tried, on the shared weights.
+    group_by: names of decisions; only architectures that are alike in these share weights.
     warm_up: rounds, >= 0, in which shared weights are trained and nothing is tried.
     confident: the updates end where the most likely configuration's probability is above it.
     late: whether a result that the quorum did not wait for counts in the next update.
@@ -84,6 +86,7 @@ class AutohasSettings:
     weights: Weights = "fresh"
     renew: int = 5
     share_steps: int = 1
+    group_by: tuple[str, ...] = ()
     warm_up: int = 0
     confident: float = 0.9
     late: bool = True
@@ -246,6 +249,10 @@ class Autohas:
     def _model(self, cell: Cell) -> dict[str, Json]:
         return self.settings.final.course.training.model_of(config_of(self.settings.decisions, cell))
 
+    def _group(self, cell: Cell) -> str:
+        config = config_of(self.settings.decisions, cell)
+        return json.dumps([config.get(name) for name in self.settings.group_by], sort_keys=True)
+
     def _random(self, purpose: str) -> Random:
         return Random(f"{self.settings.seed} autohas {purpose} {self._state.round} {self._state.attempts}")
 
@@ -269,6 +276,7 @@ class Autohas:
                 "start": start,
                 "count": count,
                 **({"costs": list(settings.targets)} if settings.targets else {}),
+                **({"group": self._group(cell)} if settings.group_by else {}),
             }
             works.append(self._work("candidate", inputs, params, WORKER, Counts.QUORUM))
             state.out[works[-1].id] = Trying(cell, self.policy.log_probability(cell))
@@ -287,6 +295,7 @@ class Autohas:
             "block": settings.steps,
             "steps": settings.share_steps,
             "models": [self._model(cell) for cell in state.drawn],
+            **({"groups": [self._group(cell) for cell in state.drawn]} if settings.group_by else {}),
             "first_models": [] if inputs else spanning(settings.decisions, settings.final.course.training),
         }
         return self._work("share", inputs, params, AGGREGATOR, Counts.REQUIRED)

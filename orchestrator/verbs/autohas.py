@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from orchestrator.core.protocols import Quorum
 from orchestrator.live.goal import Goal
 from orchestrator.results.finished import Finished, Pairs, Results
-from orchestrator.searching.architectures import searches_training
 from orchestrator.searching.basis import Category, basis
 from orchestrator.searching.declaration import read_space
 from orchestrator.searching.policy import PolicySettings
@@ -42,11 +41,7 @@ def _candidates(search: Search) -> int:
 
 
 def _weights(search: Search) -> Weights:
-    """Warm shared weights mislead where training is searched: any large learning rate costs them accuracy at first."""
-    chosen = _options(search).weights
-    if chosen != "auto":
-        return chosen
-    return "fresh" if searches_training(_decisions(search)) else "kept"
+    return _options(search).weights_for(_decisions(search))
 
 
 def _warm_up(search: Search) -> int:
@@ -81,6 +76,7 @@ def _strategy(spec: Spec) -> Autohas:
         weights=_weights(search),
         renew=options.renew,
         share_steps=options.share_steps,
+        group_by=tuple(options.group_by),
         warm_up=_warm_up(search),
         confident=options.confident,
         late=options.late,
@@ -115,7 +111,8 @@ def _describe(spec: Spec) -> str:
     search = section_of(spec)
     options = _options(search)
     tries = f"{options.updates} updates of {_candidates(search)} tries, {options.steps} steps each"
-    return f" ({tries}, weights {_weights(search)}, quorum {options.quorum})"
+    groups = f" for each {' and '.join(options.group_by)}" if options.group_by else ""
+    return f" ({tries}, weights {_weights(search)}{groups}, quorum {options.quorum})"
 
 
 def _results(finished: Finished) -> Results:

@@ -134,6 +134,7 @@ SEARCH: Options = {
         "cma_es",
         {"nsga2": {"population": 4}},
         {"autohas": {"updates": 6, "steps": 3}},
+        {"autohas": {"updates": 6, "steps": 3, "weights": "young", "group_by": ["model.width"]}},
         {"autohas": {"updates": 6, "steps": 3, "quorum": "dynamic", "cost": {"parameters": 1000}}},
     ],
     "objectives": [{"parameters": "min"}, {"seconds": "min"}],

@@ -13,7 +13,7 @@ from trainers.kinds.evaluate import validated
 from trainers.kinds.kind import Json, Outputs
 from trainers.models.flat import FlatModel
 from trainers.models.norms import settle_statistics
-from trainers.models.supernet import Outline, cut, grown
+from trainers.models.supernet import Outline, cut, grown, of_group
 from trainers.numbers.mean import squared_norm
 from trainers.numbers.tensors import Tensors
 from trainers.randomness import derive, seeded
@@ -31,7 +31,7 @@ class Candidate(msgspec.Struct, frozen=True):
 
     draw: number of the initial weights, of whatever input "shared" lacks, and of what dropout draws. So candidates of
     one update differ in nothing but their configuration. batch_size, clip_norm, metric, drop_last: see Trial.
-    costs: that the metrics have, by name; see `costs_of`.
+    costs: that the metrics have, by name; see `costs_of`. group: whose shared weights it begins with.
     optimizer, model: see Init.
     """
 
@@ -48,6 +48,7 @@ class Candidate(msgspec.Struct, frozen=True):
     metric: str | None = None
     drop_last: bool = False
     costs: tuple[str, ...] = ()
+    group: str = ""
 
 
 def candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -87,5 +88,5 @@ def _weights(asked: Candidate, inputs: Mapping[str, Tensors], own: Context) -> T
     weights = model.weights()
     own.require_keepable(asked.model, weights)
     if "shared" in inputs:
-        return {**weights, PARAMETERS: cut(grown(inputs["shared"], model), Outline.of(model))}
+        return {**weights, PARAMETERS: cut(grown(of_group(inputs["shared"], asked.group), model), Outline.of(model))}
     return weights

@@ -9,7 +9,7 @@ import msgspec
 from torch import Tensor
 
 from trainers.kinds.kind import Json, Outputs
-from trainers.models.supernet import Outline, cut, grown, scatter
+from trainers.models.supernet import Outline, cut, grown, of_group, scatter, with_group
 from trainers.numbers.tensors import Tensors
 from trainers.randomness import derive
 from trainers.training.context import Context
@@ -22,7 +22,7 @@ class Share(msgspec.Struct, frozen=True):
 
     models: arguments of the task's model(), those that were drawn. first_models: of architectures that new weights have
     room for from the start, at least one where input "shared" is missing. draw: number of the initial weights.
-    batch_size, clip_norm, drop_last: see Trial.
+    batch_size, clip_norm, drop_last: see Trial. groups: of each model, whose weights it trains; None: all share.
     """
 
     draw: int
@@ -35,6 +35,7 @@ class Share(msgspec.Struct, frozen=True):
     optimizer: dict[str, Any]
     clip_norm: float | None
     drop_last: bool = False
+    groups: list[str] | None = None
 
 
 def share(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -54,25 +55,29 @@ def share(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Co
     shared = inputs["shared"] if "shared" in inputs else _made(asked, context)
     course = Course(asked.epoch, asked.block, asked.batch_size, asked.steps, asked.drop_last)
     rule = Rule(asked.optimizer, asked.clip_norm)
-    parts, losses, steps = [], [], 0
-    for arguments in asked.models:
+    parts: dict[str, list[tuple[Outline, Tensor]]] = {}
+    losses, steps = [], 0
+    for arguments, group in zip(asked.models, asked.groups or [""] * len(asked.models), strict=True):
         model = context.new_model(arguments)
-        shared = grown(shared, model)
+        own = grown(of_group(shared, group), model)
+        shared = with_group(shared, group, own)
         outline = Outline.of(model)
-        model.load({**model.weights(), PARAMETERS: cut(shared, outline)})
+        model.load({**model.weights(), PARAMETERS: cut(own, outline)})
         with context.randomness():
             taken = take_steps(model, rule, course, context)
         steps += taken.steps
         flat = model.weights()[PARAMETERS]
         if taken.finite and bool(flat.isfinite().all()):
-            parts.append((outline, flat))
+            parts.setdefault(group, []).append((outline, flat))
             losses.append(taken.loss)
+    for group, trained in parts.items():
+        shared = with_group(shared, group, scatter(of_group(shared, group), trained))
     metrics = {
-        "used": float(len(parts)),
+        "used": float(len(losses)),
         "steps": float(steps),
         **({"loss": sum(losses) / len(losses)} if losses and asked.steps else {}),
     }
-    return {"shared": scatter(shared, parts)}, metrics
+    return {"shared": shared}, metrics
 
 
 def _made(asked: Share, context: Context) -> Tensors:

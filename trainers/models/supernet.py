@@ -3,6 +3,8 @@
 The value that travels, "shared": a tensor for each parameter that any architecture has, in the largest shape. So sliced
 linear and convolution layers, depth that is skipped and blocks to choose from follow from ordinary modules: an
 architecture that lacks a parameter does not touch it, and layers of one name that are not alike have one each.
+Where architectures share in groups, it has such tensors for each group that has trained, "<group>|<name>", beside those
+that all begin with.
 """
 
 from __future__ import annotations
@@ -110,6 +112,20 @@ def scatter(shared: Tensors, parts: Sequence[tuple[Outline, Tensor]]) -> Tensors
         name: torch.where(users[name] > 0, rounded(sums[name] / users[name], tensor.dtype), tensor)
         for name, tensor in shared.items()
     }
+
+
+def of_group(shared: Tensors, group: str) -> Tensors:
+    """What the architectures of this group share: at first what all do, whose group is ""."""
+    groups: dict[str, dict[str, Tensor]] = {"": {}}
+    for key, tensor in shared.items():
+        whose, _, name = key.rpartition("|")
+        groups.setdefault(whose, {})[name] = tensor
+    return groups.get(group, groups[""])
+
+
+def with_group(shared: Tensors, group: str, own: Tensors) -> Tensors:
+    """The value in which this group has these tensors."""
+    return {**shared, **{f"{group}|{name}" if group else name: tensor for name, tensor in own.items()}}
 
 
 def _key(piece: Piece, owner: nn.Module | None) -> str:

@@ -13,6 +13,7 @@ from orchestrator.verbs import verb_of
 from tests.unit.spec.test_search_sentences import GOOD, problems
 
 AT = "search.method.autohas"
+WIDTHS = {"space": {"model.width": {"choice": [8, 16]}}}
 
 SENTENCES: list[tuple[dict[str, Any], dict[str, Any], str]] = [
     ({}, {"confirm": None}, "search.confirm is null, but autohas has no trained trial to hand over. Leave it out"),
@@ -23,6 +24,8 @@ SENTENCES: list[tuple[dict[str, Any], dict[str, Any], str]] = [
     ({"candidates": 1}, {}, f"{AT}.candidates: 1 is not a whole number >= 2 or null."),
     ({"floor": 1.0}, {}, f"{AT}.floor: 1.0 is not a number >= 0 and < 1."),
     ({"cost": {}}, {}, f"{AT}.cost says of nothing how much it is to be. Give parameters, flops or latency_s."),
+    ({"group_by": ["width"]}, WIDTHS, f"{AT}.group_by.0 is 'width', which is no parameter of the model in search.sp"),
+    ({"group_by": ["model.width"], "weights": "fresh"}, WIDTHS, f"{AT}.group_by says who shares weights, and here"),
     ({"weights": "warm"}, {}, f"{AT}.weights: 'warm' is not one of auto, fresh, young, kept"),
 ]
 

@@ -331,3 +331,13 @@ def test_a_reward_is_the_figure_at_the_wanted_cost_and_loses_as_much_for_none_as
 
     played = play(fresh(updates=1, targets={name: 100}, weight=0.2), kinds={"candidate": candidate})
     assert played.rows[0].metrics["reward"] == pytest.approx(1 - (0 + 0.2 + 0.2 + 0.1) / 4)
+
+
+def test_candidates_begin_with_the_weights_that_their_own_group_has_trained() -> None:
+    played = play(Autohas(replace(strategy("kept", late=True).settings, group_by=("model.depth",))))
+    params: Any = [work.params for work in played.asked]
+    tried = [(one["model"], one["group"]) for one in params if "group" in one]
+    trained = [pair for one in params if "groups" in one for pair in zip(one["models"], one["groups"], strict=True)]
+    assert len(tried) == len(played.of("candidate"))
+    assert len(trained) > len(tried) > 0
+    assert all(group == f"[{model['depth']}]" for model, group in (*tried, *trained))

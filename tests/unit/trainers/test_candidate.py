@@ -165,3 +165,19 @@ def test_it_says_what_its_model_costs_where_that_is_asked_and_learns_the_same() 
     assert metrics.pop("flops") == 2 * (64 * 31 + 31 * 10)
     assert metrics.pop("latency_s") > 0
     assert metrics == candidate(context, model={"architecture": "mlp"})
+
+
+def test_a_group_has_the_weights_that_it_would_have_if_there_were_no_others(shared: Tensors) -> None:
+    context = Context(Searched(), seed=3)
+
+    def trained_twice(models: list[Any], **more: Any) -> Tensors:
+        value = shared
+        for _ in range(2):
+            value = run_kind("share", {"shared": value}, {**SHARE, "models": models, **more}, context)[0]["shared"]
+        return value
+
+    grouped = trained_twice([EVERY[0], EVERY[1], LARGEST], groups=["a", "b|c", "a"])
+    alone = {"a": trained_twice([EVERY[0], LARGEST]), "b|c": trained_twice([EVERY[1]]), "never drawn": shared}
+    found = [candidate(context, grouped, model=LARGEST, steps=1, group=group) for group in alone]
+    assert found == [candidate(context, own, model=LARGEST, steps=1) for own in alone.values()]
+    assert len({metrics["validation_loss"] for metrics in found}) == len(alone)
