@@ -13,6 +13,7 @@ from orchestrator.journal.records import Ended
 from orchestrator.models.streamed import digest_of, plan_of
 from orchestrator.outcome.outcome import Replayed
 from orchestrator.outcome.outcome_file import load_outcome
+from orchestrator.replay.other_data import changed_splits
 from orchestrator.replay.recorded_run import read_run, require_folders
 from orchestrator.replay.replay import Comparison, vouched
 from orchestrator.replay.stages import runs_of
@@ -53,10 +54,13 @@ def replay(folder: Path) -> Replayed:
     comparison.run(vouched(journal.records(), values))
     model = core.strategy.model
     weights_sha256 = unmade = ""
+    splits: Sequence[str] = ()
     with where_it_began(started):
         try:
             if model is not None:
-                comparison.lineage.rebuild([model.weights], values, Local(spec, started.paths).execute(values))
+                local = Local(spec, started.paths)
+                splits = changed_splits(core, local)
+                comparison.lineage.rebuild([model.weights], values, local.execute(values))
                 weights_sha256 = fingerprint(values.get(model.weights))
         except (Exception, SystemExit) as error:  # the task may want what is not here, such as its data
             unmade = str(error) if isinstance(error, RipienoError) else told(error)
@@ -72,7 +76,7 @@ def replay(folder: Path) -> Replayed:
         ended=ended is not None,
         unmade=unmade,
         exact=spec.deterministic == "strict",
-        needs=tuple(_needs(comparison.codes, files_changed)),
+        needs=tuple(_needs(comparison.codes, files_changed, splits)),
     )
 
 
@@ -110,9 +114,11 @@ def replay_all(folder: Path) -> Replayed:
     )
 
 
-def _needs(codes: Sequence[Code], files_changed: Sequence[str]) -> Iterator[str]:
+def _needs(codes: Sequence[Code], files_changed: Sequence[str], splits: Sequence[str]) -> Iterator[str]:
     """What is not as it was when the run was written, and may be why it does not come out the same."""
     if (written := list(dict.fromkeys(codes))) != [this_code()]:
         yield f"{' and then '.join(map(str, written))}; this is {this_code()}"
     if files_changed:
         yield f"the task as it was: since then {', '.join(files_changed)} changed"
+    if splits:
+        yield f"the data as they were: since then the {' and '.join(splits)} samples changed"

@@ -13,6 +13,7 @@ from orchestrator.journal.code import this_code
 from orchestrator.journal.records import Ended
 from orchestrator.journal.snapshots import Point
 from orchestrator.pools.execute import WorkFailed
+from orchestrator.replay.other_data import changed_splits
 from orchestrator.replay.replay import require_same_decisions, restore, vouched
 from orchestrator.running.open_run import OpenRun
 from orchestrator.running.record import end_journal, this_machine
@@ -23,6 +24,7 @@ from trainers import changed
 
 FORGOTTEN = "figures that its journal has let go of (keep_journal: since_snapshot)"
 SAME_SO_FAR = "all that was decided comes out the same; what is computed from here on may differ in bits"
+OTHER_DATA = "the run goes on with the samples that are there now, and a replay may not give its weights"
 
 _log = structlog.get_logger()
 
@@ -44,17 +46,19 @@ def restored(run: OpenRun, tracker: Tracker | None) -> Core:
 
 def _from(run: OpenRun, points: Sequence[Point], tracker: Tracker | None) -> Core:
     """From the first of these points, the newest."""
-    point, core = points[0], core_of(run.spec)
+    point, core, local = points[0], core_of(run.spec), run.local()
     if tracker:
         _remind(run, points, tracker)
     run.values.vouch({**run.started.given, **point.checksums})
     try:
         records = vouched(run.journal.records(point.since), run.values)
         lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
+        if splits := changed_splits(core, local):
+            _log.warning("data_changed", splits=", ".join(splits), so=OTHER_DATA)
         run.shared.remove(set(run.shared.names()) - held(core))  # of a killed engine: what is not held is made anew
         if lost := sum(ref not in run.values for ref in held(core)):
             _log.info("values_are_made_again", values=lost, because="the engine that had them is gone")
-        lineage.rebuild(held(core), run.values, run.local().execute(run.values))
+        lineage.rebuild(held(core), run.values, local.execute(run.values))
     except RunFailed as failed:  # it was killed before it could say so
         end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
         raise

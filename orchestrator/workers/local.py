@@ -95,6 +95,11 @@ class Local:
         return self._context.samples(split)
 
     @as_guest()
+    def likeness(self, split: Split) -> Mapping[str, float]:
+        """See `Context.likeness`."""
+        return self._context.likeness(split)
+
+    @as_guest()
     def parameters(self) -> int:
         """Of the model, as a number."""
         return self._context.model(self._spec.section.some_model()).layout.parameters

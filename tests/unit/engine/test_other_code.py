@@ -165,3 +165,34 @@ def test_a_task_that_changed_meanwhile_is_told_with_its_files(project: Path) -> 
         resume(run.folder, open_pool=inline)
     assert [line["files"] for line in told if line["event"] == "task_changed"] == ["helper.py"]
     assert replay(run.folder).needs == ("the task as it was: since then helper.py changed",)
+
+
+FROM_A_FILE = """
+from pathlib import Path
+from torch.utils.data import Subset
+from tests.support.digits_task import Digits as Base
+
+class Digits(Base):
+    def data(self, split):
+        rows = [int(row) for row in Path("rows").read_text().split()]
+        return Subset(super().data(split), rows) if split == "train" else super().data(split)
+"""
+
+
+@pytest.mark.parametrize(
+    ("rows", "splits"),
+    [(range(1000), []), (range(1100), ["train"]), (range(1000)[::-1], ["train"]), (range(1, 1001), ["train"])],
+    ids=["the same", "more", "in another order", "others"],
+)
+def test_data_that_changed_meanwhile_are_told_by_replay_and_resume(
+    project: Path, rows: range, splits: list[str]
+) -> None:
+    (project / "own_task.py").write_text(FROM_A_FILE)
+    (project / "rows").write_text(" ".join(map(str, range(1000))))
+    spec, stop = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"}), StopAfter(20)
+    run = start(spec, open_pool=inline, observers=[stop], stop=stop)
+    (project / "rows").write_text(" ".join(map(str, rows)))
+    assert [need.split()[-3] for need in replay(run.folder).needs] == splits
+    with capture_logs() as told:
+        assert resume(run.folder, open_pool=inline).outcome == "done"
+    assert [line["splits"] for line in told if line["event"] == "data_changed"] == splits
