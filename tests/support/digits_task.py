@@ -44,6 +44,17 @@ class Digits(Task):
         return TensorDataset(digits[:, :-1] / 16, digits[:, -1].long())
 
 
+class MotleyDigits(Digits):
+    """With what a perceptron lacks: statistics, a counter, chance, a tied layer, and a parameter that is never used."""
+
+    def model(self, width: int = 32) -> nn.Module:
+        twice = nn.Linear(width, width)
+        layers = (nn.Linear(64, width), nn.BatchNorm1d(width), twice, nn.ReLU(), nn.Dropout(0.1), twice)
+        model = nn.Sequential(*layers, nn.Linear(width, 10))
+        model.unused = nn.Parameter(tensor([1.0]))
+        return model
+
+
 class PacedDigits(Digits):
     """A batch takes BATCH_S longer for as long as the file is there that the environment names in PACED_WHILE."""
 

@@ -8,8 +8,12 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeAlias
 
+from safetensors.torch import save_model
+from torch import nn
+
 from orchestrator.gate import check
 from orchestrator.spec import Spec, SpecInvalid
+from tests.support.digits_task import Digits, MotleyDigits
 from tests.support.sites import authority
 
 Options: TypeAlias = Mapping[str, Sequence[Any]]
@@ -189,9 +193,9 @@ ANY: Options = {
 }
 ELSEWHERE = {
     *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # said of every spec here
-    *("start", "start_from", "continues", "registered_as", "sources", "base"),  # other runs, and MLflow
+    *("start_from", "continues", "registered_as", "sources", "base"),  # other runs, and MLflow
     *("trainer", "budget_gpu_s"),  # other processes, GPUs
-    *("secure_aggregation", "overlap"),  # see SECURE, OVERLAP
+    *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP, `_started`
 }
 """Keys that have no place here."""
 
@@ -203,9 +207,20 @@ def drawn_spec(draw: Random, state: Path) -> Spec:
     """One that passes the gate, of any verb, with simulated clients or sites."""
     authority(state / "certificates", *SITES)
     kind, options = draw.choice(KINDS), draw.randint(1, MOST)  # first: some pass more seldom than others
+    task, started = draw.choice((Digits, MotleyDigits)), kind != "merge" and draw.random() < 1 / 3
     while True:
+        given: dict[str, Any] = {"task": f"{task.__module__}:{task.__name__}", **_given(draw, state, kind, options)}
+        if started:
+            section = given.get(kind) or given["federate"]
+            section |= _started(draw, task().model(**section.get("model", {})), state / "start.safetensors")
         with suppress(SpecInvalid):
-            return check(_given(draw, state, kind, options))
+            return check(given)
+
+
+def _started(draw: Random, model: nn.Module, file: Path) -> Mapping[str, Any]:
+    """A fine-tuning: what is frozen is then not as the task makes it."""
+    save_model(model, str(file))
+    return {"start": str(file), "frozen": draw.choice(([], ["0.*"], ["0.*"]))}
 
 
 def _given(draw: Random, state: Path, kind: str, options: int) -> Mapping[str, Any]:
@@ -220,7 +235,6 @@ def _given(draw: Random, state: Path, kind: str, options: int) -> Mapping[str, A
     }
     served = {"sites": list(SITES), "certificates": str(state / "certificates"), "address": "127.0.0.1:1"}
     return {
-        "task": "tests.support.digits_task:Digits",
         "federate" if kind == "sites" else kind: sections[kind],
         **({"serve": served} if kind == "sites" else {}),
         "state": str(state),
