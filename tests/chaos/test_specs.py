@@ -3,32 +3,48 @@ that it has to leave, and its journal gives its bits. `make soak` has others, an
 
 from __future__ import annotations
 
+import json
 import os
+from dataclasses import asdict
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from cluster.zygote import ZYGOTE
 from orchestrator.pools.virtual import Faults
 from orchestrator.replay.verify import replay
 from orchestrator.running.lifecycle import resume, start
-from orchestrator.spec import Federate, Merge, Search
+from orchestrator.spec import Federate, Merge, Search, Spec
 from orchestrator.spec.common import VerbSection
 from orchestrator.spec.train import Train
 from tests.support.drawn_specs import ELSEWHERE, FEDERATE, MERGE, SEARCH, TRAIN, Options, drawn_spec
 from tests.support.runs import StopAfter, virtual
+from tests.support.warm import warm
 
 SOAK = os.environ.get("SOAK", "")
 RUNS = 100 if SOAK else 10
 FIRST = int(SOAK) % 1_000_000 * RUNS if SOAK else 0
+TRAINERS = ("ddp", "fsdp", *({"deepspeed": {"stage": stage}} for stage in (1, 2, 3)))
 FAULTS = (None, Faults(crash=0.005, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1))
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS))
 def test_options_that_pass_the_gate_together_run_together(seed: int, tmp_path: Path) -> None:
     draw = Random(f"spec {seed}")
-    spec, stop = drawn_spec(draw, tmp_path), StopAfter(draw.randint(3, 60))
-    pool = virtual(draw.choice(FAULTS))
+    require_a_sound_run(drawn_spec(draw, tmp_path), draw)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS // 2))
+def test_so_they_do_on_workers_of_several_processes(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ZYGOTE, json.dumps(asdict(warm())))
+    draw = Random(f"gang {seed}")
+    require_a_sound_run(drawn_spec(draw, tmp_path, TRAINERS[seed % len(TRAINERS)]), draw)
+
+
+def require_a_sound_run(spec: Spec, draw: Random) -> None:
+    stop, pool = StopAfter(draw.randint(3, 60)), virtual(draw.choice(FAULTS))
     outcome = start(spec, open_pool=pool, observers=[stop], stop=stop)
     if outcome.outcome == "interrupted":
         outcome = resume(outcome.folder, open_pool=pool)

@@ -7,9 +7,10 @@ from collections import Counter
 
 from orchestrator.core import Core
 from orchestrator.core.placement import PINNED
-from orchestrator.core.records import NOTHING, PREPARE, WORKER, Actions, Counts, Wake
+from orchestrator.core.records import GIVEN, NOTHING, PREPARE, WORKER, Actions, Counts, Result, Wake
 from orchestrator.core.state import State
 from orchestrator.journal.snapshots import from_json, to_json
+from orchestrator.values.needed import held
 
 
 class CheckedCore(Core):
@@ -18,6 +19,17 @@ class CheckedCore(Core):
         require_members(self.state)
         require_slots(self.state)
         require_rounds(self.state)
+        return actions
+
+
+class CheckedValues(CheckedCore):
+    """And of the values that a whole strategy holds: what a work has made and nobody held is not wanted again."""
+
+    def handle(self, wake: Wake) -> Actions:
+        before = held(self)
+        actions = super().handle(wake)
+        came = {ref for event in wake.events if isinstance(event, Result) for ref in event.outputs.values()}
+        assert not {ref for ref in held(self) - before - came if not ref.startswith(GIVEN)}
         return actions
 
 

@@ -194,7 +194,7 @@ ANY: Options = {
 ELSEWHERE = {
     *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # said of every spec here
     *("start_from", "continues", "registered_as", "sources", "base"),  # other runs, and MLflow
-    *("trainer", "budget_gpu_s"),  # other processes, GPUs
+    *("trainer", "budget_gpu_s"),  # the caller's, and GPUs
     *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP, `_started`
 }
 """Keys that have no place here."""
@@ -203,15 +203,18 @@ KINDS = ("train", "federate", "sites", "search", "merge")
 MOST = 5  # options that are not the usual ones
 
 
-def drawn_spec(draw: Random, state: Path) -> Spec:
-    """One that passes the gate, of any verb, with simulated clients or sites."""
+def drawn_spec(draw: Random, state: Path, trainer: Any = None) -> Spec:
+    """One that passes the gate, of any verb that can have this trainer, with simulated clients or sites."""
     authority(state / "certificates", *SITES)
-    kind, options = draw.choice(KINDS), draw.randint(1, MOST)  # first: some pass more seldom than others
+    kinds = ("train", "train", "search") if trainer else KINDS
+    kind, options = draw.choice(kinds), draw.randint(1, MOST)  # first: some pass more seldom than others
     task, started = draw.choice((Digits, MotleyDigits)), kind != "merge" and draw.random() < 1 / 3
     while True:
         given: dict[str, Any] = {"task": f"{task.__module__}:{task.__name__}", **_given(draw, state, kind, options)}
+        section = given.get(kind) or given["federate"]
+        if trainer:
+            section["trainer"], given["resources"] = trainer, {"per_worker": {"cpu": 2}}
         if started:
-            section = given.get(kind) or given["federate"]
             section |= _started(draw, task().model(**section.get("model", {})), state / "start.safetensors")
         with suppress(SpecInvalid):
             return check(given)

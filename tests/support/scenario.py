@@ -30,7 +30,7 @@ from orchestrator.running.driver import Engine, reconcile
 from orchestrator.values.memory import MemoryValues
 from orchestrator.values.needed import held
 from orchestrator.values.persisted import MemoryFiles, Persisted
-from tests.support.checked_core import CheckedCore
+from tests.support.checked_core import CheckedValues
 from tests.support.toys.case import Case, execute
 from trainers import fingerprint
 
@@ -85,7 +85,7 @@ class World:
 
     def core(self) -> Core:
         strategy, quorum = self.case.strategy(), self.case.quorum()
-        return CheckedCore(strategy, quorum, seed=self.seed, patience_s=30.0, preparation=PREPARATION)
+        return CheckedValues(strategy, quorum, seed=self.seed, patience_s=30.0, preparation=PREPARATION)
 
     def execute(self) -> Execute:
         assert self.values is not None

@@ -33,7 +33,7 @@ class Phase(StrEnum):
 
 class Gradient(Struct):
     """One that the quorum counted; weight: >= 0, how much, as a rule its samples. norm2: ‖g‖² before clipping. steps:
-    that its worker took, each with a block of data. reach, inner: of local steps, else 0 and NONE."""
+    that its worker took, each with a block of data. reach: of local steps, else 0."""
 
     work_id: int
     worker: str
@@ -44,7 +44,6 @@ class Gradient(Struct):
     norm2: float
     steps: int = 1
     reach: float = 0.0
-    inner: Ref = NONE
     scale: float = 1.0  # of the loss, that was used
 
 
@@ -169,8 +168,7 @@ class State(Struct):
             self.best.weights,
         }
         held.update(self.kept, self.inner.values(), self.residuals.values(), self.checkpoints.values())
-        for gradient in (*self.gradients, *self.ahead.ways):
-            held.update((gradient.ref, gradient.inner))
+        held.update(gradient.ref for gradient in (*self.gradients, *self.ahead.ways))
         if self.evaluation is not None:
             held.update(self.evaluation.refs())
         if self.final is not None:

@@ -285,13 +285,12 @@ class SyncTraining:
                 metrics["norm2"],
                 int(metrics.get(STEPS, 1)),
                 metrics.get("reach", 0.0),
-                outputs.get("inner", NONE),
                 metrics.get("loss_scale", state.scale.scale),
             )
             gradients.append(gradient)
             state.suspects.pop(gradient.worker, None)
-            if gradient.inner:
-                state.inner[gradient.worker] = gradient.inner
+            if "inner" in outputs:
+                state.inner[gradient.worker] = outputs["inner"]
         return gradients
 
     def _came(self, told: Told) -> None:
