@@ -20,6 +20,7 @@ from orchestrator.spec.models import Spec
 from orchestrator.spec.problems import Complaint, Keys, complaint, dotted
 from orchestrator.spec.search_contradictions import suits
 from orchestrator.spec.stages import foreseen
+from orchestrator.spec.trainer import ranks_of
 from orchestrator.strategies.chains import COSTS, SECONDS
 from orchestrator.strategies.merging import BY_DATA
 from orchestrator.words import did_you_mean
@@ -129,7 +130,7 @@ def _told(place: _Place, wanted: Rehearsal, finding: Finding) -> Complaint:
             return Complaint((keys, place.at("model"), place.task), f"{dotted(keys)}: {finding.problem}.")
         case About.OPTIMIZER:
             keys = (*place.prefix, *wanted.optimizers[finding.optimizer], "name")
-        case About.PREDICTIONS | About.NEGATIVE_FLIPS | About.TOGETHER:
+        case About.PREDICTIONS | About.NEGATIVE_FLIPS | About.TOGETHER | About.TRAINER:
             keys = place.at(finding.about)
             return Complaint((keys, place.task), f"{dotted(keys)}: {finding.problem}.")
     return Complaint((keys, place.at("model"), place.task), f"{dotted(keys)}: {finding.problem}.")
@@ -145,6 +146,11 @@ def _holds(spec: Spec, finding: Finding, part: Part) -> bool:
 def _elsewhere(spec: Spec, finding: Finding) -> bool:
     """Whether it may be so on this machine only: what was raised without a GPU may not be raised on one."""
     return finding.raised and spec.resources.per_worker.gpu > 0
+
+
+def _of_several(spec: Spec) -> Mapping[str, Any] | None:
+    """What a worker trains with, if it is several processes."""
+    return spec.trainer.settings if spec.trainer is not None and ranks_of(spec.resources.per_worker) > 1 else None
 
 
 def _train(spec: Spec) -> Rehearsal:
@@ -164,6 +170,7 @@ def _train(spec: Spec) -> Rehearsal:
         precision=train.precision,
         parted=not train.steps_itself,
         offloaded=0 if train.trainer is None else train.trainer.offloaded,
+        trainer=_of_several(spec),
         optimizers={name: optimizer.settings for name, optimizer in optimizers.items()},
     )
     return Rehearsal(part, {name: ("train", name) for name in optimizers}, metrics)
@@ -200,6 +207,7 @@ def _search(spec: Spec) -> Rehearsal:
         learnt=(Split.TRAIN,),
         batch_size=search.batch_size,
         offloaded=0 if search.trainer is None else search.trainer.offloaded,
+        trainer=_of_several(spec),
         optimizers={"optimizer": search.optimizer.settings},
     )
     space, faults = read_space(search.space)

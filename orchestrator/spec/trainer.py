@@ -37,7 +37,7 @@ class Trainer(OneOf):
 
     @property
     def settings(self) -> dict[str, Any]:
-        """As `trainers.gangs.engine.Training` has them."""
+        """As `trainers.gangs.training.Training` has them."""
         return {"engine": self.name, "options": self.options.model_dump()}
 
     @property

@@ -93,7 +93,7 @@ def _on_plateau(train: Train) -> OnPlateau | None:
 
 
 def _trainer(spec: Spec) -> dict[str, Json] | None:
-    """As `trainers.gangs.engine.Training` has it."""
+    """As `trainers.gangs.training.Training` has it."""
     train = _section(spec)
     if train.trainer is None:
         return None

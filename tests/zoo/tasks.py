@@ -2,18 +2,40 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import TensorDataset
 
-from tests.zoo.animal import Animal, Cage
-from tests.zoo.families import frozen, objectives, own_state, parametrised, vision
+from tests.zoo.animal import SAMPLES, Animal, Cage
+from trainers import Split, Task
+
+FAMILIES = ("vision", "sequences", "frozen", "parametrised", "objectives", "own_state", "language")
 
 
 def named(name: str) -> Animal:
-    families: Any = (frozen, objectives, own_state, parametrised, vision)
+    families = (import_module(f"tests.zoo.families.{family}") for family in FAMILIES)
     return next(animal for family in families for animal in family.ANIMALS if animal.name == name)
+
+
+class Zoo(Task):
+    """Whichever animal `model` is asked for; a sample is the number of one of its own."""
+
+    def model(self, animal: str = "") -> nn.Module:
+        self._cage = Cage(named(animal))
+        return self._cage.model()
+
+    def data(self, split: Split) -> TensorDataset:
+        return TensorDataset(torch.arange(SAMPLES))
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        samples = self._cage.data(Split.TRAIN)
+        return self._cage.loss(model, self._cage.collate([samples[number] for number in batch[0]]))
+
+    def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
+        return {"loss": self.loss(model, batch).item()}
 
 
 class Caged(Cage):

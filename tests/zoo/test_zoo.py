@@ -27,12 +27,12 @@ from tests.zoo.comparison import (
     through_a_file,
     validation_loss,
 )
+from tests.zoo.tasks import FAMILIES
 from trainers import Context, Split, Tensors, fingerprint, make_deterministic
 from trainers.errors import ModelChanged, ModelUnsupported
 from trainers.numbers.tensors import same_bits
 from trainers.rehearsal import Part, rehearse
 
-FAMILIES = ("vision", "sequences", "frozen", "parametrised", "objectives", "own_state", "language")
 ANIMALS: list[Animal] = [
     animal for family in FAMILIES for animal in import_module(f"tests.zoo.families.{family}").ANIMALS
 ]

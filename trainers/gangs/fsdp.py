@@ -2,33 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from trainers.gangs.delivery import Delivery, Owner, Range
-from trainers.gangs.engine import Engine, Training
+from trainers.gangs.engine import Engine
 from trainers.gangs.optimizer import optimizer_of
 from trainers.gangs.plain import Plain
 from trainers.gangs.ranks import Ranks
 from trainers.gangs.shards import Shards, starts
+from trainers.gangs.training import Training
+from trainers.gangs.whole import Whole, blocks_of
 from trainers.weights.layout import Layout, Piece
 
 
-def fsdp(module: nn.Module, layout: Layout, training: Training, ranks: Ranks) -> Engine:
+def fsdp(module: Whole, layout: Layout, training: Training, ranks: Ranks) -> Engine:
     """layout: of the module, as long as it is whole.
 
     Source: Zhao et al. 2023, PyTorch FSDP, arXiv:2304.11277; `torch.distributed.fsdp.fully_shard`.
     """
     mesh = init_device_mesh(ranks.device.type, (ranks.size,))
     module.to(ranks.device)
-    for block in _blocks(module):
+    for block in blocks_of(module):
         fully_shard(block, mesh=mesh)
-    fully_shard(module, mesh=mesh)
-    named = dict(module.named_parameters())
-    trained = [named[piece.name] for piece in layout.pieces]
+    fully_shard(module, mesh=mesh).set_reduce_scatter_unused_params(True)
+    trained = module.trained()
     owners = (
         Owner(parameter, (_rows(piece, start, ranks),))
         for parameter, piece, start in zip(trained, layout.pieces, starts(layout.pieces), strict=True)
@@ -45,15 +43,9 @@ def fsdp(module: nn.Module, layout: Layout, training: Training, ranks: Ranks) ->
     return Plain(module, shards, training, ranks.device)
 
 
-def _blocks(module: nn.Module) -> Iterator[nn.Module]:
-    """What is whole at a time: the modules of each ModuleList that is in no other."""
-    for child in module.children():
-        yield from child if isinstance(child, nn.ModuleList) else _blocks(child)
-
-
 def _rows(piece: Piece, start: int, ranks: Ranks) -> Range:
     """Those of this rank: as torch.chunk parts the first dimension."""
-    rows = piece.shape[0]
+    rows = piece.shape[0] if piece.shape else 1
     each, row = -(-rows // ranks.size), piece.size // max(rows, 1)
     first = min(ranks.rank * each, rows)
     return Range(start + first * row, 0, (min(first + each, rows) - first) * row)

@@ -9,19 +9,23 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainers.errors import ModelUnsupported
 from trainers.gangs.ddp import ddp
-from trainers.gangs.engine import Engine, Training
+from trainers.gangs.engine import Engine
 from trainers.gangs.fsdp import fsdp
+from trainers.gangs.lockstep import Lockstep
 from trainers.gangs.ranks import Ranks
+from trainers.gangs.training import Training
+from trainers.gangs.whole import Whole
 from trainers.gangs.zero import deepspeed
 from trainers.models.building import build_model
 from trainers.numbers.tensors import Tensors, fingerprint
 from trainers.randomness import seeded
 from trainers.training.context import Context, Latest
 from trainers.weights.layout import BUFFER, PARAMETERS, Layout, others_frozen
-from trainers.weights.places import places_of
+from trainers.weights.places import EXTRA, places_of
 
-ENGINES: Mapping[str, Callable[[nn.Module, Layout, Training, Ranks], Engine]] = {
+ENGINES: Mapping[str, Callable[[Whole, Layout, Training, Ranks], Engine]] = {
     "ddp": ddp,
     "deepspeed": deepspeed,
     "fsdp": fsdp,
@@ -32,7 +36,7 @@ class GangModel:
     """A module in all ranks. Every method is called in all of them, or in none.
 
     layout: of the whole, as a plain worker has it, so that weights come and go as they do there.
-    module: for passes that nothing is learnt from, in its own precision, whatever the engine trains in.
+    module: as the task has made it. whole: for passes that nothing is learnt from, in the module's own precision.
     frozen: numbers that its frozen parameters have in place of those that Task.model gives them.
     Raises:
         ModelUnsupported: see `Layout.of`. OptimizerInvalid.
@@ -41,8 +45,10 @@ class GangModel:
     def __init__(self, module: nn.Module, training: Training, ranks: Ranks, frozen: Tensors) -> None:
         self.layout, self.module = Layout.of(module), module
         module.load_state_dict(frozen, strict=False)
-        self.engine = ENGINES[training.engine](module, self.layout, training, ranks)
         self._places = {place.name: place for place in places_of(module)}
+        self.whole, self._ranks = Whole(module, self.layout), ranks
+        self._lockstep = Lockstep(self.whole, training)
+        self.engine = ENGINES[training.engine](self.whole, self.layout, training, ranks)
 
     def load(self, weights: Tensors) -> None:
         """Takes over what training moves of the weights, by copying, in training mode.
@@ -54,7 +60,18 @@ class GangModel:
         self.engine.model.train()
         self.engine.shards.read(weights[PARAMETERS])
         for name, buffer in self.buffers():
-            buffer.copy_(weights[name])
+            place, value = self._places[name.removeprefix(BUFFER)], weights[name]
+            if place.key != EXTRA and (buffer.shape, buffer.dtype) == (value.shape, value.dtype):
+                buffer.copy_(value)
+            else:
+                place.put(value.to(self._ranks.device, copy=True))
+
+    def require_lockstep(self) -> None:
+        """Call it before anything that passes have made is handed over. Raises ModelUnsupported; see `Lockstep`."""
+        ways = torch.zeros(self._ranks.size, dtype=torch.float64)
+        ways[self._ranks.rank] = self._lockstep.way()
+        if len(self._ranks.total(ways).unique()) > 1:
+            raise ModelUnsupported(self._lockstep.problem)
 
     def buffers(self) -> Iterator[tuple[str, Tensor]]:
         """The present ones by their names in a value, not copied."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor, nn, optim
 
-from trainers.gangs.engine import Training
+from trainers.gangs.training import Training
 from trainers.optimizing.optimizers import keep_compiler_out, make_optimizer, own_options
 from trainers.weights.layout import Layout
 

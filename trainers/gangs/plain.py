@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager
 import torch
 from torch import Tensor, nn
 
-from trainers.gangs.engine import Training
 from trainers.gangs.shards import Shards
+from trainers.gangs.training import Training
 from trainers.optimizing.optimizers import step_once
 from trainers.training.precision import autocast
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -10,9 +11,9 @@ import torch
 from torch import Tensor
 
 from trainers.gangs import TRAINER
-from trainers.gangs.engine import Training
 from trainers.gangs.gang import GangModel
 from trainers.gangs.ranks import Ranks
+from trainers.gangs.training import Training
 from trainers.kinds.evaluate import collect
 from trainers.kinds.kind import Json
 from trainers.numbers.mean import squared_norm
@@ -31,7 +32,11 @@ def training_of(params: Mapping[str, Json]) -> Training:
 
 
 def room_for(model: GangModel, like: Tensors, context: Context, ranks: Ranks) -> Tensors:
-    """For a worker's answer; all but its parameters is there already, and buffers as the model has them now."""
+    """For a worker's answer; all but its parameters is there already, and buffers as the model has them now.
+
+    Raises ModelUnsupported: see `Lockstep`.
+    """
+    model.require_lockstep()
     there = {**like, **dict(model.buffers())}
     room = context.room(there)
     if ranks.rank == 0:
@@ -59,9 +64,8 @@ def step(model: GangModel, batch: Tensor, how: Backward, scale: float, context: 
     for part in torch.tensor_split(own, passes):
         with engine.passes():
             counted = part if len(part) else batch[:1]
-            loss, weight = loss_and_weight(
-                context.task, engine.model, context.batch(Split.TRAIN, counted), len(counted)
-            )
+            samples = context.batch(Split.TRAIN, counted)
+            loss, weight = engine.model(partial(loss_and_weight, context.task, model.module, samples, len(counted)))
         weight = weight if len(part) else 0.0
         heard = float(context.interrupted())
         whole = ranks.total(torch.tensor([loss.detach() * weight if weight else 0.0, weight, heard]))
@@ -82,9 +86,11 @@ def chance(context: Context, ranks: Ranks) -> Any:
 def collect_together(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> Collected:
     """See `collect`; the samples are parted among the ranks, and each has what all of them collected."""
     own, size = ranks.share(torch.tensor(samples)).tolist(), context.evaluation_batch
-    collected = collect(model, split, range(own[0], own[-1] + 1) if own else range(0), context)
+    collected = collect(model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.whole)
     for _ in range(-(-len(own) // size), -(-ranks.most(len(samples)) // size)):  # others compute on, and need this one
-        collect(model, split, samples[:1], context)
+        collect(model, split, samples[:1], context, within=model.whole)
+    model.engine.shards.publish()  # what `train()` does to weights, it is to do to the parts
+    model.require_lockstep()
     whole = Collected.joined([part.value() for part in ranks.gathered(collected)])
     whole.samples = len(samples)
     return whole

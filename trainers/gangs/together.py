@@ -6,7 +6,8 @@ they share: `Context.room` gives all of them the same tensors.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from math import isfinite
 from typing import Any, TypeAlias
@@ -15,10 +16,12 @@ import msgspec
 import torch
 
 from trainers.compression import make_codec
+from trainers.errors import ModelUnsupported
 from trainers.gangs.gang import Gang, GangModel
 from trainers.gangs.optimizer import GRADIENT
 from trainers.gangs.ranks import Ranks
 from trainers.gangs.shared import chance, collect_together, norm2_of, room_for, step, training_of
+from trainers.gangs.training import WHOLE, Training
 from trainers.gangs.trial import trial
 from trainers.gangs.update import local_update
 from trainers.kinds.compressed import COMPRESSION, compressed
@@ -123,9 +126,10 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     model = gang.model(asked.model, training, context, {})
     model.engine.model.train()
     ranks, block = gang.ranks, block_of(context.order(0), 0, asked.batch_size)
-    with chance(context, ranks):
+    with chance(context, ranks), _told_of_parts(training):
         own = operations_of(lambda: step(model, block, asked, 1.0, context, ranks), context.device)
         metrics |= effort(block, float(ranks.total(torch.tensor([own]))), context, devices=ranks.size)
+    model.require_lockstep()
     return {}, {**metrics, "rehearsed": 1.0, "parameters": float(model.layout.parameters)}
 
 
@@ -153,6 +157,20 @@ TOGETHER: Mapping[str, Together] = {
     "trial": trial,
 }
 """By the name of the kind."""
+
+
+@contextmanager
+def _told_of_parts(training: Training) -> Iterator[None]:
+    """Around a step that one process has taken before the run: what torch raises of parted weights tells nobody why."""
+    try:
+        yield
+    except (RuntimeError, AttributeError) as error:
+        if isinstance(error, torch.OutOfMemoryError) or not training.parts_weights:
+            raise
+        raise ModelUnsupported(
+            f"with {training} a step raises {type(error).__name__}: {error}. There a parameter is whole only during "
+            f"the forward pass of its module: is one used outside of it, or for a gradient within the loss? {WHOLE}"
+        ) from error
 
 
 def _beginning(inputs: Mapping[str, Tensors], context: Context, ranks: Ranks) -> Tensors:

@@ -7,18 +7,21 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from trainers.gangs.delivery import Delivery, Owner, Range
-from trainers.gangs.engine import Engine, Training
+from trainers.gangs.engine import Engine
 from trainers.gangs.optimizer import optimizer_of, remember_none
 from trainers.gangs.ranks import Ranks
 from trainers.gangs.shards import Shards, in_a_row, starts
+from trainers.gangs.training import Training
+from trainers.gangs.whole import Whole
 from trainers.training.precision import AUTOCAST, autocast
 from trainers.weights.layout import Layout
 
 
-def deepspeed(module: nn.Module, layout: Layout, training: Training, ranks: Ranks) -> Engine:
+def deepspeed(module: Whole, layout: Layout, training: Training, ranks: Ranks) -> Engine:
     """layout: of the module, as long as it is whole. options: stage, and whatever else of a DeepSpeed config.
 
     Source: Rajbhandari et al. 2020, ZeRO, arXiv:1910.02054.
@@ -29,19 +32,19 @@ def deepspeed(module: nn.Module, layout: Layout, training: Training, ranks: Rank
 class Zero:
     """See `Engine`."""
 
-    def __init__(self, module: nn.Module, layout: Layout, training: Training, ranks: Ranks) -> None:
+    def __init__(self, module: Whole, layout: Layout, training: Training, ranks: Ranks) -> None:
         from trainers.gangs.own_deepspeed import deepspeed  # 1 s, and it looks at the environment
 
         logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # g++ would be at it for a minute, for CPUs only
         deepspeed.init_distributed(dist_backend="gloo" if ranks.device.type == "cpu" else "nccl", verbose=False)
-        named = dict(module.named_parameters())
-        trained = [named[piece.name] for piece in layout.pieces]
+        trained = module.trained()
         optimizer = optimizer_of(training, layout, trained)
         config = config_of(training)
         self.model, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
         self._zero = self.model.optimizer
         self._training, self._device = training, ranks.device
+        self._summed_at_the_end = [] if training.sums_on_the_way else trained
         if config["zero_optimization"]["stage"] == 3:
             owners, publish = [*self._parts(trained, layout, ranks)], self._publish
         else:
@@ -55,6 +58,9 @@ class Zero:
         return autocast(self._training.precision, self._device)
 
     def backward(self, loss: Tensor) -> None:
+        for parameter in self._summed_at_the_end:
+            if parameter.grad is None:  # it would be left out here, and not in a rank that has used it
+                parameter.grad = torch.zeros_like(parameter)
         self.model.backward(loss, scale_wrt_gas=False)
 
     def step(self, divisor: float = 1.0) -> None:

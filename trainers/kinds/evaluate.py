@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
+from operator import call
 from typing import Any, Protocol
 
 import msgspec
@@ -16,7 +18,7 @@ from trainers.kinds.kind import Json, Outputs
 from trainers.models.flat import FlatModel
 from trainers.numbers.tensors import Tensors
 from trainers.tasks.collected import LOST, SAMPLES, WEIGHT, Collected, summarises
-from trainers.tasks.losses import loss_of
+from trainers.tasks.losses import Lost, loss_of
 from trainers.tasks.split import Split
 from trainers.training.context import Context
 
@@ -99,11 +101,17 @@ class Evaluated(Protocol):
 
 
 def collect(
-    model: Evaluated, split: Split, samples: range | Tensor, context: Context, collected: Collected | None = None
+    model: Evaluated,
+    split: Split,
+    samples: range | Tensor,
+    context: Context,
+    collected: Collected | None = None,
+    within: Callable[[Callable[[], Any]], Any] = call,
 ) -> Collected:
     """What the task's metrics say of the model as it is, in eval mode, on these samples of a split, in batches.
 
     It ends at a batch whose outputs are beyond arithmetic. collected: what this is added to; None: nothing.
+    within: calls what it is given, for each batch.
     Raises:
         FiguresInvalid.
     Memory: one batch's forward pass, and the rows that the task returns of each sample.
@@ -115,9 +123,9 @@ def collect(
         model.module.eval()
         for size, batch in context.batches(split, samples):
             try:
-                figures = context.task.metrics(model.module, batch)
+                figures = within(partial(context.task.metrics, model.module, batch))
             except Exception as error:
-                if not _beyond_arithmetic(error, model, batch, context):
+                if not _beyond_arithmetic(error, partial(within, partial(loss_of, context.task, model.module, batch))):
                     raise
                 collected.lost = True
                 return collected
@@ -126,11 +134,11 @@ def collect(
     return collected
 
 
-def _beyond_arithmetic(error: Exception, model: Evaluated, batch: Any, context: Context) -> bool:
+def _beyond_arithmetic(error: Exception, loss: Callable[[], Lost]) -> bool:
     """Whether this was raised for what the model's outputs are, too large to compute with or no numbers: scikit-learn
     refuses those, and math.exp of a large loss overflows."""
     if isinstance(error, OverflowError):
         return True
     with suppress(Exception):
-        return not bool(loss_of(context.task, model.module, batch).mean.isfinite())
+        return not bool(loss().mean.isfinite())
     return False

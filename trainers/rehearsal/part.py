@@ -20,7 +20,8 @@ class Part:
     taken elsewhere than its gradients. offloaded: how often what is as large as its parameters lies in memory beside
     them, because devices have no room. optimizers: settings by a name that its findings carry. predicts: whether class
     probabilities are asked of it on validation data, for an ensemble. flips: whether its classes are compared with
-    another model's there. chosen_by: metrics that something is chosen by.
+    another model's there. chosen_by: metrics that something is chosen by. trainer: what several processes train it
+    with, see `gangs.training`; None: one does.
     """
 
     model: Mapping[str, Any]
@@ -35,6 +36,7 @@ class Part:
     flips: bool = False
     together: bool = False
     chosen_by: frozenset[str] = frozenset()
+    trainer: Mapping[str, Any] | None = None
 
 
 class About(StrEnum):
@@ -47,6 +49,7 @@ class About(StrEnum):
     PREDICTIONS = "method"
     NEGATIVE_FLIPS = "negative_flips"
     TOGETHER = "together"
+    TRAINER = "trainer"
 
 
 class Finding(NamedTuple):

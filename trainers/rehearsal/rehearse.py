@@ -18,6 +18,7 @@ from trainers.rehearsal import tries
 from trainers.rehearsal.data import FEW, spread
 from trainers.rehearsal.numbers import require_numbers
 from trainers.rehearsal.part import About, Finding, Metrics, Part
+from trainers.rehearsal.ranks import require_lockstep
 from trainers.rehearsal.twins import Twins, make_twins, require_alike
 from trainers.rehearsal.unfit import TooFew, Unfit
 from trainers.tasks.split import Split
@@ -69,6 +70,9 @@ class _Rehearsal:
         for split, indices in [*self.learnt.items()][:1] if not self.findings else ():
             with self._found(About.TASK):
                 require_alike(self.context, twins, split, indices)
+        if self.part.trainer is not None and Split.TRAIN in self.learnt and not self.findings:
+            with self._found(About.TRAINER):
+                require_lockstep(self.context, twins, self.part.trainer, self.learnt[Split.TRAIN])
         if self.part.predicts and samples.get(Split.VALIDATION):
             with self._found(About.PREDICTIONS):
                 tries.take_predictions(self.context, self.part, samples[Split.VALIDATION])

@@ -10,6 +10,7 @@ from torch.nn.functional import cross_entropy, ctc_loss
 from torch.nn.utils.rnn import PackedSequence, pack_sequence
 
 from tests.zoo.animal import CLASSES, SAMPLES, Animal, Batch, labelled, tokens
+from tests.zoo.families.objectives import Experts
 
 WORDS = tokens(length=6, words=11)
 SERIES = labelled(6, 3)
@@ -120,7 +121,54 @@ def of_both_targets(model: nn.Module, batch: Any) -> Tensor:
 
 NORMS = "words.weight was changed in the forward pass, and not by the optimizer"
 
+
+class Listed(nn.Module):
+    """Blocks as people list them: in pairs, one of them twice, one tied to a layer outside, one with experts in it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first = nn.Linear(6, 6)
+        twice, tied = nn.Linear(6, 6), nn.Linear(6, 6)
+        tied.weight = self.first.weight
+        self.pairs = nn.ModuleList(nn.ModuleList([nn.LayerNorm(6), layer]) for layer in (twice, tied, twice))
+        self.last = nn.ModuleList([nn.Tanh(), Experts()])
+
+    def forward(self, x: Tensor) -> Tensor:
+        x = self.first(x)
+        for pair in self.pairs:
+            norm, layer = pair.children()
+            x = x + layer(norm(x))
+        for block in self.last:
+            x = block(x)
+        return x
+
+
+class Towers(nn.Module):
+    """Used by a method of its own, with a temperature that is a single number, as CLIP is."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.temperature = nn.Parameter(torch.tensor(0.5))
+        self.blocks = nn.ModuleList([nn.Linear(6, 6), nn.Linear(6, CLASSES)])
+
+    def encode(self, x: Tensor) -> Tensor:
+        for block in self.blocks:
+            x = block(x).tanh()
+        return x / self.temperature
+
+
+def encoded(model: Towers, batch: Batch) -> Tensor:
+    return nn.functional.cross_entropy(model.encode(batch[0]), batch[1])
+
+
+def decayed(model: Towers, batch: Batch) -> Tensor:
+    return encoded(model, batch) + 0.1 * sum(parameter.square().sum() for parameter in model.parameters())
+
+
 ANIMALS = [
+    Animal("lists of blocks", Listed, labelled(6)),
+    Animal("a method in place of forward", Towers, labelled(6), encoded),
+    Animal("a term of the parameters of blocks", Towers, labelled(6), decayed),
     Animal("lstm", lambda: Recurrent(nn.LSTM, num_layers=2, dropout=0.2), SERIES),
     Animal("gru, both ways", lambda: Recurrent(nn.GRU, bidirectional=True), SERIES),
     Animal("rnn", lambda: Recurrent(nn.RNN), SERIES),

@@ -1,0 +1,149 @@
+"""Every animal of the zoo is trained by two processes as by a plain loop over the halves of each batch, or refused."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from dataclasses import asdict
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from cluster.shared_memory import SharedFolder
+from cluster.zygote import ZYGOTE
+from orchestrator.core.records import Ref, Work
+from orchestrator.pools.execute import WorkFailed
+from orchestrator.values.shared import SharedValues
+from orchestrator.workers.gang import Gang
+from orchestrator.workers.training import Training
+from tests.support.warm import warm
+from tests.zoo.animal import SAMPLES, Animal, Cage
+from tests.zoo.comparison import SEED
+from tests.zoo.tasks import Zoo, named
+from tests.zoo.test_zoo import TRAINED
+from trainers import Context, Split, Tensors, run_kind
+from trainers.gangs.ranks import Ranks
+from trainers.gangs.shared import chance
+from trainers.rehearsal import About, Part, rehearse
+from trainers.weights.layout import PARAMETERS
+
+ENGINES: Mapping[str, Mapping[str, Any]] = {
+    "ddp": {"engine": "ddp"},
+    "fsdp": {"engine": "fsdp"},
+    **{f"zero {stage}": {"engine": "deepspeed", "options": {"stage": stage, "config": {}}} for stage in (1, 2, 3)},
+}
+CHOOSING = ("experts", "branches by chance")
+CHOOSING_ANYWHERE = (*CHOOSING, "stochastic depth", "lists of blocks")
+BY_THE_GATE = {
+    "fsdp": (*CHOOSING, "scripted"),
+    "zero 2": CHOOSING_ANYWHERE,
+    "zero 3": (*CHOOSING_ANYWHERE, "scripted"),
+}
+BY_THE_WORKER = {
+    "fsdp": ("a term of the parameters of blocks",),
+    "zero 3": ("a term of the parameters of blocks", "a term of all parameters", "hypernetwork", "physics-informed"),
+}
+"""Animals that are refused: before anything starts, and when a worker gets ready."""
+
+WORK, BATCH, MOMENTUM = 1, 8, 0.5
+SGD = {"name": "sgd", "lr": 1.0, "momentum": MOMENTUM}
+A_STEP = {"blocks": [[0, 0, 1]], "batch_size": BATCH, "stop_after": 1, "optimizer": SGD}
+
+
+class Pair:
+    """One gang for all animals."""
+
+    def __init__(self, folder: SharedFolder) -> None:
+        self.gang = Gang(Training("tests.zoo.tasks:Zoo", SEED, ranks=2), folder.path)
+        self._folder, self._values = folder, SharedValues(folder)
+
+    def do(self, kind: str, inputs: Mapping[str, Tensors], **params: Any) -> dict[str, Any]:
+        """Outputs and metrics."""
+        refs = {name: Ref(f"given.{name}") for name in inputs}
+        self._values.release([*map(Ref, self._folder.names())])
+        for name, value in inputs.items():
+            self._values.put(refs[name], value)
+        outputs, metrics = self.gang.execute(Work(WORK, 0, kind, refs, params))
+        return {**metrics, **{name: self._values.get(ref) for name, ref in outputs.items()}}
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
+    folder = SharedFolder(tmp_path_factory.mktemp("gang") / "values", create=True)
+    with pytest.MonkeyPatch.context() as patch, closing(folder), closing((pair := Pair(folder)).gang):
+        patch.setenv(ZYGOTE, json.dumps(asdict(warm())))
+        yield pair
+
+
+def gradient_of_halves(context: Context, arguments: Mapping[str, Any], weights: Tensors) -> Tensor:
+    """Of the first batch, each half with the chance of its rank."""
+    model, halves = context.model(arguments), []
+    for rank, half in enumerate(context.order(0)[:BATCH].chunk(2)):
+        model.load(weights)
+        with chance(context, Ranks(rank, 2, context.device, 2)):
+            loss: Any = context.task.loss(model.module, context.batch(Split.TRAIN, half))
+            loss.backward()
+        halves.append(model.take_gradient()[PARAMETERS])
+    return torch.stack(halves).mean(0)
+
+
+def told_by_the_gate(animal: Animal, engine: str) -> list[About]:
+    part = Part(model={}, learnt=(Split.TRAIN,), judged=(), batch_size=BATCH, trainer=ENGINES[engine])
+    return [finding.about for finding in rehearse(Context(Cage(animal), SEED), part)[0]]
+
+
+def in_turn() -> Iterator[Any]:
+    """Of each animal one engine in every `make test`, and all in `make soak`."""
+    for turn, engine in enumerate(ENGINES):
+        for number, animal in enumerate(TRAINED):
+            marks = [pytest.mark.soak] if (number - turn) % len(ENGINES) else []
+            if animal.name not in (*BY_THE_GATE.get(engine, ()), *BY_THE_WORKER.get(engine, ())):
+                yield pytest.param(animal, engine, id=f"{engine}-{animal}", marks=marks)
+
+
+@pytest.mark.parametrize(("animal", "engine"), in_turn())
+def test_steps_what_is_remembered_of_them_and_evaluations_are_the_plain_loops(
+    animal: Animal, engine: str, pair: Pair
+) -> None:
+    assert told_by_the_gate(animal, engine) == []
+    context, model = Context(Zoo(), SEED).for_work(WORK), {"animal": animal.name}
+    inputs = {"weights": run_kind("init", {}, {"model": model}, context)[0]["weights"]}
+    asked = {"model": model, "trainer": {**ENGINES[engine], "optimizer": SGD}}
+    way = torch.zeros(())
+    for _ in range(2):
+        stepped = pair.do("local_steps", inputs, **asked, **A_STEP)
+        way = MOMENTUM * way + gradient_of_halves(context, model, inputs["weights"])
+        close = max(1e-4, 4 * torch.finfo(way.dtype).eps)
+        torch.testing.assert_close(stepped["gradient"][PARAMETERS], way, atol=close, rtol=close)
+        inputs["inner"] = stepped["inner"]
+        judged = pair.do("evaluate", inputs, **asked, split="validation", start=0, count=SAMPLES)
+        halves: Any = [
+            {"model": model, "split": "validation", "start": at, "count": SAMPLES // 2} for at in (0, SAMPLES // 2)
+        ]
+        losses = [run_kind("evaluate", inputs, half, context)[1]["loss"] for half in halves]
+        assert judged["loss"] == pytest.approx(sum(losses) / 2, rel=close)
+
+
+@pytest.mark.parametrize(("engine", "name"), [(engine, name) for engine in BY_THE_GATE for name in BY_THE_GATE[engine]])
+def test_what_an_engine_cannot_part_is_refused_before_anything_starts(engine: str, name: str) -> None:
+    assert told_by_the_gate(named(name), engine) == [About.TRAINER]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("engine", "name"), [(one, name) for one in BY_THE_WORKER for name in BY_THE_WORKER[one]])
+def test_a_parameter_that_is_used_where_it_is_not_whole_is_told_before_the_first_step(
+    engine: str, name: str, pair: Pair
+) -> None:
+    with pytest.raises(WorkFailed, match=r"is one used outside of it.* Use ddp"):
+        pair.do("prepare", {}, model={"animal": name}, trainer=ENGINES[engine], batch_size=BATCH)
+
+
+@pytest.mark.parametrize("engine", ["fsdp", "zero 2"])
+def test_processes_that_went_different_ways_unforeseen_hand_nothing_over(engine: str, pair: Pair) -> None:
+    model = {"animal": "experts"}
+    inputs = {"weights": run_kind("init", {}, {"model": model}, Context(Zoo(), SEED))[0]["weights"]}
+    with pytest.raises(WorkFailed, match="all processes have to use the same"):
+        pair.do("local_steps", inputs, model=model, trainer={**ENGINES[engine], "optimizer": SGD}, **A_STEP)
