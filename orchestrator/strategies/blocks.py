@@ -12,6 +12,7 @@ from msgspec import Struct, field
 
 CLOSE = 1e-9  # relative: what rounding can make of a sum or a product of epochs
 ENDLESS = 1 << 62
+PATIENCE = 3  # rounds
 
 
 def blocks_per_epoch(samples: int, batch_size: int, drop_last: bool = False) -> int:
@@ -37,7 +38,7 @@ class Blocks(Struct):
     A block is the samples of one step. Block n of an epoch of `per_epoch` blocks belongs to epoch n // per_epoch, so
     the last rounds of an epoch are filled with blocks of the next.
     left: a heap of what nobody has. out: what works have, by their ids. order: hash of all used blocks so far, in the
-    order of their use.
+    order of their use. passed_by: uses in a row that left the lowest block unused.
     """
 
     per_epoch: int
@@ -45,6 +46,7 @@ class Blocks(Struct):
     out: dict[int, list[Span]] = {}
     used: int = 0
     order: str = ""
+    passed_by: int = 0
 
     def in_epochs(self, epochs: float) -> int:
         """How many blocks so many epochs have; one that they end in is theirs."""
@@ -82,6 +84,7 @@ class Blocks(Struct):
 
         Returns the used ones, by these ids.
         """
+        lowest = self._lowest
         by_work: dict[int, list[Span]] = {work_id: [] for work_id in done}
         for work_id, count in done.items():
             for first, end in self.out.pop(work_id):
@@ -96,6 +99,7 @@ class Blocks(Struct):
         used = [(first, end) for spans in by_work.values() for first, end in spans]
         self.used += sum(end - first for first, end in used)
         self.order = sha256(f"{self.order} {used}".encode()).hexdigest()
+        self.passed_by = self.passed_by + 1 if self._lowest == lowest else 0
         return by_work
 
     def lose(self, spans: Sequence[Span]) -> None:
@@ -107,7 +111,17 @@ class Blocks(Struct):
 
     def all_used(self, below: int) -> bool:
         """Whether every block with a number less than `below` has been used."""
-        return min(self.left[0].first, *(spans[0].first for spans in self.out.values()), below) >= below
+        return self._lowest >= below
+
+    def wanted(self, below: int) -> bool:
+        """Whether any more are to go out. Those beyond `below` fill the last rounds, unless these end without the last
+        blocks again and again: whoever has them is waited for then, or the run would never end."""
+        return self.passed_by < PATIENCE or self.left[0].first < below
+
+    @property
+    def _lowest(self) -> int:
+        """Of those that have not been used."""
+        return min([self.left[0].first, *(spans[0].first for spans in self.out.values())])
 
     def by_epoch(self, spans: Sequence[Span]) -> Sequence[tuple[int, int, int]]:
         """The same as (epoch, number of the first in it, how many)."""

@@ -38,7 +38,7 @@ class OverlappedTraining(SyncTraining):
         return super().tell([told for told in results if told.work.counts is not Counts.TRANSFER])
 
     def may_ask(self, worker: str) -> bool:
-        return self._stepping
+        return self._stepping and self._wanted
 
     @property
     def _stepping(self) -> bool:
@@ -66,8 +66,8 @@ class OverlappedTraining(SyncTraining):
             state.ahead.ways = []
             return asked
         state.ahead = Ahead(state.ahead.round + 1, open=True, delivered=state.given)
-        state.asked, state.published = dict.fromkeys(way.worker for way in ways), True
-        return asked + [self._steps(way.worker, way.ref) for way in ways]
+        state.asked, state.published = {}, True
+        return asked + [self._steps(way.worker, way.ref) for way in ways if self._now_asked(way.worker)]
 
     def _steps(self, worker: str, own: Ref) -> Work:
         return self._work(works.ahead(self._on_next_blocks(worker), own))._replace(round=self.state.ahead.round)

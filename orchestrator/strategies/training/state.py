@@ -95,6 +95,7 @@ class State(Struct):
     blocks: Blocks = field(default_factory=lambda: Blocks(1))
     asked: dict[str, None] = {}  # workers that got a gradient of the newest weights
     gradients: list[Gradient] = []  # counted, in order of work id
+    in_time: dict[str, None] = {}  # workers that the last quorum counted
     ahead: Ahead = field(default_factory=Ahead)
     sending: dict[int, Sending] = {}  # by the id of the work that sends it
     failures: dict[int, list[str]] = {}  # block -> workers that failed at it, each time

@@ -80,7 +80,7 @@ class SyncTraining:
         return rows
 
     def may_ask(self, worker: str) -> bool:
-        return self.state.phase is Phase.GRADIENTS and self.settings.shared is None
+        return self.state.phase is Phase.GRADIENTS and self.settings.shared is None and self._wanted
 
     @property
     def finished(self) -> bool:
@@ -167,16 +167,28 @@ class SyncTraining:
         return [self._gradient(worker) for worker in self._not_yet_asked(idle)]
 
     def _not_yet_asked(self, idle: Idle) -> Iterable[str]:
-        """In this round, of those who are free; from now on they have been."""
+        """In this round, of those who are free; each is to be asked before the next one is looked at."""
         state = self.state
         candidates: Iterable[str] = idle.free if state.published else idle.fresh
         if self.settings.local or self.settings.compression:  # workers remember, so it matters who gets which block
-            candidates = sorted(candidates)
+            candidates = sorted(candidates, key=lambda worker: (worker not in state.in_time, worker))
         trusted_first = sorted(candidates, key=state.suspects.__contains__)  # a block that failed goes to them
-        found = dict.fromkeys(worker for worker in trusted_first if worker in idle.free and worker not in state.asked)
-        state.asked |= found
         state.published = False
-        return found
+        return filter(self._now_asked, (worker for worker in trusted_first if worker in idle.free))
+
+    def _now_asked(self, worker: str) -> bool:
+        """Whether it is to get the next blocks; then it has been asked."""
+        if worker in self.state.asked:
+            return False
+        if not self._wanted:
+            self.state.published = True  # so that it is looked at again, should blocks come back
+            return False
+        self.state.asked[worker] = None
+        return True
+
+    @property
+    def _wanted(self) -> bool:
+        return self.state.blocks.wanted(below=self.state.last_block(self.settings.epochs))
 
     def _share_out(self, shared: Shared, free: int) -> list[Work]:
         """All gradients of a step at once, as soon as somebody is free."""
@@ -291,6 +303,7 @@ class SyncTraining:
             state.suspects.pop(gradient.worker, None)
             if "inner" in outputs:
                 state.inner[gradient.worker] = outputs["inner"]
+        state.in_time = dict.fromkeys(gradient.worker for gradient in gradients)
         return gradients
 
     def _came(self, told: Told) -> None:

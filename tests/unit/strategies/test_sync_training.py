@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import islice
 from math import inf
 from statistics import median
 from typing import Any
@@ -11,9 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orchestrator.core.records import Cause, Late, Ref, Result, Row, Work
+from orchestrator.core.records import Assignment, Cause, Late, Ref, Result, Row, Work
 from orchestrator.errors import RunFailed
+from orchestrator.pools.inline import InlinePool
 from orchestrator.pools.latency import Constant, Latency, ShiftedExponential
+from orchestrator.pools.turns import turns
 from orchestrator.pools.virtual import VirtualPool
 from orchestrator.quorum import make_quorum
 from orchestrator.strategies import SyncTraining
@@ -280,3 +283,18 @@ def test_on_a_plateau_the_next_steps_are_those_of_the_lower_learning_rate() -> N
             plateau.saw(row.metrics["validation_loss"], PLATEAU)
     assert run.of("learning_rate") == expected
     assert len(set(expected)) > 1
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("workers", [2, 3])
+def test_a_run_ends_though_whoever_has_its_last_blocks_is_too_late_in_every_round(overlap: bool, workers: int) -> None:
+    training = strategy(local=LocalSteps(2, {"name": "sgd", "lr": 0.7}), overlap=overlap, epochs=1)
+    core, execute = CheckedCore(training, make_quorum("bell", part=0.1), workers=workers), toy(MemoryValues())
+
+    class Backwards(InlinePool):
+        def submit(self, assignments: Sequence[Assignment]) -> None:
+            super().submit(assignments[::-1])
+
+    for _ in islice(turns(core, Backwards(workers, execute, clock=lambda: 0.0)), 1000):
+        pass
+    assert core.finished
