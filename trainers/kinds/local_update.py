@@ -99,7 +99,7 @@ def local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], cont
     data = data_of(asked, context)
     _require_private(asked, data)
     trained, private = _trained(asked, model, data, correction, context)
-    update = {**model.weights(), **({} if asked.privacy is None else _buffers(weights))}
+    update = model.weights()
     norm2 = squared_distance(update[PARAMETERS], weights[PARAMETERS])
     metrics = {**figures_of(asked, trained, len(data.indices), norm2), **private}
     if correction is None:
@@ -129,10 +129,6 @@ def figures(optimizer: Mapping[str, Any], trained: Trained, samples: int, norm2:
     if optimizer["name"].lower() == "sgd":
         metrics["reach"] = optimizer["lr"] * effective_steps(optimizer, trained.steps)
     return metrics
-
-
-def _buffers(weights: Tensors) -> Tensors:
-    return {name: tensor for name, tensor in moving(weights).items() if name != PARAMETERS}
 
 
 def _control(weights: Tensors) -> Tensors:

@@ -107,6 +107,10 @@ class FlatModel:
             numbers = self.layout.frozen_of(weights, name)
             if not same_bits(parameter, numbers):
                 parameter.data = numbers.to(self._device, copy=True)
+        self.load_buffers(weights)
+
+    def load_buffers(self, weights: Tensors) -> None:
+        """Takes over these alone, by copying. Raises WeightsMismatch."""
         for place, name in self._buffers:
             self._load_buffer(place, name, weights[BUFFER + name])
 

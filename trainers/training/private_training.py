@@ -60,7 +60,8 @@ def train_privately(
     """As `train_epochs`, but that each step goes along (Σᵢ gᵢ·min(1, C/‖gᵢ‖) + N(0, (z·C)²)) / batch_size.
 
     Each of the N samples, int64 [N], joins a step by a chance of its own, batch_size / N or 1; an epoch is as many
-    steps as it would have batches. Samples count alike, whatever the loss says that they weigh.
+    steps as it would have batches. Samples count alike, whatever the loss says that they weigh. What one does to
+    buffers is undone at once: by them it would move the gradients of all others, beyond any bound.
     Not repeatable: who joins and the noise come from the operating system's randomness, which nobody keeps.
     Losses are told as they are, and are in nobody's epsilon.
     Source: Abadi et al. 2016, arXiv:1607.00133, algorithm 1.
@@ -68,7 +69,7 @@ def train_privately(
     """
     parameters = list(model.trained.values())
     step, chance = stepping(model.optimizer(plan.optimizer)), secret()
-    start = _flat(parameters)
+    start, buffers = _flat(parameters), {name: buffer.clone() for name, buffer in model.buffers()}
     deviation = privacy.noise_multiplier * privacy.clip_norm
     rate, per_epoch = sampled(len(samples), batch_size, 1)
     losses: list[float] = []
@@ -81,6 +82,7 @@ def train_privately(
                 parameter.grad = None
             lost = batch_backward(context.task, model.module, context.batch(Split.TRAIN, sample[None]))
             gradient = _flat([torch.zeros_like(one) if one.grad is None else one.grad for one in parameters])
+            model.load_buffers(buffers)
             length = float(gradient.norm())
             total.add_(gradient, alpha=min(1.0, privacy.clip_norm / length) if length else 1.0)
             loss, clipped = loss + float(lost.mean), clipped + (length > privacy.clip_norm)

@@ -8,6 +8,7 @@ from torch import nn
 
 from ripieno.testing.rounds import PLAIN
 from ripieno.testing.tasks import ARCHITECTURES, Digits
+from tests.zoo.tasks import Codebook
 from trainers import Context, Split, run_kind, unflatten
 from trainers.errors import ClientTooSmall
 from trainers.kinds.local_update import CLIPPED
@@ -43,6 +44,19 @@ def test_without_noise_a_step_is_the_mean_of_the_bounded_gradients(clip_norm: fl
         total += gradient / max(1.0, float(gradient.norm()) / clip_norm)
     assert torch.allclose(moved, -total / len(SAMPLES), atol=1e-6)
     assert clipped == longer / len(SAMPLES) == (clip_norm == 0.5)
+
+
+def test_a_sample_moves_the_sum_by_its_own_gradient_alone_also_where_buffers_learn_from_it() -> None:
+    context = Context(Codebook(), 0)
+    model, weights = context.model({}), run_kind("init", {}, {"model": {}}, context)[0]["weights"]
+
+    def total(*samples: int) -> torch.Tensor:
+        model.load(weights)
+        plan = Plan(1, {"name": "sgd", "lr": float(len(samples))})
+        train_privately(model, context, torch.tensor(samples), len(samples), plan, SamplePrivacy(1.0, 0.0))
+        return weights[PARAMETERS] - model.weights()[PARAMETERS]
+
+    torch.testing.assert_close(total(*range(24)), total(0) + total(*range(1, 24)))
 
 
 def test_the_noise_is_as_large_as_was_asked_for_and_never_the_same() -> None:
