@@ -104,7 +104,7 @@ def in_turn() -> Iterator[Any]:
                 yield pytest.param(animal, engine, id=f"{engine}-{animal}", marks=marks)
 
 
-@pytest.mark.parametrize(("animal", "engine"), in_turn())
+@pytest.mark.parametrize(("animal", "engine"), list(in_turn()))
 def test_steps_what_is_remembered_of_them_and_evaluations_are_the_plain_loops(
     animal: Animal, engine: str, pair: Pair
 ) -> None:

@@ -84,7 +84,7 @@ def in_turn() -> Iterator[Any]:
             yield pytest.param(animal, verb, id=f"{animal}-{verb.__name__}", marks=marks)
 
 
-@pytest.mark.parametrize(("animal", "verb"), in_turn())
+@pytest.mark.parametrize(("animal", "verb"), list(in_turn()))
 def test_local_training_is_the_plain_loop(animal: Animal, verb: Callable[[Animal], Compared]) -> None:
     require_same(verb(animal))
 

@@ -13,7 +13,7 @@ from trainers.kinds.kind import Json, Outputs
 from trainers.merging.errors import PredictionsInvalid
 from trainers.models.flat import FlatModel
 from trainers.numbers.tensors import Tensors
-from trainers.tasks.calls import Call, CallUnknown, noted_call
+from trainers.tasks.calls import judged_call
 from trainers.tasks.split import Split
 from trainers.training.context import Context
 
@@ -48,7 +48,7 @@ def predict(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     samples = torch.arange(span.start, span.stop)
     try:
         return {"predictions": predictions_of(model, asked.split, samples, context, classes=asked.optional)}, {}
-    except (PredictionsInvalid, CallUnknown):
+    except Exception:  # also of the model, which need not be one that can be called so
         if not asked.optional:
             raise
         return {}, {}
@@ -65,13 +65,13 @@ def predictions_of(
             targets = _targets(batch)
             if classes and targets.is_floating_point():
                 raise PredictionsInvalid("the task is no classification")
-            call = Call((batch[0],), {}) if len(batch) == 2 else noted_call(context.task, model.module, batch)
+            call = judged_call(context.task, model.module, batch)
             outputs = model.module(*call.args, **call.kwargs)
             if not isinstance(outputs, Tensor):
                 raise PredictionsInvalid(f"the model's outputs are no tensor, but {type(outputs).__name__}")
             if targets.is_floating_point():
                 outputs, targets = (numbers.reshape(len(targets), -1) for numbers in (outputs, targets))
-            elif outputs.dim() != 2:
+            elif outputs.dim() != 2 or len(outputs) != len(targets):
                 raise PredictionsInvalid("the model's outputs are not [batch, classes]")
             predicted.append((outputs if targets.is_floating_point() else outputs.softmax(dim=1)).cpu())
             labels.append(targets.cpu())

@@ -42,7 +42,7 @@ def orders_of(tensors: Mapping[str, Tensor], compute: Callable[[], object]) -> O
     factors = {name: [factor for axis in seen.axes(own) for factor in known.now(axis)] for name, own in tensors.items()}
     parts = {name: [known.size(factor) for factor in own] for name, own in factors.items()}
     free = sorted({factor for own in factors.values() for factor in own if not known.is_fixed(factor)})
-    return Orders(parts, factors, {factor: known.size(factor) for factor in free})
+    return Orders(parts, factors, {factor: known.size(factor) for factor in free if known.size(factor)})
 
 
 def matched(orders: Orders, weights: Tensors, to: Tensors, by: Set[str]) -> Tensors:

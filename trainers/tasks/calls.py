@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -51,23 +51,44 @@ def noted_call(task: Task, model: nn.Module, batch: Any) -> Call:
     Raises:
         CallUnknown
     """
-    calls: list[Call] = []
-    hook = model.register_forward_pre_hook(lambda _, args, kwargs: calls.append(Call(args, kwargs)), with_kwargs=True)
-    training, trouble = model.training, ""
-    try:
-        with torch.no_grad():
-            task.loss(model.eval(), batch)
-    except Exception as error:  # what it was called with is noted all the same
-        trouble = f" ({type(error).__name__}: {error})"
-    finally:
-        hook.remove()
-        model.train(training)
+    calls, trouble = _calls(task.loss, model, batch)
     if calls:
         return calls[0]
     first = batch[0] if isinstance(batch, tuple | list) and batch else batch
     if isinstance(first, Tensor) and not trouble:
         return Call((first,), {})
     raise CallUnknown(f"the task's loss does not call the model itself{trouble}")
+
+
+def judged_call(task: Task, model: nn.Module, batch: Sequence[Any]) -> Call:
+    """The call by whose answer the model is judged, for a batch of inputs with targets behind them.
+
+    Of a pair that is with its inputs, unless the task's own metrics make something else of them first.
+    Raises:
+        CallUnknown
+    """
+    if len(batch) != 2:
+        return noted_call(task, model, batch)
+    watched = type(task).metrics is not Task.metrics and not isinstance(model, torch.jit.ScriptModule)
+    calls = _calls(task.metrics, model, batch)[0] if watched else []
+    as_they_are = [call for call in calls if call.args and call.args[0] is batch[0]]
+    return (as_they_are or calls or [Call((batch[0],), {})])[0]
+
+
+def _calls(by: Callable[[nn.Module, Any], object], model: nn.Module, batch: Any) -> tuple[list[Call], str]:
+    """Of the model in eval mode; and what was raised, in brackets, or ""."""
+    calls: list[Call] = []
+    hook = model.register_forward_pre_hook(lambda _, args, kwargs: calls.append(Call(args, kwargs)), with_kwargs=True)
+    training, trouble = model.training, ""
+    try:
+        with torch.no_grad():
+            by(model.eval(), batch)
+    except Exception as error:  # what it was called with is noted all the same
+        trouble = f" ({type(error).__name__}: {error})"
+    finally:
+        hook.remove()
+        model.train(training)
+    return calls, trouble
 
 
 def save_call(call: Call | CallUnknown, file: Path) -> None:

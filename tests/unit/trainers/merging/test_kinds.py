@@ -117,6 +117,18 @@ def test_predictions_are_the_models_probabilities_and_the_labels() -> None:
     assert torch.equal(predictions["targets"], targets)
 
 
+def test_predictions_are_of_the_inputs_that_the_tasks_own_metrics_give_the_model() -> None:
+    class Inverted(Digits):
+        def metrics(self, model: torch.nn.Module, batch: Any) -> dict[str, float]:
+            return {"accuracy": float((model(1 - batch[0]).argmax(1) == batch[1]).double().mean())}
+
+    inputs, context = {"weights": parents("mlp", 1)[1][0]}, Context(Inverted(), 3)
+    asked: Any = {"split": "validation", "start": 0, "count": 200, "model": {}}
+    found = run_kind("predict", inputs, asked, context)[0]["predictions"]
+    right = float((found["probabilities"].argmax(1) == found["targets"]).double().mean())
+    assert right == pytest.approx(run_kind("evaluate", inputs, asked, context)[1]["accuracy"])
+
+
 def test_an_ensemble_is_cross_fitted_on_every_fifth_sample() -> None:
     """Held against weights from a search over the simplex, and predictions that are put together by hand."""
     arguments = {"architecture": "mlp"}

@@ -1,0 +1,62 @@
+"""Every animal of the zoo goes through whatever looks into a model: rules that learn, shared weights, merges."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import pytest
+
+from orchestrator.pools.turns import turns
+from orchestrator.spec import Spec
+from orchestrator.values.memory import MemoryValues
+from orchestrator.verbs.core_of import core_of
+from orchestrator.workers.compute import executor
+from tests.support.runs import in_turn
+from tests.zoo.animal import Animal, Cage
+from tests.zoo.test_zoo import TRAINED
+from trainers import Context
+
+STEPS = {"batch_size": 6, "optimizer": {"name": "sgd", "lr": 0.01}}
+SECTIONS: Mapping[str, Mapping[str, Any]] = {
+    "train": {**STEPS, "local_steps": 2, "overlap": True, "compression": "int8", "average": "ema"},
+    "federate": {
+        "clients": 2,
+        "rounds": 1,
+        "local": STEPS,
+        "proxy": {"samples": 12},
+        "aggregation": {"fedlaw": {"epochs": 2, "fine_tune": True}},
+    },
+    "search": {
+        **STEPS,
+        "metric": "loss",
+        "epochs": 0.25,
+        "space": {"optimizer.lr": {"choice": [0.01, 0.001]}},
+        "confirm": {"top": 1, "seeds": 2},
+        "method": {"autohas": {"updates": 2, "steps": 1, "candidates": 2, "weights": "kept"}},
+    },
+    "merge": {
+        "metric": "loss",
+        "parents": {**STEPS, "count": 2, "start_epochs": 0.25, "epochs": 0.25},
+        "method": [
+            *("model_stock", "git_re_basin", {"iso_c": {"alpha": 1}}),
+            *({"atlas": {"steps": 2}}, {"fisher": {"samples": 4}}, {"regmean": {"samples": 12}}),
+        ],
+    },
+}
+
+
+def each_in_turn() -> Iterator[Any]:
+    """Of each animal one verb in every `make test`, and all in `make soak`."""
+    for number, animal in enumerate(TRAINED):
+        for turn, verb in enumerate(SECTIONS):
+            marks = [pytest.mark.soak] if (number - turn) % len(SECTIONS) else []
+            yield pytest.param(animal, verb, id=f"{animal}-{verb}", marks=marks)
+
+
+@pytest.mark.parametrize(("animal", "verb"), list(each_in_turn()))
+def test_what_can_be_trained_comes_to_its_end_without_a_failure(animal: Animal, verb: str) -> None:
+    core = core_of(Spec.model_validate({"task": "zoo:Cage", verb: {"workers": 1, **SECTIONS[verb]}}), ready=True)
+    pool = in_turn(1, executor(MemoryValues(), Context(Cage(animal), seed=0)))
+    assert {told.result.failure for _, actions in turns(core, pool) for told in actions.told} == {None}
+    assert "test_loss" in (core.strategy.figures or {})
