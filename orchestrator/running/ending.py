@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from traceback import format_exc
 from typing import Literal
 
 import structlog
@@ -43,5 +44,5 @@ class Ending:
         try:
             yield
         except Exception as error:
-            _log.warning("not_written", what=what, exc_info=True)
+            _log.warning("not_written", what=what, exception=format_exc())  # `exc_info` shows locals, passwords too
             self.missing.append(("not written", f"{what}: {type(error).__name__}: {error}"))

@@ -69,8 +69,7 @@ def judged_call(task: Task, model: nn.Module, batch: Sequence[Any]) -> Call:
     """
     if len(batch) != 2:
         return noted_call(task, model, batch)
-    watched = type(task).metrics is not Task.metrics and not isinstance(model, torch.jit.ScriptModule)
-    calls = _calls(task.metrics, model, batch)[0] if watched else []
+    calls = [] if type(task).metrics is Task.metrics else _calls(task.metrics, model, batch)[0]
     as_they_are = [call for call in calls if call.args and call.args[0] is batch[0]]
     return (as_they_are or calls or [Call((batch[0],), {})])[0]
 
@@ -78,7 +77,8 @@ def judged_call(task: Task, model: nn.Module, batch: Sequence[Any]) -> Call:
 def _calls(by: Callable[[nn.Module, Any], object], model: nn.Module, batch: Any) -> tuple[list[Call], str]:
     """Of the model in eval mode; and what was raised, in brackets, or ""."""
     calls: list[Call] = []
-    hook = model.register_forward_pre_hook(lambda _, args, kwargs: calls.append(Call(args, kwargs)), with_kwargs=True)
+    register = nn.Module.register_forward_pre_hook  # a module of torch.jit refuses its own, and obeys this one
+    hook = register(model, lambda _, args, kwargs: calls.append(Call(args, kwargs)), with_kwargs=True)
     training, trouble = model.training, ""
     try:
         with torch.no_grad():

@@ -1,0 +1,22 @@
+"""What goes wrong beside a run's model is noted."""
+
+from __future__ import annotations
+
+import pytest
+
+from orchestrator.cli.events import log_to_stderr
+from orchestrator.running.ending import Ending
+
+
+def test_the_log_has_where_it_went_wrong_and_nothing_of_what_the_run_knows(capsys: pytest.CaptureFixture[str]) -> None:
+    def draw(storage: str) -> None:
+        raise ValueError("no room")
+
+    log_to_stderr("info")
+    ending, uri = Ending("done"), "s3://me:{}@bucket".format("secret".upper())
+    with ending.noting("a picture"):
+        draw(uri)
+    assert ending.missing == [("not written", "a picture: ValueError: no room")]
+    told = capsys.readouterr().err
+    assert "in draw" in told
+    assert "SECRET" not in told
