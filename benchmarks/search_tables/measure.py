@@ -68,7 +68,8 @@ def measure(*, quick: bool, part: str = "", traces: Path = DATA) -> Report:
     asked = [name for name in every if any(one in name for one in part.split("|"))]
     if not (traces / "lcbench").is_dir() and any(name.startswith("curves: ") for name in asked):
         raise SystemExit(f"{traces} has no lcbench: name another folder by --traces, or leave it out by --part tables:")
-    report = Report("search_tables", {"quick": quick, "seeds a task": 1 if quick else SEEDS})
+    seeds: dict[str, float] = {}  # by world, those that were done
+    report = Report("search_tables", {"quick": quick, "seeds a task": seeds})
     found = _played(traces / "lcbench", asked, quick)
     for world in METHODS:
         methods = [name for name in METHODS[world] if f"{world}: {name}" in asked]
@@ -81,6 +82,7 @@ def measure(*, quick: bool, part: str = "", traces: Path = DATA) -> Report:
         for budget in budgets:
             report.rows.extend(_rows(world, budget, whole, methods))
         if budgets:
+            seeds[world] = round(len(whole) / len({search[methods[0]]["task"] for search in whole}), 1)
             report.targets.extend(_targets(world, budgets[-1], whole))
     return report
 
