@@ -22,7 +22,7 @@ from benchmarks.search_quality.search import AUTOHAS, BUDGET, METHODS, search
 from benchmarks.search_quality.spaces import SPACES
 from orchestrator.journal.code import hash_of
 
-SEEDS, QUICK_SEEDS = 10, 2
+SEEDS, QUICK_SEEDS = 5, 2
 HYBRID = "asha, propose autohas"
 MEASURED = (
     "orchestrator/searching/**/*.py",

@@ -40,7 +40,7 @@ BUDGET = (20 - 1e-6) * WHOLE
 """Of the search itself; confirming costs TOP * SEEDS trainings more, for all alike."""
 TOP, SEEDS, JUDGED = 2, 2, 3
 CANDIDATES, TRIED, TRIED_ON = 4, 20, 256
-VALUES, WARM_UP = 5, 1 / 4  # of a range, and of its updates, to AutoHAS
+WARM_UP = 1 / 4  # of AutoHAS's updates
 MANY = 1000  # trials, more than the budget is enough for
 
 SEARCHERS: Mapping[str, Callable[[Scope], Searcher]] = {
@@ -76,7 +76,7 @@ def _by_trials(space: str, method: str, seed: int) -> tuple[Config, float]:
 def _by_autohas(space: str, seed: int) -> tuple[Config, float]:
     """As the verb does it: from fresh weights where training is searched, else from weights that architectures share
     and that a quarter as many rounds have trained before."""
-    sharing = 0 if searches_training(basis(SPACES[space], VALUES)) else CANDIDATES
+    sharing = 0 if searches_training(basis(SPACES[space], None)) else CANDIDATES
     update = CANDIDATES * (TRIED + TRIED_ON / (3 * BATCH)) + sharing * (1 + WARM_UP)
     training = TRAININGS[space]
     search = {

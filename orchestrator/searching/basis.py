@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from math import ceil, log10
 
 from orchestrator.core.records import Json
 from orchestrator.searching.space import Choice, Config, Domain, Parameter, Space
+
+FEWEST, A_DECADE = 5, 2  # values of a range
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,11 +25,12 @@ class Category:
     under: int = 0
 
 
-def basis(space: Space, n: int) -> tuple[Category, ...]:
+def basis(space: Space, n: int | None) -> tuple[Category, ...]:
     """The decisions of a space, parents before those that hang on them.
 
     n >= 1: values of a range, evenly spaced from end to end, in the logarithm where the range is one; for n = 1 the
-    middle. An integer range has no value twice, so it may have fewer.
+    middle. An integer range has no value twice, so it may have fewer. None: FEWEST, and in the logarithm
+    A_DECADE at least: between learning rates that are further apart, all good ones may lie.
     """
     categories: list[Category] = []
     _add(space.parameters, None, 0, n, categories)
@@ -65,7 +69,9 @@ def covering(categories: Sequence[Category], elsewhere: Sequence[int] = ()) -> I
             yield number, config_of(categories, picks)
 
 
-def _add(parameters: Sequence[Parameter], parent: int | None, under: int, n: int, categories: list[Category]) -> None:
+def _add(
+    parameters: Sequence[Parameter], parent: int | None, under: int, n: int | None, categories: list[Category]
+) -> None:
     for parameter in parameters:
         number = len(categories)
         categories.append(Category(parameter.name, tuple(_options(parameter.domain, n)), parent, under))
@@ -74,9 +80,12 @@ def _add(parameters: Sequence[Parameter], parent: int | None, under: int, n: int
                 _add(further.then, number, option, n, categories)
 
 
-def _options(domain: Domain, n: int) -> Iterator[Json]:
+def _options(domain: Domain, n: int | None) -> Iterator[Json]:
     if isinstance(domain, Choice):
         yield from (option.value for option in domain.options)
         return
+    if n is None:
+        decades = log10(domain.high) - log10(domain.low) if domain.log else 0.0
+        n = max(FEWEST, 1 + ceil(round(A_DECADE * decades, 9)))
     places = (number / (n - 1) for number in range(n)) if n > 1 else (0.5,)
     yield from dict.fromkeys(domain.at(place) for place in places)

@@ -55,11 +55,12 @@ class AutohasOptions(Section):
         le=1_000_000_000,
         description="samples that the candidates of an update are validated on, drawn anew for each",
     )
-    values: int = Field(
-        default=5,
+    values: int | None = Field(
+        default=None,
         ge=1,
         le=10_000,
-        description="values that stand for a range, spaced evenly, in the logarithm where it is one",
+        description="values that stand for a range, spaced evenly, in the logarithm where it is one; null: five, "
+        "and in the logarithm two a decade at least",
     )
     weights: Literal["auto", "fresh", "young", "kept"] = Field(
         default="auto",

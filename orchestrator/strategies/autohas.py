@@ -33,6 +33,7 @@ from orchestrator.core.records import (
 from orchestrator.errors import RunFailed
 from orchestrator.searching.architectures import spanning
 from orchestrator.searching.basis import Category, config_of
+from orchestrator.searching.caution import cautious
 from orchestrator.searching.policy import Cell, Policy, PolicySettings, PolicyState, Sample
 from orchestrator.searching.policy_figures import policy_figures
 from orchestrator.searching.policy_top import most_likely
@@ -421,7 +422,8 @@ class Autohas:
 
     def _confirm(self) -> None:
         state, settings = self._state, self.settings
-        likely = most_likely(self.policy, settings.final.top)
-        configs = [config_of(settings.decisions, one.cell) for one in likely]
+        likely = [one.cell for one in most_likely(self.policy, settings.final.top)]
+        cells = likely if settings.weights == "kept" else cautious(settings.decisions, likely)
+        configs = [config_of(settings.decisions, cell) for cell in cells]
         state.shared, state.late, state.phase = NONE, [], Phase.FINAL
         state.finale = Finale.begun(configs, state.samples, settings.final, state.now_s)

@@ -65,3 +65,10 @@ def test_architectures_alone_keep_their_shared_weights_and_warm_them_up() -> Non
 
 def test_more_favourites_than_trials_are_no_contradiction(tmp_path: Path) -> None:
     assert problems(tmp_path, method="autohas", trials=1, confirm={"top": 3, "seeds": 2}) == []
+
+
+@pytest.mark.parametrize(("ends", "count"), [([0.0001, 10], 11), ([0.001, 0.5], 7), ([0.01, 0.1], 5)])
+def test_no_two_learning_rates_that_are_tried_are_more_than_half_a_decade_apart(ends: list[float], count: int) -> None:
+    space = {"optimizer.lr": {"log": ends}, "optimizer.momentum": {"float": [0, 0.9]}}
+    assert [len(one.options) for one in settings_of("autohas", space=space).decisions] == [count, 5]
+    assert [len(one.options) for one in settings_of({"autohas": {"values": 3}}, space=space).decisions] == [3, 3]

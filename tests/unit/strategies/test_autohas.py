@@ -16,7 +16,8 @@ from orchestrator.pools.latency import Constant, Latency, ShiftedExponential
 from orchestrator.pools.virtual import VirtualPool
 from orchestrator.quorum import make_quorum
 from orchestrator.searching.architectures import searches_training, spanning
-from orchestrator.searching.basis import basis
+from orchestrator.searching.basis import Category, basis
+from orchestrator.searching.caution import cautious
 from orchestrator.searching.policy import PolicySettings
 from orchestrator.searching.policy_top import most_likely
 from orchestrator.searching.space import Choice, Float, Option, Parameter, Space
@@ -341,3 +342,23 @@ def test_candidates_begin_with_the_weights_that_their_own_group_has_trained() ->
     assert len(tried) == len(played.of("candidate"))
     assert len(trained) > len(tried) > 0
     assert all(group == f"[{model['depth']}]" for model, group in (*tried, *trained))
+
+
+@pytest.mark.parametrize(
+    ("favourites", "confirmed"),
+    [
+        ([(0, 0, 1), (0, 1, 1), (0, 2, 1)], [(0, 0, 1), (0, 1, 1), (2, 0, 0)]),
+        ([(2, 1, 0), (0, 1, 0)], [(2, 1, 0), (1, 1, 0)]),
+        ([(0, 0, 1), (2, 2, 0)], [(0, 0, 1), (2, 2, 0)]),
+        ([(1, 0, 0), (1, 1, 1)], [(1, 0, 0), (1, 1, 1)]),
+        ([(0, 0, 1)], [(0, 0, 1)]),
+    ],
+    ids=["all alike", "a larger one", "a smaller one", "none is smaller", "only one"],
+)
+def test_one_of_those_that_are_confirmed_learns_more_slowly_than_the_favourite(favourites: Any, confirmed: Any) -> None:
+    decisions = [
+        Category("optimizer.lr", (1.0, 0.01, 0.1)),
+        Category("model.depth", (1, 2, 3)),
+        Category("optimizer.momentum", (0.5, 0.99)),
+    ]
+    assert cautious(decisions, favourites) == confirmed
