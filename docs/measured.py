@@ -26,7 +26,7 @@ RULES = {
 }
 """Of benchmarks/fedlaw, as the manual writes them."""
 
-NUMBER = r"\d[\d.,]*(?<=\d)"
+NUMBER = r"[+-]?\d[\d.,]*(?<=\d)"
 Row: TypeAlias = Mapping[str, Any]
 Texts: TypeAlias = Iterator[tuple[str, Sequence[object]]]
 """Each with its figures. None ends with one."""
@@ -331,6 +331,15 @@ def gangs() -> Texts:
     )
 
 
+def overlap() -> Texts:
+    for (speed,), row in rows("overlap", "Mbit/s").items():
+        figures = [row[column] for column in ("a round, s", "with overlap", "times faster")]
+        yield f"| {speed:,} Mbit/s | {{:.2f}} s | {{:.2f}} s | {{:.1f}} |", figures
+    for (inner, steps), row in rows("overlap", "inner", "local steps").items():
+        figures = [row["accuracy %"], row["with overlap"], -row["points lost"], row["± standard error"]]
+        yield f"| `{inner}` | {steps} | {{:.1f}} | {{:.1f}} | {{:+.2f}} ± {{:.2f}} |", figures
+
+
 def quorums() -> Texts:
     yield from _settings()
     yield from _stragglers()
@@ -415,6 +424,7 @@ PAGES: Mapping[str, Callable[[], Texts]] = {
     "docs/pages/gallery.md": gallery,
     "docs/pages/gangs.md": gangs,
     "docs/pages/merge.md": merge,
+    "docs/pages/overlap.md": overlap,
     "docs/pages/quorums.md": quorums,
     "docs/pages/search.md": search,
     "docs/pages/tracking.md": tracking,

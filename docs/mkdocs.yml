@@ -23,6 +23,7 @@ nav:
       - Quorums: quorums.md
       - Elastic: elastic.md
       - Models in parts: gangs.md
+      - Overlap: overlap.md
       - Language models: language-models.md
       - Simulate: simulate.md
   - Federate:
