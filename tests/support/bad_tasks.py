@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, ClassVar
 
 import pandas
 import torch
@@ -39,6 +39,21 @@ class Dropping(Good):
 
     def model(self, width: int = 4, p: float = 0.0) -> nn.Module:
         return nn.Sequential(nn.Linear(INPUTS, width), nn.Dropout(p), nn.ReLU(), nn.Linear(width, CLASSES))
+
+
+class Large(Good):
+    """Nor with this, of five million parameters. fewest: samples that its loss needs. given: sizes of its batches."""
+
+    fewest = 1
+    given: ClassVar[list[int]] = []
+
+    def model(self, width: int = 560_000) -> nn.Module:
+        return super().model(width)
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
+        self.given.append(len(batch[0]))
+        assert self.given[-1] >= self.fewest
+        return super().loss(model, batch)
 
 
 class MissingTestLabel(Good):

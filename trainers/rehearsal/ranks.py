@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-from torch import Tensor
 
 from trainers.errors import ModelUnsupported
 from trainers.gangs.lockstep import Lockstep
 from trainers.gangs.training import Training
+from trainers.rehearsal.data import spread
 from trainers.rehearsal.twins import Twins
 from trainers.rehearsal.unfit import RAISED, Unfit
 from trainers.tasks.losses import batch_backward
@@ -21,8 +21,8 @@ from trainers.training.context import Context
 PASSES, SAMPLES = 4, 2
 
 
-def require_lockstep(context: Context, twins: Twins, trainer: Mapping[str, Any], indices: Tensor) -> None:
-    """That passes over some of these training samples take one way, each with a chance of its own. Raises Unfit."""
+def require_lockstep(context: Context, twins: Twins, trainer: Mapping[str, Any]) -> None:
+    """That passes over a few training samples take one way, each with a chance of its own. Raises Unfit."""
     model, training, ways = twins.used, msgspec.convert(trainer, Training), set[int]()
     if not (training.parts_weights or training.sums_on_the_way):
         return
@@ -32,7 +32,7 @@ def require_lockstep(context: Context, twins: Twins, trainer: Mapping[str, Any],
         raise Unfit(unsupported.problem) from unsupported
     model.load(twins.first)
     with suppress(*RAISED), context.randomness():  # so few samples need not do
-        for some in indices.split(SAMPLES)[:PASSES]:
+        for some in spread(context.dataset(Split.TRAIN), PASSES * SAMPLES).split(SAMPLES):
             counts = batch_backward(context.task, model.module, context.batch(Split.TRAIN, some), len(some)).weight
             way = lockstep.way()
             ways |= {way} if counts else set()

@@ -28,16 +28,21 @@ from trainers.training.context import Context
 
 T = TypeVar("T")
 
+LARGE = 5_000_000
+"""Parameters, from which on a pass takes seconds."""
+
 
 def rehearse(context: Context, part: Part, how: Determinism = "strict") -> tuple[tuple[Finding, ...], Metrics]:
     """Everything that will not work, as far as one batch of each split shows it, and the metrics there are.
 
-    A batch is a few samples spread over the split; where these do not do, one of the run's own size decides.
+    A batch is a few samples spread over the split; where these do not do, one of the run's own size decides. A LARGE
+    model is given two at first, and all threads.
     how: what becomes of operations that are not repeatable, see `make_deterministic`.
-    Cost: loads the splits; makes the model, twice; one forward and backward pass of 8 samples, one forward pass a
+    Cost: loads the splits; makes the model, twice; one forward and backward pass of such a batch, one forward pass a
         split, and four more.
     """
-    rehearsal = _Rehearsal(context, part)
+    threads = torch.get_num_threads() if how == "strict" else 1  # else two models might differ by the order of sums
+    rehearsal = _Rehearsal(context, part, threads)
     with _as_on_workers(how), warnings.catch_warnings(action="ignore"):
         rehearsal.go()
     return tuple(rehearsal.findings), rehearsal.metrics
@@ -47,6 +52,8 @@ def rehearse(context: Context, part: Part, how: Determinism = "strict") -> tuple
 class _Rehearsal:
     context: Context
     part: Part
+    threads: int  # that a large model may have
+    sizes: tuple[int, ...] = (FEW,)  # of batches, in the order of trying them
     findings: list[Finding] = field(default_factory=list)
     metrics: dict[Split, frozenset[str]] = field(default_factory=dict)
     learnt: dict[Split, Tensor] = field(default_factory=dict)  # samples that a gradient was taken of
@@ -61,18 +68,21 @@ class _Rehearsal:
             twins = make_twins(self.context, self.part)
         if twins is None:
             return
+        if twins.used.layout.parameters >= LARGE:
+            self.sizes = (2, FEW)
+            torch.set_num_threads(self.threads)
         for split in self.part.learnt:
             if split in samples:
                 self._learn(twins, split, samples[split])
         for split in self.part.judged if not any(finding.raised for finding in self.findings) else ():
             if samples.get(split):  # what the loss raised, metrics would raise again
-                self._judge(twins.used, split, samples[split])
+                self._judge(twins.used, split)
         for split, indices in [*self.learnt.items()][:1] if not self.findings else ():
             with self._found(About.TASK):
                 require_alike(self.context, twins, split, indices)
         if self.part.trainer is not None and Split.TRAIN in self.learnt and not self.findings:
             with self._found(About.TRAINER):
-                require_lockstep(self.context, twins, self.part.trainer, self.learnt[Split.TRAIN])
+                require_lockstep(self.context, twins, self.part.trainer)
         if self.part.predicts and samples.get(Split.VALIDATION):
             with self._found(About.PREDICTIONS):
                 tries.take_predictions(self.context, self.part, samples[Split.VALIDATION])
@@ -85,12 +95,13 @@ class _Rehearsal:
             problem = f"{type(self.context.task).__name__}.data({split}) has no samples to learn from"
             self.findings.append(Finding(About.TASK, problem))
             return
-        size = self.part.batch_size
-        attempts = [spread(self.context.dataset(split), min(FEW, size)), block_of(torch.arange(count), 0, size)]
+        whole = self.part.batch_size
+        attempts = [spread(self.context.dataset(split), min(size, whole)) for size in self.sizes]
+        attempts.append(block_of(torch.arange(count), 0, whole))
         found = len(self.findings)
         with self._found(About.TASK):
             tries.require_order(self.context, split, count)
-            tries.require_classes(self.context, twins.used, split, count)
+            tries.require_classes(self.context, twins.used, split, attempts[0])
             require_numbers(self.context, twins.used, split)
             self.learnt[split] = _first(
                 attempts, lambda indices: tries.take_gradient(self.context, self.part, twins, split, indices)
@@ -102,15 +113,15 @@ class _Rehearsal:
             with self._found(About.TOGETHER):
                 tries.take_two(self.context, twins, split, self.learnt[split])
 
-    def _judge(self, model: FlatModel, split: Split, count: int) -> None:
-        attempts = [spread(self.context.dataset(split), size) for size in (FEW, self.context.evaluation_batch)]
+    def _judge(self, model: FlatModel, split: Split) -> None:
+        attempts = [spread(self.context.dataset(split), size) for size in (*self.sizes, self.context.evaluation_batch)]
 
         def names(indices: Tensor) -> frozenset[str]:
             return tries.take_metrics(self.context, model, split, indices)
 
         with self._found(About.TASK):
             if type(self.context.task).metrics is Task.metrics:
-                tries.require_classes(self.context, model, split, count)
+                tries.require_classes(self.context, model, split, attempts[0])
             if split not in self.part.learnt:
                 require_numbers(self.context, model, split)
             with suppress(TooFew):
@@ -143,7 +154,7 @@ def _first(attempts: Sequence[Tensor], attempt: Callable[[Tensor], T]) -> T:
 @contextmanager
 def _as_on_workers(how: Determinism) -> Iterator[None]:
     """While it is open, operations that are not repeatable are refused here too; on one thread, which is enough for a
-    few samples."""
+    small model."""
     before, threads = determinism(), torch.get_num_threads()
     set_determinism(how)
     torch.set_num_threads(1)

@@ -169,12 +169,15 @@ def take_metrics(context: Context, model: FlatModel, split: Split, indices: Tens
         raise (Unfit if whole else TooFew)(f"{task}.summary() raises {told(error)}", raised=True) from error
 
 
-def require_classes(context: Context, model: FlatModel, split: Split, count: int) -> None:
-    """That cross entropy takes the class of every sample, where it is the loss and the classes cost nothing to know."""
+def require_classes(context: Context, model: FlatModel, split: Split, indices: Tensor) -> None:
+    """That cross entropy takes the class of every sample, where it is the loss and the classes cost nothing to know.
+
+    indices: samples of which the model shows how many it tells apart.
+    """
     if type(context.task).loss is not Task.loss or (labels := labels_at_hand(context.dataset(split))) is None:
         return
     try:
-        inputs, _ = context.batch(split, spread(context.dataset(split), FEW))
+        inputs, _ = context.batch(split, indices)
         with context.randomness(), torch.no_grad():
             classes = model.module.eval()(inputs).shape[1]
     except RAISED:  # will be told of the loss, or the metrics

@@ -11,6 +11,7 @@ import torch
 
 from orchestrator.gate import check
 from orchestrator.spec import SpecInvalid
+from tests.support.bad_tasks import Large
 from trainers import randomness
 
 TASKS = "tests.support.bad_tasks"
@@ -103,6 +104,16 @@ def test_what_can_run_is_let_through_and_nothing_of_torch_is_changed(
     state, threads, refused = before
     assert torch.equal(torch.get_rng_state(), state)
     assert (torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()) == (threads, refused)
+
+
+@pytest.mark.parametrize(("fewest", "sizes"), [(1, {2}), (3, {2, 8})])
+def test_a_large_model_is_tried_on_two_samples_where_these_do(
+    fewest: int, sizes: set[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Large, "fewest", fewest)
+    monkeypatch.setattr(Large, "given", [])
+    assert problems("Large", tmp_path, train={"workers": 2}) == []
+    assert set(Large.given) == sizes
 
 
 @pytest.mark.parametrize(
