@@ -13,7 +13,7 @@ BENCHMARKS = {
     "bell": "local steps on slow and failing workers, by real training on a virtual clock: goodput, loss, time to it",
     "compression": "what compressed answers save and cost: bytes, the codec's time, accuracy on Fashion-MNIST",
     "federated_simulation": "simulated clients/s beside plain loops, pfl-research and Flower; --part mlp, cnn or small",
-    "fedlaw": "accuracy of every rule of aggregation on Fashion-MNIST; --part ALPHA-CLIENTS, such as 0.1-5",
+    "fedlaw": "accuracy of every rule of aggregation on Fashion-MNIST; --part 0.1-5-1, a rule, or pfllib",
     "gallery": "what the tasks of examples/gallery come to, and a plain loop; draws what they have learnt; --part NAME",
     "gangs": "a worker of two processes, beside torchrun and Ray Train; --part ddp, fsdp, deepspeed or quorums",
     "gpu": "on one GPU: steps against torch DDP, and the way through the host; benchmarks/gpu.sh runs tests before",

@@ -4,8 +4,8 @@ Twenty clients with 10,000 images of Fashion-MNIST between them, a perceptron 78
 of SGD a round, by the kinds of work that a run does. Classes are spread by Dir(α); in each round all clients take part,
 or five that are drawn. The figure is the mean of the last rounds. Rules that learn have the same 200 validation images.
 
-A part is one α, one participation and the local epochs, `0.1-5-1`; or `pfllib`, see `published`. Each can be repeated
-by itself, and has the targets that it can tell of.
+A part is one α, one participation and the local epochs, `0.1-5-1`; or one rule in all of them, `fedawa`; or
+`pfllib`, see `published`. Each can be repeated by itself, and has the targets that it can tell of.
 """
 
 from __future__ import annotations
@@ -79,6 +79,7 @@ METHODS: Mapping[str, Method] = {
     "fedavg, server adam": Method({"name": "fedavg"}, {"name": "adam", "lr": 0.01, "betas": [0.9, 0.99], "eps": 1e-3}),
     "fednova": Method({"name": "fednova"}),
     "scaffold": Method({"name": "scaffold"}, sgd={"momentum": 0.0}),
+    "scaffold, momentum": Method({"name": "scaffold"}),
     "feddyn": Method({"name": "feddyn", "alpha": 0.1}),
     "fedawa": Method({"name": "fedawa"}),
     "median": Method({"name": "median"}),
@@ -154,9 +155,10 @@ def measure(*, quick: bool, part: str = "") -> Report:
     Raises ValueError: there is no such part.
     """
     size = QUICK if quick else WHOLE
-    if part not in ("", published.PART, *(place.part for place in PLACES)):
-        raise ValueError(f"no part {part!r}: {published.PART}, {', '.join(place.part for place in PLACES)}")
-    cells = [(method, place) for place in PLACES if part in ("", place.part) for method in METHODS]
+    parts = (published.PART, *(place.part for place in PLACES), *METHODS)
+    if part not in ("", *parts):
+        raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
+    cells = [(method, place) for place in PLACES for method in METHODS if part in ("", place.part, method)]
     settings = [Setting(method, place, seed, size) for method, place in cells for seed in range(size.seeds)]
     spawn = multiprocessing.get_context("spawn")
     report = Report("fedlaw", {"quick": quick, "part": part, "seeds": size.seeds, "rounds": dict(size.rounds)})
@@ -167,11 +169,11 @@ def measure(*, quick: bool, part: str = "") -> Report:
             of_seeds = reached[at * size.seeds : (at + 1) * size.seeds]
             found[method, where] = fmean(of_seeds)
             report.rows.append(_row(method, where, of_seeds))
-        report.targets.extend(_targets(found))
-        if part in ("", published.PART):
-            row, target = published.compared(processes, quick)
-            report.rows.append(row)
-            report.targets.append(target)
+        report.targets.extend(() if part in METHODS else _targets(found))
+    if part in ("", published.PART):
+        rows, target = published.compared(quick)
+        report.rows.extend(rows)
+        report.targets.append(target)
     return report
 
 

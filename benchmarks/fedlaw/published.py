@@ -1,17 +1,17 @@
 """PFLlib's published row of FedAvg on Fashion-MNIST, by our kinds of work in its setting.
 
 All 70,000 images among twenty clients by Dir(0.1), a quarter of them to test with, a CNN of four layers, one epoch of
-SGD with batches of 10 and lr 0.005, of which the best round counts. PFLlib goes on for 2,000 rounds, this until the
-accuracy has nearly settled. Its clients' test images are, all together, a quarter of each class: here of all images.
+SGD with batches of 10 and lr 0.005, of which the best round counts. PFLlib goes on for 2,000 rounds, which would take
+a core a day; this for as many as end within an hour, once. Its clients' test images are, all together, a quarter of
+each class: here of all images.
 
 Source: Zhang et al. 2023, arXiv:2312.04992, and its table of results: 85.85 ± 0.19.
 """
 
 from __future__ import annotations
 
-from concurrent.futures import ProcessPoolExecutor
-from functools import partial
-from statistics import fmean
+from collections.abc import Iterator
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -26,34 +26,48 @@ from trainers.data.images import Images
 
 PART = "pfllib"
 ACCURACY, WITHIN = 85.85, 2.0
-SEEDS, ROUNDS, QUICK_ROUNDS = 3, 30, 1
-IMAGES, QUICK_IMAGES, TESTED = 70_000, 4_000, 0.25
+ROUNDS, TESTED_EVERY = 80, 5
+IMAGES, QUICK_IMAGES, TESTED = 70_000, 1_000, 0.25
 
 
 class Cnn(Task):
-    """Pixels from -1 to 1. seed: of which images are for testing. images: how many there are in all."""
+    """Pixels from -1 to 1. images: how many there are in all."""
 
-    def __init__(self, seed: int, images: int) -> None:
-        self.seed, self.images = seed, images
+    def __init__(self, images: int) -> None:
+        self.images = images
 
     def model(self) -> nn.Module:
-        return nn.Sequential(
-            *(nn.Conv2d(1, 32, 5), nn.ReLU(), nn.MaxPool2d(2)),
-            *(nn.Conv2d(32, 64, 5), nn.ReLU(), nn.MaxPool2d(2)),
+        """Pooled before the ReLU, and with channels last: the same function, in a fifth less time."""
+        model: nn.Module = nn.Sequential(  # type: ignore[call-overload]
+            *(nn.Conv2d(1, 32, 5), nn.MaxPool2d(2), nn.ReLU()),
+            *(nn.Conv2d(32, 64, 5), nn.MaxPool2d(2), nn.ReLU()),
             *(nn.Flatten(), nn.Linear(1024, 512), nn.ReLU(), nn.Linear(512, 10)),
-        )
+        ).to(memory_format=torch.channels_last)
+        return model
 
     def data(self, split: Split) -> Images:
         parts = [fashion_mnist(part, FOLDER) for part in Split]
         pixels, labels = torch.cat([part.pixels for part in parts]), torch.cat([part.labels for part in parts])
-        order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(self.seed))[: self.images]
+        order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))[: self.images]
         tested = int(TESTED * self.images)
         own = order[tested:] if split is Split.TRAIN else order[:tested]
         return Images(pixels[own], labels[own], 127.5, 127.5)
 
 
-def accuracy(seed: int, rounds: int, images: int) -> float:
-    """In percent, of the best round."""
+def compared(quick: bool) -> tuple[list[dict[str, Any]], Target]:
+    """The best accuracy so far as rounds go by, and how far the last is from the published one."""
+    rounds, images = (TESTED_EVERY, QUICK_IMAGES) if quick else (ROUNDS, IMAGES)
+    best = list(accumulate(_accuracies(rounds, images), max))
+    rows = [
+        {"PFLlib's setting, rounds": TESTED_EVERY * number, "accuracy %": round(accuracy, 1), "published %": ACCURACY}
+        for number, accuracy in enumerate(best, start=1)
+    ]
+    name = f"points from PFLlib's fedavg after {rounds} of its 2,000 rounds"
+    return rows, Target(name, abs(best[-1] - ACCURACY), WITHIN, "lower")
+
+
+def _accuracies(rounds: int, images: int) -> Iterator[float]:
+    """In percent."""
     make_deterministic(1)
     federation = Federation(
         {"name": "fedavg"},
@@ -61,27 +75,12 @@ def accuracy(seed: int, rounds: int, images: int) -> float:
         alpha=0.1,
         batch_size=10,
         optimizer={"name": "sgd", "lr": 0.005},
-        task=Cnn(seed, images),
+        task=Cnn(images),
         model={},
-        seed=seed,
-        parted_by=seed,
+        seed=0,
+        parted_by=0,
     )
-    reached = []
-    for _ in range(rounds):
-        federation.round(range(CLIENTS))
-        reached.append(federation.accuracy())
-    return 100 * max(reached)
-
-
-def compared(processes: ProcessPoolExecutor, quick: bool) -> tuple[dict[str, Any], Target]:
-    """Its row, and how far it is from the published one."""
-    rounds, images = (QUICK_ROUNDS, QUICK_IMAGES) if quick else (ROUNDS, IMAGES)
-    found = list(processes.map(partial(accuracy, rounds=rounds, images=images), range(1 if quick else SEEDS)))
-    row = {
-        "PFLlib's setting": "fedavg",
-        "rounds": rounds,
-        "accuracy %": round(fmean(found), 1),
-        "published %": ACCURACY,
-    }
-    name = f"points from PFLlib's fedavg after {rounds} of its 2,000 rounds"
-    return row, Target(name, abs(fmean(found) - ACCURACY), WITHIN, "lower")
+    for _ in range(rounds // TESTED_EVERY):
+        for _ in range(TESTED_EVERY):
+            federation.round(range(CLIENTS))
+        yield 100 * federation.accuracy()
