@@ -13,7 +13,7 @@ from orchestrator.outcome.attendance import Answer, Attendance, Verdict, quantil
 from orchestrator.outcome.outcome import FEW_WORKERS
 
 WINDOW_S = 10.0
-"""Rates are means over this long, or over the last round if that is longer."""
+"""Rates are means over this long, or over the last round if that is longer; without rounds, over a result a worker."""
 
 SMOOTHING = 0.1
 """Share of the newest value in the running mean of the loss."""
@@ -161,8 +161,8 @@ class Figures:
     def frame(self, now_s: float | None = None) -> Frame:
         """The figures now; now_s: on the pool's clock, by default that of the last wake."""
         now_s = self._last_s if now_s is None else now_s
-        start = self._marks[0] if self._marks else self._done
-        done, step_s = self._done, (self._done.now_s - start.now_s) / max(len(self._marks) - 1, 1)
+        start = self._marks[0] if len(self._marks) > self._at_once else self._done
+        done, step_s = self._done, self._at_once * (self._done.now_s - start.now_s) / max(len(self._marks) - 1, 1)
         on_its_way_s = min(now_s - done.now_s, step_s)  # towards the next mark: it is no slower for that
         span_s = max(now_s - on_its_way_s - start.now_s, 1e-9)
         left, done_per_s = max(self.goal.total - done.done, 0.0), (done.done - start.done) / span_s
@@ -204,6 +204,11 @@ class Figures:
             ended=ended,
         )
 
+    @property
+    def _at_once(self) -> int:
+        """Marks that may come together, so that the time between them says nothing."""
+        return 1 if self.goal.rounds else max(1, len(self._workers))
+
     def _take(self, answer: Answer) -> None:
         if answer.cause is not None:
             self._failures[answer.cause] = self._failures.get(answer.cause, 0) + 1
@@ -235,7 +240,7 @@ class Figures:
         samples = self._done.samples + row.metrics.get("samples", 0.0)
         self._done = _Mark(now_s, row.metrics[self.goal.metric], samples, row.step)
         self._marks.append(self._done)
-        while len(self._marks) > 2 and self._marks[1].now_s < now_s - WINDOW_S:
+        while len(self._marks) > self._at_once + 1 and self._marks[1].now_s < now_s - WINDOW_S:
             self._marks.popleft()
 
 

@@ -130,6 +130,17 @@ def test_between_two_rounds_the_time_left_falls_and_no_rate_does_until_one_is_ov
     assert [frame.left_s for frame in seen] == [160.0, 150.0, 140.0, 300.0]
 
 
+def test_trials_that_end_side_by_side_tell_the_speed_of_all_workers() -> None:
+    figures = Figures(Goal("epochs", 12.0, "epochs of all trials", rounds=False))
+    figures.add(Wake(0.0, (Joined("worker-0"), Joined("worker-1"), Joined("worker-2"))), nothing())
+    seen = []
+    for done, second in enumerate((30.0, 31.0, 32.0, 60.0, 61.0, 62.0), start=1):
+        figures.add(Wake(second, ()), Actions(rows=[Row(done, {"epochs": done, "samples": 100.0})]))
+        seen.append(figures.frame().samples_per_s)
+    assert seen == [0, 0, 0, 10, 10, 10]
+    assert [figures.frame(now_s).left_s for now_s in (62.0, 72.0, 89.0)] == [60.0, 50.0, 33.0]
+
+
 def test_rates_are_those_of_the_last_seconds() -> None:
     seen = frames(epochs=2.0)
     midway = next(frame for frame in seen if frame.done >= 1.0)
