@@ -27,6 +27,8 @@ from trainers.merging import Source, open_source
 from trainers.merging.errors import SourceInvalid
 from trainers.merging.hub import place_of
 from trainers.merging.on_disk import needs_base
+from trainers.merging.residuals import SETTINGS as RESIDUAL
+from trainers.merging.residuals import WEIGHTS as CHANGES
 from trainers.merging.shards import MANIFEST
 from trainers.merging.torch_file import TorchFile
 
@@ -144,12 +146,12 @@ def _trials(source: str, state: Path, rest: str) -> Sequence[FoundModel]:
     if match is None:
         raise SourceMissing(source, "is not of the form search:RUN/top:N, with N >= 1")
     files = _run(source, state, match["run"], "search")
-    models = sorted(files.models.glob("*.safetensors"))
+    models = sorted(files.models.glob("*-trial-*"), key=lambda model: (model.name.index("-"), model.name))
     if not models:
         raise SourceMissing(source, "is a run that has kept no trials; only a search that has ended does")
     best = models[: int(match["top"] or len(models))]
     for model in best:
-        _require_as_left(source, files, model)
+        _require_as_left(source, files, _own_file(model))
     return [_described(f"{files.run}/{model.stem}", model, files.run) for model in best]
 
 
@@ -160,15 +162,20 @@ def _require_as_left(source: str, files: RunFolder, file: Path) -> None:
         raise SourceMissing(source, f"cannot be used: {error}") from error
 
 
+def _own_file(model: Path) -> Path:
+    """Of a residual the file with what it changed."""
+    return model / CHANGES if (model / RESIDUAL).is_file() else model
+
+
 def _described(name: str, path: Path, run: str) -> FoundModel:
-    """What the file says of itself in its metadata; a folder says nothing."""
+    """What the file says of itself in its metadata; a folder says nothing, but that of a residual."""
     about: Mapping[str, str] = {}
     if needs_base(path):  # with which it is opened
         return FoundModel(name, path, None, "", run)
     try:
         source = open_source(name, path)
-        if path.is_file() and not isinstance(source, TorchFile):
-            with safe_open(path, "np") as file:  # as "pt" a file larger than this machine's memory cannot be opened
+        if (own := _own_file(path)).is_file() and not isinstance(source, TorchFile):
+            with safe_open(own, "np") as file:  # as "pt" a file larger than this machine's memory cannot be opened
                 about = file.metadata() or {}
         arguments = msgspec.json.decode(about.get(ARGUMENTS, "null"), type=dict[str, Any] | None)
     except SourceInvalid as error:

@@ -29,6 +29,12 @@ class Confirm(Section):
     seeds: int = Field(default=2, ge=2, le=10_000, description="runs of each, with the same seeds for all")
 
 
+class Residuals(Section):
+    """Kept trials as what they differ from the best one, in fewer bytes."""
+
+    share: float = Field(default=0.0, ge=0, le=1, description="of a model's bytes, for each; 0: what every bit takes")
+
+
 class Known(Section):
     """A trial of an earlier search."""
 
@@ -132,6 +138,9 @@ class Search(ByMetric, VerbSection):
         ge=1,
         le=100_000,
         description="trials whose weights are kept, the best; each is a run of its own in MLflow",
+    )
+    residuals: Residuals | None = Field(
+        default=None, description="keep all but the best of them as what they differ from it; null: each whole"
     )
     prefetch: int = Field(
         default=1,

@@ -122,7 +122,7 @@ def _results(finished: Finished) -> Results:
     assert isinstance(autohas, Autohas)
     course = autohas.settings.final.course
     rows = rows_of(autohas.table, search.keep, course)
-    children = write_trials(finished, autohas.table, rows, autohas.finale.chosen)
+    kept = write_trials(finished, autohas.table, rows, autohas.finale.chosen)
     write_policy(finished.history(), finished.files.results)
     ranking = autohas.finale.confirmation.ranking()
     best = ranking[0]
@@ -146,7 +146,7 @@ def _results(finished: Finished) -> Results:
         *wanted,
         *compared,
     ]
-    return Results(children=children, tags=tags, rows=told)
+    return Results(children=kept.children, tags=tags, rows=[*told, *kept.rows])
 
 
 AUTOHAS = Method(_strategy, _quorum, _goal, _plan, _describe, _results)

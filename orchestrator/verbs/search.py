@@ -122,7 +122,7 @@ def _results_of_trials(finished: Finished) -> Results:
     assert isinstance(trials, Trials)
     rows = rows_of(trials.table, trials.settings.keep, trials.settings.course)
     chosen = trials.chosen
-    children = write_trials(finished, trials.table, rows, chosen.trial)
+    kept = write_trials(finished, trials.table, rows, chosen.trial)
     history = [Tried(trial.config, trial.score) for _, trial in sorted(trials.table.trials.items())]
     write_importance(importances(scope_of(finished.spec).space, history), finished.files.results)
     from_where = lineage_of_start(finished, section_of(finished.spec).start)
@@ -131,7 +131,9 @@ def _results_of_trials(finished: Finished) -> Results:
         "ripieno.chosen": json.dumps(chosen.config),
         **from_where.tags,
     }
-    return Results(children=children, tags=tags, rows=_told(trials, rows), parents=from_where.parents)
+    return Results(
+        children=kept.children, tags=tags, rows=[*_told(trials, rows), *kept.rows], parents=from_where.parents
+    )
 
 
 def _told(trials: Trials, rows: Sequence[TrialRow]) -> Pairs:

@@ -18,7 +18,6 @@ from orchestrator.strategies.autohas import Autohas
 from orchestrator.strategies.chains import Course
 from orchestrator.strategies.trial_table import TrialTable
 from orchestrator.strategies.trials import Trials
-from orchestrator.tracking import Child
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -93,8 +92,8 @@ def tables_so_far(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
     return {TRIALS: table_of(rows_of(strategy.table, section_of(spec).keep, course_of(spec)))}
 
 
-def write_trials(finished: Finished, table: TrialTable, rows: Sequence[TrialRow], chosen: int) -> Sequence[Child]:
-    """Table, models of the best, picture; returns the best as nested runs. rows: all of the table. chosen: the trial
+def write_trials(finished: Finished, table: TrialTable, rows: Sequence[TrialRow], chosen: int) -> Results:
+    """Table, models of the best, picture; the best are nested runs. rows: all of the table. chosen: the trial
     whose configuration, or weights, the search came to."""
     from orchestrator.results.search import Best, Judged, write_search  # matplotlib, only where a picture is drawn
 

@@ -153,6 +153,7 @@ SEARCH: Options = {
     "validation_samples": [50],
     "confirm": [{"top": 2, "seeds": 2}],
     "keep": [1],
+    "residuals": [{}, {"share": 0.5}],
     "prefetch": [4],
     "known": [[{"optimizer.lr": 0.1}]],
 }

@@ -141,7 +141,7 @@ def _of_base(asked: argparse.Namespace, recipe: Recipe, write: Writer) -> int:
 
 def _residual(model: Source, base: Source, out: Path, options: Options) -> None:
     packed = write_residual(model, base, out, options["share"])
-    what = "to the last bit" if not options["share"] else f"with {packed.kept:.1%} of the squared change"
+    what = "to the last bit" if packed.exact else f"with {packed.kept:.1%} of the squared change"
     print(f"{describe_bytes(packed.bytes)} for a model of {describe_bytes(packed.model_bytes)}, {what}")
     print(f"{out} is read as the model, as long as {base.name} is there")
 

@@ -148,14 +148,15 @@ class Folder:
 
 def open_source(name: str, path: Path, base: Source | None = None) -> Source:
     """A file or a folder. base: of what a folder with an adapter or a signature makes a model; one with what a model
-    changed of its base knows where that is. Raises SourceInvalid.
+    changed of its base knows where that is, and takes this one where it is there no more. Raises SourceInvalid.
 
     Cost: each file is opened, and its header read; 10 µs a tensor.
     """
     try:
         if (path / RESIDUAL).is_file():
             settings = _settings(name, path / RESIDUAL)
-            base = base or open_source(settings["base"], Path(settings["base"]))
+            own = (path / settings["base"]).resolve()
+            base = open_source(str(own), own) if base is None or own.exists() else base
             return Residual(name, base, OneFile(name, path / CHANGES), settings)
         if (path / SIGNATURE).is_file():
             if base is None:

@@ -21,7 +21,7 @@ from trainers.merging.on_disk import CONFIGURATION
 from trainers.merging.residuals import EXACT, LEFT, RIGHT, SETTINGS, SIZES, WEIGHTS, packed
 from trainers.merging.sources import Source
 from trainers.merging.written import whole_or_nothing
-from trainers.numbers.tensors import Tensors, bytes_of, encode, header, same_bits
+from trainers.numbers.tensors import Tensors, bytes_of, header, same_bits
 
 MOST = 256
 """Directions of one matrix."""
@@ -30,11 +30,12 @@ STEPS = 127  # of int8, either way
 
 
 class Packed(NamedTuple):
-    """model_bytes: of the whole model. kept: share of the squared length of what was changed; 1 if it is exact."""
+    """model_bytes: of the whole model. kept: share of the squared length of what was changed. exact: to the bit."""
 
     bytes: int
     model_bytes: int
     kept: float
+    exact: bool
 
 
 class Factored(NamedTuple):
@@ -66,13 +67,17 @@ RESIDUAL = Recipe(
 )
 
 
-def write_residual(model: Source, base: Source, folder: Path, share: float = 0.0) -> Packed:
-    """Writes a folder that `open_source` reads as the model, as long as the base is there.
+def write_residual(
+    model: Source, base: Source, folder: Path, share: float = 0.0, about: Mapping[str, str] | None = None
+) -> Packed:
+    """Writes a folder that `open_source` reads as the model, as long as the base is there; one that lies beside the
+    folder may move with it.
 
     folder: empty, or made; it holds all in the end or nothing. model, base: with the same tensors.
-    share: of the model's bytes that it may take; 0: as many as it needs to give back every bit.
-    Of matrices, and convolutions as matrices, the strongest directions of the change are kept, as bytes: of all tensors
-    those that tell most for their bytes. All else is exact.
+    share: of the model's bytes that it may take; 0: as many as it needs to give back every bit. about: its metadata.
+    Where the share has no room for the tensors that were changed, of matrices, and convolutions as matrices, the
+    strongest directions of the change are kept, as bytes: of all tensors those that tell most for their bytes. All else
+    is exact.
 
     Raises:
         OptionInvalid: so few bytes have no room for what is exact. SourceInvalid: the model is the base.
@@ -80,52 +85,80 @@ def write_residual(model: Source, base: Source, folder: Path, share: float = 0.0
     Memory: one tensor and its singular vectors, and what is written.
     Source: low-rank residuals under one budget as Ryu et al. 2023, arXiv:2305.18425.
     """
-    exact, factored, check = dict[str, Tensor](), dict[str, Factored](), dict[str, int]()
-    model_bytes, changed = 0, 0.0
-    for name in model.headers:
+    changed = [name for name in model.headers if not same_bits(model.tensor(name), base.tensor(name))]
+    if not changed:
+        raise SourceInvalid(model.name, f"has changed nothing of {base.name!r}")
+    sizes = {name: form.like().nbytes for name, form in model.headers.items()}
+    limit = _Limit(share, sum(sizes.values()), about)
+    fits = not share or sum(sizes[name] for name in changed) <= limit.most_bytes
+    stored, kept = _exact(model, base, changed) if fits else {}, 1.0
+    if not fits or (share and limit.bytes_of(stored) > limit.most_bytes):
+        stored, kept = _strongest(model, base, changed, limit)
+    told = {"base": _place(base, folder), "crc32": {name: crc32(bytes_of(base.tensor(name))) for name in changed}}
+    start, names = header(stored, about)
+    with whole_or_nothing(folder):
+        with (folder / WEIGHTS).open("wb") as stream:
+            stream.writelines([start, *(bytes_of(stored[name]) for name in names)])
+        take_along([model, base], folder)
+        (folder / SETTINGS).write_text(json.dumps(told, indent=1), encoding="utf-8")
+    return Packed(limit.bytes_of(stored), limit.model_bytes, kept, all(name.endswith(EXACT) for name in stored))
+
+
+class _Limit(NamedTuple):
+    """Of a residual's file; see `write_residual`."""
+
+    share: float
+    model_bytes: int
+    about: Mapping[str, str] | None
+
+    @property
+    def most_bytes(self) -> int:
+        return int(self.share * self.model_bytes)
+
+    def bytes_of(self, stored: Tensors) -> int:
+        return len(header(stored, self.about)[0]) + sum(tensor.nbytes for tensor in stored.values())
+
+    def room(self, exact: Tensors, factors: Tensors) -> int:
+        """Bytes for some of the factors, beside what is exact and the header. Raises OptionInvalid: there are none."""
+        fixed = self.bytes_of({**exact, **factors}) - sum(tensor.nbytes for tensor in factors.values())
+        if fixed > self.most_bytes:
+            why = f"{self.share:g} has no room for what is exact; {ceil(1000 * fixed / self.model_bytes) / 1000:g} has"
+            raise OptionInvalid(RESIDUAL.name, "share", why)
+        return self.most_bytes - fixed
+
+
+def _exact(model: Source, base: Source, names: Sequence[str]) -> dict[str, Tensor]:
+    return {name + EXACT: packed(model.tensor(name), base.tensor(name)) for name in names}
+
+
+def _strongest(model: Source, base: Source, names: Sequence[str], limit: _Limit) -> tuple[dict[str, Tensor], float]:
+    """What is stored of these tensors, and which share of the squared length of the matrices' changes that keeps."""
+    factored, length2 = dict[str, Factored](), 0.0
+    for name in names:
         own, theirs = model.tensor(name), base.tensor(name)
-        model_bytes += own.nbytes
-        if same_bits(own, theirs):
-            continue
-        check[name] = crc32(bytes_of(theirs))
-        if share and own.dim() > 1 and own.is_floating_point():
+        if own.dim() > 1 and own.is_floating_point():
             for source, tensor in ((model, own), (base, theirs)):
                 if not is_finite(tensor):
                     raise SourceNonFinite(source.name, name, non_finite(tensor), tensor.numel())
             change = (own.float() - theirs.float()).flatten(1)
-            changed += float(change.square().sum())
+            length2 += float(change.square().sum())
             factored[name] = _factored(change)
-        else:
-            exact[name + EXACT] = packed(own, theirs)
-    if not check:
-        raise SourceInvalid(model.name, f"has changed nothing of {base.name!r}")
-    ranks = _ranks(list(factored.values()), _room(exact, factored, share, model_bytes)) if factored else []
-    kept = sum(float(it.gains[:rank].sum()) for it, rank in zip(factored.values(), ranks, strict=True))
-    for (name, it), rank in zip(factored.items(), ranks, strict=True):
-        exact.update({part: tensor[..., :rank].contiguous() for part, tensor in it.parts(name).items()})
-    told = {"base": str(_place(base)), "crc32": check}
-    with whole_or_nothing(folder):
-        with (folder / WEIGHTS).open("wb") as stream:
-            stream.writelines(encode(exact))
-        take_along([model, base], folder)
-        (folder / SETTINGS).write_text(json.dumps(told, indent=1), encoding="utf-8")
-    return Packed((folder / WEIGHTS).stat().st_size, model_bytes, kept / changed if changed else 1.0)
+    stored = _exact(model, base, [name for name in names if name not in factored])
+    room = limit.room(
+        stored, {part: tensor for name, it in factored.items() for part, tensor in it.parts(name).items()}
+    )
+    kept = 0.0
+    for (name, it), rank in zip(factored.items(), _ranks([*factored.values()], room) if factored else (), strict=True):
+        stored |= {part: tensor[..., :rank].contiguous() for part, tensor in it.parts(name).items()}
+        kept += float(it.gains[:rank].sum())
+    return stored, kept / length2 if length2 else 1.0
 
 
-def _room(exact: Tensors, factored: Mapping[str, Factored], share: float, model_bytes: int) -> int:
-    """Bytes for factors, beside what is exact and the file's own header. Raises OptionInvalid: there are none."""
-    everything = {**exact, **{part: tensor for name, it in factored.items() for part, tensor in it.parts(name).items()}}
-    fixed = len(header(everything)[0]) + sum(tensor.nbytes for tensor in exact.values())
-    if (room := int(share * model_bytes) - fixed) < 0:
-        why = f"{share:g} has no room for what is exact; {ceil(1000 * fixed / model_bytes) / 1000:g} has"
-        raise OptionInvalid(RESIDUAL.name, "share", why)
-    return room
-
-
-def _place(source: Source) -> Path:
-    """Where it is opened again: its file, or the folder of its shards."""
-    file = source.files[0].resolve()
-    return file.parent if len(source.files) > 1 or (file.parent / CONFIGURATION).is_file() else file
+def _place(base: Source, folder: Path) -> str:
+    """Where it is opened again from this folder: its file, or the folder of its shards."""
+    file = base.files[0].resolve()
+    place = file.parent if len(base.files) > 1 or (file.parent / CONFIGURATION).is_file() else file
+    return f"../{place.name}" if place.parent == folder.resolve().parent else str(place)
 
 
 def _factored(change: Tensor) -> Factored:

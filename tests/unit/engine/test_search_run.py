@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 from safetensors.torch import load_file
 
+from orchestrator.models.sources import SourceMissing, find_models, tensors_of
 from orchestrator.outcome.outcome import Outcome
 from orchestrator.pools.virtual import Faults
 from orchestrator.replay.recorded_run import read_run
@@ -111,6 +112,35 @@ def test_the_best_trials_models_are_files_with_the_accuracy_of_the_table(done: O
     ]
     for rank, model in enumerate(files, start=1):
         assert accuracy(model, Split.VALIDATION) == pytest.approx(rows[rank]["value"])
+
+
+@pytest.mark.parametrize("share", [0, 0.5])
+def test_trials_that_are_kept_as_residuals_are_found_as_the_models_that_they_were(tmp_path: Path, share: float) -> None:
+    search: dict[str, Any] = {"space": NUMBERS, "trials": 3, "confirm": None, "model": {"width": 64}}
+    whole, small = (
+        start(search_spec(tmp_path, "random", residuals=residuals, **search), open_pool=virtual())
+        for residuals in (None, {"share": share})
+    )
+    expected, found = (find_models(f"search:{outcome.run}", tmp_path) for outcome in (whole, small))
+    assert [model.path.is_dir() for model in found] == [False, True, True]
+    assert dict(small.rows)["kept"].startswith("3 trials in ")
+    for one, other in zip(expected, found, strict=True):
+        assert (other.arguments, other.task) == (one.arguments, one.task)
+        best, before, after = (tensors_of(model.path)["0.weight"] for model in (found[0], one, other))
+        assert (after - before).norm() <= (0.05 if share else 0) * (best - before).norm()
+    (found[2].path / "residual.safetensors").write_bytes((found[1].path / "residual.safetensors").read_bytes())
+    with pytest.raises(SourceMissing, match="is not the file that the run left"):
+        find_models(f"search:{small.run}", tmp_path)
+    assert resume(small.folder, open_pool=virtual()).outcome == "done"
+    assert find_models(f"search:{small.run}", tmp_path) == found
+
+
+@pytest.mark.parametrize(("space", "share"), [({"model.width": {"choice": [4, 8]}}, 0), (NUMBERS, 0.001)])
+def test_a_trial_of_which_there_can_be_no_residual_stays_whole(tmp_path: Path, space: Any, share: float) -> None:
+    spec = search_spec(tmp_path, "random", space=space, trials=2, confirm=None, residuals={"share": share})
+    outcome = start(spec, open_pool=virtual())
+    assert [file.suffix for file in RunFolder(outcome.folder).models.iterdir()] == [".safetensors"] * 2
+    assert dict(outcome.rows)["kept"].startswith("all whole")
 
 
 def test_there_is_a_picture(done: Outcome) -> None:

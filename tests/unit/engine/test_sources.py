@@ -26,13 +26,13 @@ def saved(file: Path, width: int) -> Path:
 
 @pytest.fixture
 def state(tmp_path: Path) -> Path:
-    """A run with a model, and a search with eleven kept trials."""
+    """A run with a model, and a search with a hundred kept trials."""
     for run in ("one", "search", "unfinished"):
         (tmp_path / run).mkdir()
         (tmp_path / run / "spec.json").write_text("{}")
     saved(tmp_path / "one" / "model.safetensors", 3)
-    for rank in range(1, 12):
-        saved(tmp_path / "search" / "models" / f"{rank:02d}-trial-{40 - rank}.safetensors", rank)
+    for rank in range(1, 101):
+        saved(tmp_path / "search" / "models" / f"{rank:02d}-trial-{140 - rank}.safetensors", rank)
     for run in ("one", "search"):
         ended(RunFolder(tmp_path / run))
     return tmp_path
@@ -47,7 +47,7 @@ def ended(files: RunFolder) -> None:
 
 @pytest.mark.parametrize(
     ("source", "file"),
-    [("run:one", "one/model.safetensors"), ("search:search/top:3", "search/models/02-trial-38.safetensors")],
+    [("run:one", "one/model.safetensors"), ("search:search/top:3", "search/models/02-trial-138.safetensors")],
 )
 def test_a_model_that_is_not_the_one_that_its_run_left_is_refused(state: Path, source: str, file: str) -> None:
     find_models(source, state)
@@ -74,17 +74,19 @@ def test_a_run_is_its_model_with_its_task_and_arguments(state: Path) -> None:
     assert tensors_of(found.path)["weight"].tolist() == [3, 3, 3]
 
 
-@pytest.mark.parametrize(("source", "widths"), [("search:search/top:2", [1, 2]), ("search:search", list(range(1, 12)))])
+@pytest.mark.parametrize(
+    ("source", "widths"), [("search:search/top:2", [1, 2]), ("search:search", list(range(1, 101)))]
+)
 def test_a_search_is_its_best_trials_in_order_of_rank(state: Path, source: str, widths: list[int]) -> None:
     found = find_models(source, state)
     assert [model.arguments for model in found] == [{"width": width} for width in widths]
-    assert found[0].name == "search/01-trial-39"
+    assert found[0].name == "search/01-trial-139"
     assert {model.run for model in found} == {"search"}
     assert model_file(source, state) == found[0].path
 
 
 def test_a_search_that_kept_fewer_gives_those_it_kept(state: Path) -> None:
-    assert len(find_models("search:search/top:99", state)) == 11
+    assert len(find_models("search:search/top:999", state)) == 100
 
 
 def test_a_file_that_says_nothing_of_itself_is_a_model_of_unknown_arguments(state: Path) -> None:
@@ -147,6 +149,6 @@ def test_the_last_search_is_one_that_a_merge_has_followed(state: Path) -> None:
     (state / "search" / "spec.json").write_text('{"search": {"trials": 40}}')
     os.utime(state / "search" / "spec.json", (1, 1))
     assert [model.name for model in find_models("search:last/top:2", state)] == [
-        "search/01-trial-39",
-        "search/02-trial-38",
+        "search/01-trial-139",
+        "search/02-trial-138",
     ]

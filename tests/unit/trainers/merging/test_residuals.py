@@ -49,7 +49,7 @@ def test_without_a_limit_every_bit_comes_back(
     base, model = (saved(folder / str(number), {"x": tensor, "y": raw[0]}) for number, tensor in enumerate(raw))
     packed = write_residual(model, base, folder / "out")
     again = open_source("again", folder / "out")
-    assert packed.kept == 1
+    assert (packed.kept, packed.exact) == (1, True)
     assert all(encode({"": again.tensor(name)}) == encode({"": model.tensor(name)}) for name in ("x", "y"))
 
 
@@ -68,6 +68,27 @@ def test_a_change_of_few_directions_takes_few_bytes_and_more_bytes_keep_more(tmp
     assert wrong == pytest.approx([1 - share for share in kept], abs=1e-3)
     assert kept == sorted(kept)
     assert kept[-1] > 0.9999
+
+
+def test_what_has_room_whole_comes_back_to_the_last_bit_as_an_adapter_does(tmp_path: Path) -> None:
+    model, base = tuned(tmp_path)
+    adapted = saved(
+        tmp_path / "adapted", {name: (model if name == "b" else base).tensor(name) for name in base.headers}
+    )
+    packed = write_residual(adapted, base, tmp_path / "out", 0.4)
+    assert packed.exact
+    assert packed.bytes == (tmp_path / "out" / "residual.safetensors").stat().st_size <= 0.4 * packed.model_bytes
+    assert same_bits(open_source("again", tmp_path / "out").tensor("b"), model.tensor("b"))
+
+
+def test_it_finds_its_base_though_both_have_moved_and_a_merge_has_another_one(tmp_path: Path) -> None:
+    (tmp_path / "before").mkdir()
+    write_residual(*tuned(tmp_path / "before"), tmp_path / "before" / "out")
+    after = (tmp_path / "before").rename(tmp_path / "after")
+    model = open_source("model", after / "model.safetensors")
+    assert same_bits(open_source("again", after / "out", base=model).tensor("a"), model.tensor("a"))
+    base = open_source("base", (after / "base.safetensors").rename(tmp_path / "elsewhere"))
+    assert same_bits(open_source("again", after / "out", base=base).tensor("a"), model.tensor("a"))
 
 
 def test_what_cannot_be_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
