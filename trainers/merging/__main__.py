@@ -102,7 +102,8 @@ def _merged(asked: argparse.Namespace) -> int:
         there = [f"--out {asked.out} is not empty; give a folder that is, or is not there"] if taken else []
         print(*errors, *there, "nothing was written", sep="\n", file=sys.stderr)
         return 2
-    print(f"{len(plan.result):,} tensors of {len(plan.models)} models; takes {describe_bytes(plan.peak_bytes)} at most")
+    models = "one model" if len(plan.models) == 1 else f"{len(plan.models)} models"
+    print(f"{len(plan.result):,} tensors of {models}; takes {describe_bytes(plan.peak_bytes)} at most")
     try:
         manifest = merge_to_folder(plan, asked.out, asked.shard_bytes)
     except MergeError as error:
