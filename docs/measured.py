@@ -192,6 +192,14 @@ def autohas() -> Texts:
         name = told[number] if number < len(told) else search
         figures = [row[column] for column in ("in top 3", "seeds", "cost", "regret, points")]
         yield f"| {name} | {{}} of {{}} | {{:.3f}} | {{:.2f}} |", figures
+    live, hybrid = (
+        rows("search_quality", "space", "method"),
+        {"asha, propose autohas": "{{asha: {{propose: autohas}}}}"},
+    )
+    for method in ("random", "asha", "autohas", *hybrid):
+        both = [live[space, method] for space in ("training", "architecture")]
+        figures = [row[column] for row in both for column in ("regret, points", "± regret")]
+        yield f"| `{hybrid.get(method, method)}` |{' {:.1f} ± {:.1f} |' * 2}", figures
 
 
 def merge() -> Texts:
@@ -278,13 +286,15 @@ def search() -> Texts:
         figures = [found["curves", method, budget][column] for budget in (10, 25, 50) for column in columns]
         yield f"| {told.get(method, f'`{method}`')} |{' {:.1f} ± {:.1f} |' * 3}", figures
     yield "others have recorded (LCBench), {} searches each", [found["curves", "tpe", 50]["searches"]]
-    whole = rows("search_tables_finished", "method", "budget, trainings")
-    others = ("random", "tpe", "cma_es", "gp", "AutoHAS's policy", "Optuna TPE")
+    whole, fewer = (rows(f"search_tables_{part}", "method", "budget, trainings") for part in ("policy", "finished"))
+    others = ("random", "tpe", "cma_es", "AutoHAS's policy", "Optuna TPE")
     yield (
-        "`random` lacks {:.1f} points, `tpe` {:.1f}, `cma_es` {:.1f}, `gp` {:.1f}, the policy of AutoHAS {:.1f} and "
-        "Optuna's TPE {:.1f}, each ± 0.3.",
+        "`random` lacks {:.1f} points, `tpe` {:.1f}, `cma_es` {:.1f}, the policy of AutoHAS {:.1f} and Optuna's TPE "
+        "{:.1f}, each ± 0.2 or less.",
         [whole[method, 50]["regret, points"] for method in others],
     )
+    gp = [fewer["gp", 50][column] for column in ("searches", "regret, points", "± regret")]
+    yield "in {} searches `gp` lacks {:.1f} ± {:.1f} points.", gp
     speeds = [
         rows(f"search_throughput_{method}", "method", "slots", "trials")[method, slots, 10_000]["trials/s"]
         for method in ("random", "asha")
