@@ -48,7 +48,7 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
                 Target(f"{case.method}: of mergekit's private memory", row["of its memory"], 0.5, "lower"),
             ]
         if size > SMALL_BYTES:
-            report.targets.extend(_beside_small(folder, size, report.rows))
+            report.targets.extend(_beside_small(folder, size, repetitions, report.rows))
         copied = _fastest(systems.copied(folder, _emptied(folder / "copy")) for _ in range(repetitions))
     ours, cp = 3 * size / GB / report.rows[0]["ours, s"], 2 * size / GB / copied.wall_s
     report.rows.append({"uniform reads and writes, GB/s": ours, "cp does": cp})
@@ -56,24 +56,27 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
     return report
 
 
-def _beside_small(folder: Path, size: float, rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
+def _beside_small(folder: Path, size: float, repetitions: int, rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
     """Whether a GB takes as long in a large model as in a small one."""
     small = folder / "small"
     small.mkdir()
     checkpoints.write(small, SMALL_BYTES)
+    os.sync()
     for case, row in zip(CASES, rows, strict=True):
-        took = systems.ours(case, small, _emptied(folder / "ours"))
+        took = _fastest(systems.ours(case, small, _emptied(folder / "merged")) for _ in range(repetitions))
         ratio = row["ours, s"] / size * SMALL_BYTES / took.wall_s
         yield Target(f"{case.method}: a GB of a large model beside one of a small one", ratio, 1.1, "lower")
 
 
 def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
-    mine, theirs = folder / "ours", folder / "peer"
-    took = [
-        (systems.ours(case, folder, _emptied(mine)), systems.peer(case, folder, _emptied(theirs)))
-        for _ in range(repetitions)
-    ]
-    ours, peer = (_fastest(times) for times in zip(*took, strict=True))
+    took: list[list[Took]] = [[], []]
+    off: list[list[float]] = [[], []]
+    for _ in range(repetitions):
+        for number, merge in enumerate((systems.ours, systems.peer)):
+            took[number].append(merge(case, folder, folder / "merged"))
+            off[number] = [_off(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
+            shutil.rmtree(folder / "merged")  # or the next one would wait for the disk, and lack that memory
+    ours, peer = map(_fastest, took)
     return {
         "method": case.method,
         "ours, s": ours.wall_s,
@@ -84,10 +87,10 @@ def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
         "private, MB": ours.private_bytes // 10**6,
         "its ": peer.private_bytes // 10**6,
         "of its memory": ours.private_bytes / peer.private_bytes,
-        "numbers not the nearest, %": _off(case, folder, mine, 0),
-        "its  ": _off(case, folder, theirs, 0),
-        "off by a step more, %": _off(case, folder, mine, 0.99),
-        "its   ": _off(case, folder, theirs, 0.99),
+        "numbers not the nearest, %": off[0][0],
+        "its  ": off[1][0],
+        "off by a step more, %": off[0][1],
+        "its   ": off[1][1],
     }
 
 
