@@ -339,6 +339,12 @@ def gangs() -> Texts:
         "{:.1f} and {:.1f} times with SGD, than if each round waited for all.",
         [row["times faster"] for row in rows("gangs_quorums", "optimizer", "workers answer with").values()],
     )
+    for (trainer, system), row in rows("gangs", "trainer", "started by").items():
+        figures = [row[f"{column}{of}"] for column in ("start-up, s", "step, ms") for of in ("", ": from", ": to")]
+        yield (
+            f"| `{trainer}` | {system} |{' {:,.0f} ({:,.0f} to {:,.0f}) |' * 2} {{:,.0f}} |",
+            [*figures, row["tokens/s"]],
+        )
 
 
 def overlap() -> Texts:

@@ -2,7 +2,7 @@
 
 All train `examples/gpt` with two processes of one core, AdamW and clipping, from a command as a user types it. Each
 repetition has every system once, in an order of its own, and a ratio is of two in the same repetition. Each trainer
-is a part of its own, of eight minutes at most on two idle cores.
+is a part of its own, of ten minutes at most on two idle cores.
 """
 
 from __future__ import annotations
