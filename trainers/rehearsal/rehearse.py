@@ -126,8 +126,9 @@ class _Rehearsal:
                 require_numbers(self.context, model, split)
             with suppress(TooFew):
                 found = _first(attempts, names)
-                if not self.part.chosen_by <= found:  # a few samples may lack what only some batches have
-                    found |= names(attempts[-1])
+                for more in attempts[1:] if split is Split.VALIDATION else ():
+                    if not self.part.chosen_by <= found:  # a few samples may lack what only some batches have
+                        found |= names(more)
                 self.metrics[split] = found
 
     @contextmanager
