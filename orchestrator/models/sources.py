@@ -29,6 +29,7 @@ from trainers.merging.hub import place_of
 from trainers.merging.on_disk import needs_base
 from trainers.merging.residuals import SETTINGS as RESIDUAL
 from trainers.merging.residuals import WEIGHTS as CHANGES
+from trainers.merging.residuals import Residual
 from trainers.merging.shards import MANIFEST
 from trainers.merging.torch_file import TorchFile
 
@@ -151,7 +152,8 @@ def _trials(source: str, state: Path, rest: str) -> Sequence[FoundModel]:
         raise SourceMissing(source, "is a run that has kept no trials; only a search that has ended does")
     best = models[: int(match["top"] or len(models))]
     for model in best:
-        _require_as_left(source, files, _own_file(model))
+        for file in (model / RESIDUAL, model / CHANGES) if model.is_dir() else (model,):
+            _require_as_left(source, files, file)
     return [_described(f"{files.run}/{model.stem}", model, files.run) for model in best]
 
 
@@ -162,11 +164,6 @@ def _require_as_left(source: str, files: RunFolder, file: Path) -> None:
         raise SourceMissing(source, f"cannot be used: {error}") from error
 
 
-def _own_file(model: Path) -> Path:
-    """Of a residual the file with what it changed."""
-    return model / CHANGES if (model / RESIDUAL).is_file() else model
-
-
 def _described(name: str, path: Path, run: str) -> FoundModel:
     """What the file says of itself in its metadata; a folder says nothing, but that of a residual."""
     about: Mapping[str, str] = {}
@@ -174,7 +171,8 @@ def _described(name: str, path: Path, run: str) -> FoundModel:
         return FoundModel(name, path, None, "", run)
     try:
         source = open_source(name, path)
-        if (own := _own_file(path)).is_file() and not isinstance(source, TorchFile):
+        own = path / CHANGES if isinstance(source, Residual) else path
+        if own.is_file() and not isinstance(source, TorchFile):
             with safe_open(own, "np") as file:  # as "pt" a file larger than this machine's memory cannot be opened
                 about = file.metadata() or {}
         arguments = msgspec.json.decode(about.get(ARGUMENTS, "null"), type=dict[str, Any] | None)

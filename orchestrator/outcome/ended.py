@@ -39,7 +39,7 @@ def mark_of(files: RunFolder, ended: Ended | None) -> str:
 
 def models_of(files: RunFolder) -> dict[str, str]:
     """SHA-256 of every model's file in a run's folder, by its path in there. Cost: 0.5 s a GB."""
-    found = [files.model, *sorted(files.models.rglob("*.safetensors"))]
+    found = [files.model, *sorted(files.models.rglob("*"))]
     return {str(file.relative_to(files.path)): _sha256(file) for file in found if file.is_file()}
 
 

@@ -22,7 +22,7 @@ def as_residuals(files: Sequence[Path], share: float) -> Pairs:
     whole_bytes = sum(file.stat().st_size for file in files)
     packed = [one for file in others if (one := _packed(file, best, share))]
     if not packed:
-        return [("kept", "all whole: no trial has the tensors of the best, and differs from it by few enough bytes")]
+        return [("kept", "all whole: they have other tensors than the best, or no room in search.residuals.share")]
     now_bytes = sum(file.stat().st_size for file in files if file.exists()) + sum(one.bytes for one in packed)
     least = min(one.kept for one in packed)
     how = "to the last bit" if all(one.exact for one in packed) else f"with {least:.0%} of the squared change or more"

@@ -12,6 +12,7 @@ from pathlib import Path
 from stat import S_ISREG
 from typing import IO, Any, NamedTuple
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -21,7 +22,7 @@ from trainers.merging.digests import CHANGED
 from trainers.merging.errors import SourceInvalid
 from trainers.merging.residuals import SETTINGS as RESIDUAL
 from trainers.merging.residuals import WEIGHTS as CHANGES
-from trainers.merging.residuals import Residual
+from trainers.merging.residuals import Residual, Settings
 from trainers.merging.signatures import SIGNATURE, Patched
 from trainers.merging.sources import Header, Source, headers_of
 from trainers.merging.torch_file import BEGINS, TorchFile
@@ -154,8 +155,8 @@ def open_source(name: str, path: Path, base: Source | None = None) -> Source:
     """
     try:
         if (path / RESIDUAL).is_file():
-            settings = _settings(name, path / RESIDUAL)
-            own = (path / settings["base"]).resolve()
+            settings = _settings(name, path / RESIDUAL, Settings)
+            own = (path / settings.base).resolve()
             base = open_source(str(own), own) if base is None or own.exists() else base
             return Residual(name, base, OneFile(name, path / CHANGES), settings)
         if (path / SIGNATURE).is_file():
@@ -188,9 +189,9 @@ def _adapted(name: str, folder: Path, base: Source) -> Source:
     return Adapted(base, _one_file(name, next((file for file in files if file.exists()), files[0])), settings)
 
 
-def _settings(name: str, file: Path) -> Any:
+def _settings(name: str, file: Path, form: Any = Any) -> Any:
     try:
-        return json.loads(file.read_bytes())
+        return msgspec.convert(json.loads(file.read_bytes()), form)
     except (OSError, ValueError) as error:
         raise SourceInvalid(name, f"{file} cannot be read ({error})") from error
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 from zlib import crc32
 
 import numpy as np
 import torch
+from msgspec import Struct
 from torch import Tensor
 
 from trainers.merging.errors import SourceInvalid
@@ -24,16 +24,23 @@ EXACT, LEFT, RIGHT, SIZES = ":exact", ":left", ":right", ":sizes"
 CODEC = "zstd"
 
 
+class Settings(Struct, frozen=True):
+    """The file SETTINGS. base: its path, from the residual's folder. crc32: of its tensors that were changed."""
+
+    base: str
+    crc32: Mapping[str, int]
+
+
 class Residual:
-    """What `write_residual` wrote, as the model. stored: its tensors. settings: its SETTINGS.
+    """What `write_residual` wrote, as the model. stored: its tensors.
 
     Raises:
         SourceInvalid: from `tensor`: the base is another one.
     """
 
-    def __init__(self, name: str, base: Source, stored: Source, settings: Mapping[str, Any]) -> None:
+    def __init__(self, name: str, base: Source, stored: Source, settings: Settings) -> None:
         self._name, self.base, self._stored = name, base, stored
-        self._check: Mapping[str, int] = settings["crc32"]
+        self._check = settings.crc32
 
     @property
     def name(self) -> str:

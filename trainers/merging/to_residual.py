@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple
 from zlib import crc32
 
 import torch
-from msgspec import Meta
+from msgspec import Meta, to_builtins
 from torch import Tensor
 
 from trainers.merging.companions import take_along
@@ -18,7 +18,7 @@ from trainers.merging.errors import OptionInvalid, SourceInvalid, SourceNonFinit
 from trainers.merging.finite import is_finite, non_finite
 from trainers.merging.method import Option, Recipe
 from trainers.merging.on_disk import CONFIGURATION
-from trainers.merging.residuals import EXACT, LEFT, RIGHT, SETTINGS, SIZES, WEIGHTS, packed
+from trainers.merging.residuals import EXACT, LEFT, RIGHT, SETTINGS, SIZES, WEIGHTS, Settings, packed
 from trainers.merging.sources import Source
 from trainers.merging.written import whole_or_nothing
 from trainers.numbers.tensors import Tensors, bytes_of, header, same_bits
@@ -94,13 +94,13 @@ def write_residual(
     stored, kept = _exact(model, base, changed) if fits else {}, 1.0
     if not fits or (share and limit.bytes_of(stored) > limit.most_bytes):
         stored, kept = _strongest(model, base, changed, limit)
-    told = {"base": _place(base, folder), "crc32": {name: crc32(bytes_of(base.tensor(name))) for name in changed}}
+    told = Settings(_place(base, folder), {name: crc32(bytes_of(base.tensor(name))) for name in changed})
     start, names = header(stored, about)
     with whole_or_nothing(folder):
         with (folder / WEIGHTS).open("wb") as stream:
             stream.writelines([start, *(bytes_of(stored[name]) for name in names)])
         take_along([model, base], folder)
-        (folder / SETTINGS).write_text(json.dumps(told, indent=1), encoding="utf-8")
+        (folder / SETTINGS).write_text(json.dumps(to_builtins(told), indent=1), encoding="utf-8")
     return Packed(limit.bytes_of(stored), limit.model_bytes, kept, all(name.endswith(EXACT) for name in stored))
 
 

@@ -107,3 +107,6 @@ def test_what_cannot_be_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture
     saved(base.files[0], {name: base.tensor(name) + 1 for name in base.headers})
     with pytest.raises(SourceInvalid, match="is what a model changed of another base: 'a' differs there"):
         open_source("again", out).tensor("a")
+    (out / "residual.json").write_text("{}")
+    with pytest.raises(SourceInvalid, match=r"residual\.json cannot be read .*`base`"):
+        open_source("again", out)
