@@ -17,6 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import product
+from math import isnan, nan
 from random import Random
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
@@ -28,6 +29,7 @@ from ripieno.testing.rounds import Federation
 from trainers import Split, make_deterministic
 from trainers.aggregation import RULES
 from trainers.data.images import Images
+from trainers.errors import ClientDiverged
 
 
 class Where(NamedTuple):
@@ -124,7 +126,7 @@ class Setting:
     size: Size
 
     def accuracy(self) -> float:
-        """In percent, on all test images, mean of the last rounds."""
+        """In percent, on all test images, mean of the last rounds; NaN: a client has diverged."""
         make_deterministic(1)
         method, where, rounds = METHODS[self.method], self.where, self.size.rounds[self.where.epochs]
         federation = Federation(
@@ -143,7 +145,10 @@ class Setting:
         reached, random = [], Random(self.seed)
         for number in range(rounds):
             federation.optimizer = {**OPTIMIZER, **method.sgd, "lr": LR * DECAY**number}
-            federation.round(sorted(random.sample(range(CLIENTS), where.taking_part)))
+            try:
+                federation.round(sorted(random.sample(range(CLIENTS), where.taking_part)))
+            except ClientDiverged:
+                return nan
             if number >= rounds - self.size.last:
                 reached.append(federation.accuracy())
         return 100 * fmean(reached)
@@ -166,9 +171,9 @@ def measure(*, quick: bool, part: str = "") -> Report:
         reached = list(processes.map(Setting.accuracy, settings))
         found: dict[tuple[str, Where], float] = {}
         for at, (method, where) in enumerate(cells):
-            of_seeds = reached[at * size.seeds : (at + 1) * size.seeds]
-            found[method, where] = fmean(of_seeds)
-            report.rows.append(_row(method, where, of_seeds))
+            of_seeds = [one for one in reached[at * size.seeds : (at + 1) * size.seeds] if not isnan(one)]
+            found[method, where] = fmean(of_seeds or [0])
+            report.rows.append({**_row(method, where, of_seeds), "seeds that diverged": size.seeds - len(of_seeds)})
         report.targets.extend(() if part in METHODS else _targets(found))
     if part in ("", published.PART):
         rows, target = published.compared(quick)
@@ -183,8 +188,8 @@ def _row(method: str, where: Where, reached: Sequence[float]) -> dict[str, Any]:
         "α": where.alpha,
         "clients a round": where.taking_part,
         "local epochs": where.epochs,
-        "accuracy %": round(fmean(reached), 1),
-        "sd": round(stdev(reached), 1) if len(reached) > 1 else float("nan"),
+        "accuracy %": round(fmean(reached or [nan]), 1),
+        "sd": round(stdev(reached), 1) if len(reached) > 1 else nan,
     }
 
 
