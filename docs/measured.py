@@ -20,6 +20,8 @@ RULES = {
     "fedavg, proximal 0.01": "`fedavg`, `proximal: 0.01`",
     "fedavg, server momentum": "`fedavg`, `server_optimizer: {{name: sgd, lr: 1, momentum: 0.9}}`",
     "fedavg, server adam": "`fedavg`, `server_optimizer: {{name: adam, lr: 0.01}}`",
+    "scaffold, momentum": "`scaffold`",
+    "scaffold": "`scaffold`, clients without momentum",
     "fedlaw, guard: false": "`fedlaw`, `guard: false`, the paper's",
     "fedlaw, learn: lambda": "`fedlaw`, `learn: lambda`",
     "fedlaw, learn: lambda, fine_tune": "`fedlaw`, `learn: lambda`, `fine_tune: true`",
@@ -252,10 +254,8 @@ def federate() -> Texts:
         "{:,.0f} clients/s, one after another {:.0f}, plain loops {:.0f}, pfl-research {:.0f} and Flower {:.0f}",
         [small[system,]["clients/s"] for system in ("ripieno, together", *systems)],
     )
-    places = [rows(f"fedlaw_{place}", "rule") for place in ("0.1-5-1", "0.1-20-1", "1-20-1", "10-20-1")]
-    for rule in places[0]:
-        figures = [found[rule][column] for found in places for column in ("accuracy %", "sd")]
-        yield f"| {RULES.get(rule[0], f'`{rule[0]}`')} |{' {} ± {} |' * len(places)}", figures
+    for epochs in (1, 5):
+        yield _rules(epochs)
     yield (
         "reaches {} ± {} with this partition, in which clients below ten samples are given some, and {} ± {} where the",
         [row[column] for row in rows("sheets_fedavg", "α", "by seed").values() for column in ("accuracy %", "sd")],
@@ -267,6 +267,26 @@ def federate() -> Texts:
     for (rule,), row in rows("sheets_byzantine", "rule").items():
         name = "`fedavg`, updates clipped" if rule == "fedavg, clipped" else f"`{rule}`"
         yield f"| {name} | {{}} | {{}} | {{}} | {{}} | {{}} |", [row[attack] for attack in ATTACKS]
+
+
+def _rules(epochs: int) -> tuple[str, Sequence[object]]:
+    """A whole table of benchmarks/fedlaw."""
+    places = [(alpha, clients) for clients in (5, 20) for alpha in (0.1, 1, 10)]
+    found: dict[Any, Row] = {}
+    for part in (*(f"{alpha}-{clients}-{epochs}" for alpha, clients in places), "scaffold_momentum"):
+        found |= rows(f"fedlaw_{part}", "rule", "α", "clients a round", "local epochs")
+    rules = [*dict.fromkeys(rule for rule, *_ in found)]
+    rules.insert(rules.index("scaffold"), rules.pop())
+    heads = (f"α = {alpha}, {'all' if clients == 20 else clients}" for alpha, clients in places)
+    lines, figures = [f"| `local.epochs: {epochs}` | {' | '.join(heads)} |", f"|---|{'--:|' * len(places)}"], []
+    for rule in rules:
+        cells = [found[rule, *place, epochs] for place in places]
+        shown = ("diverges" if cell.get("seeds that diverged") else "{} ± {}" for cell in cells)
+        lines.append(f"| {RULES.get(rule, f'`{rule}`')} | {' | '.join(shown)} |")
+        figures += [
+            cell[name] for cell in cells if not cell.get("seeds that diverged") for name in ("accuracy %", "sd")
+        ]
+    return "\n".join(lines), figures
 
 
 def search() -> Texts:
