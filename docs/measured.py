@@ -254,6 +254,8 @@ def federate() -> Texts:
         "{:,.0f} clients/s, one after another {:.0f}, plain loops {:.0f}, pfl-research {:.0f} and Flower {:.0f}",
         [small[system,]["clients/s"] for system in ("ripieno, together", *systems)],
     )
+    curve = rows("fedlaw_pfllib", "PFLlib's setting, rounds")
+    yield "has {} % after 20 rounds, {} after 40 and {} after 80,", [curve[at,]["accuracy %"] for at in (20, 40, 80)]
     for epochs in (1, 5):
         yield _rules(epochs)
     yield (
