@@ -249,6 +249,11 @@ def federate() -> Texts:
         "A whole run of 20 rounds takes {:.0f} s from start to end, where these take {:.0f}, {:.0f} and {:.0f} s",
         whole,
     )
+    large = rows("federated_simulation_cnn", "system")
+    yield (
+        "{:.2f} clients/s, plain loops {:.2f}, pfl-research {:.2f} and Flower {:.2f}; with `together` {:.2f}.",
+        [large[system,]["clients/s"] for system in (*systems, "ripieno, together")],
+    )
     small = rows("federated_simulation_small", "system")
     yield (
         "{:,.0f} clients/s, one after another {:.0f}, plain loops {:.0f}, pfl-research {:.0f} and Flower {:.0f}",
