@@ -194,10 +194,8 @@ def autohas() -> Texts:
         name = told[number] if number < len(told) else search
         figures = [row[column] for column in ("in top 3", "seeds", "cost", "regret, points")]
         yield f"| {name} | {{}} of {{}} | {{:.3f}} | {{:.2f}} |", figures
-    live, hybrid = (
-        rows("search_quality", "space", "method"),
-        {"asha, propose autohas": "{{asha: {{propose: autohas}}}}"},
-    )
+    live = rows("search_quality", "space", "method")
+    hybrid = {"asha, propose autohas": "{{asha: {{propose: autohas}}}}"}
     for method in ("random", "asha", "autohas", *hybrid):
         both = [live[space, method] for space in ("training", "architecture")]
         figures = [row[column] for row in both for column in ("regret, points", "± regret")]
@@ -283,7 +281,8 @@ def _rules(epochs: int) -> tuple[str, Sequence[object]]:
     for part in (*(f"{alpha}-{clients}-{epochs}" for alpha, clients in places), "scaffold_momentum"):
         found |= rows(f"fedlaw_{part}", "rule", "α", "clients a round", "local epochs")
     rules = [*dict.fromkeys(rule for rule, *_ in found)]
-    rules.insert(rules.index("scaffold"), rules.pop())
+    rules.remove("scaffold, momentum")
+    rules.insert(rules.index("scaffold"), "scaffold, momentum")
     heads = (f"α = {alpha}, {'all' if clients == 20 else clients}" for alpha, clients in places)
     lines, figures = [f"| `local.epochs: {epochs}` | {' | '.join(heads)} |", f"|---|{'--:|' * len(places)}"], []
     for rule in rules:
