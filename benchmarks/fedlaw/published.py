@@ -1,24 +1,27 @@
 """PFLlib's published row of FedAvg on Fashion-MNIST, by our kinds of work in its setting.
 
 All 70,000 images among twenty clients by Dir(0.1), a quarter of them to test with, a CNN of four layers, one epoch of
-SGD with batches of 10 and lr 0.005, of which the best round counts. PFLlib goes on for 2,000 rounds, which would take
-a core a day; this for as many as end within an hour, once. Its clients' test images are, all together, a quarter of
-each class: here of all images.
+SGD with batches of 10 and lr 0.005, of which the best round counts. PFLlib goes on for 2,000 rounds, which take a core
+most of a day. One call does as many as end within an hour, or until it is interrupted, and the next goes on from there.
+Its clients' test images are, all together, a quarter of each class: here of all images.
 
 Source: Zhang et al. 2023, arXiv:2312.04992, and its table of results: 85.85 ± 0.19.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from contextlib import suppress
 from itertools import accumulate
+from time import monotonic
 from typing import Any
 
 import torch
 from torch import nn
 
+from benchmarks import environments
 from benchmarks.harness import Target
 from benchmarks.sheets.fedlaw import CLIENTS, FOLDER
+from orchestrator.journal.code import COMPUTE, hash_of
 from ripieno.testing.rounds import Federation
 from trainers import Split, Task, make_deterministic
 from trainers.data import fashion_mnist
@@ -26,7 +29,7 @@ from trainers.data.images import Images
 
 PART = "pfllib"
 ACCURACY, WITHIN = 85.85, 2.0
-ROUNDS, TESTED_EVERY = 80, 5
+ROUNDS, TESTED_EVERY, SECONDS = 2000, 5, 3300
 IMAGES, QUICK_IMAGES, TESTED = 70_000, 1_000, 0.25
 
 
@@ -56,20 +59,34 @@ class Cnn(Task):
 
 def compared(quick: bool) -> tuple[list[dict[str, Any]], Target]:
     """The best accuracy so far as rounds go by, and how far the last is from the published one."""
-    rounds, images = (TESTED_EVERY, QUICK_IMAGES) if quick else (ROUNDS, IMAGES)
-    best = list(accumulate(_accuracies(rounds, images), max))
+    make_deterministic(1)
+    best = list(accumulate([_trained(_federation(QUICK_IMAGES))] if quick else _continued(_federation(IMAGES)), max))
     rows = [
         {"PFLlib's setting, rounds": TESTED_EVERY * number, "accuracy %": round(accuracy, 1), "published %": ACCURACY}
         for number, accuracy in enumerate(best, start=1)
     ]
-    name = f"points from PFLlib's fedavg after {rounds} of its 2,000 rounds"
-    return rows, Target(name, abs(best[-1] - ACCURACY), WITHIN, "lower")
+    name = f"points from PFLlib's fedavg after {TESTED_EVERY * len(best)} of its {ROUNDS:,} rounds"
+    return rows, Target(name, abs(max(best, default=0.0) - ACCURACY), WITHIN, "lower")
 
 
-def _accuracies(rounds: int, images: int) -> Iterator[float]:
-    """In percent."""
-    make_deterministic(1)
-    federation = Federation(
+def _continued(federation: Federation) -> list[float]:
+    """The accuracies of earlier calls of the same code, and of this one."""
+    file = environments.FOLDER / f"{PART}-{hash_of((*COMPUTE, 'benchmarks/fedlaw/published.py'))}.pt"
+    file.parent.mkdir(exist_ok=True)
+    accuracies: list[float] = []
+    if file.exists():
+        federation.weights, federation.work_id, accuracies = torch.load(file)
+    end = monotonic() + SECONDS
+    with suppress(KeyboardInterrupt):
+        while TESTED_EVERY * len(accuracies) < ROUNDS and monotonic() < end:
+            accuracies.append(_trained(federation))
+            torch.save((dict(federation.weights), federation.work_id, accuracies), file.with_suffix(".part"))
+            file.with_suffix(".part").replace(file)
+    return accuracies
+
+
+def _federation(images: int) -> Federation:
+    return Federation(
         {"name": "fedavg"},
         clients=CLIENTS,
         alpha=0.1,
@@ -80,7 +97,10 @@ def _accuracies(rounds: int, images: int) -> Iterator[float]:
         seed=0,
         parted_by=0,
     )
-    for _ in range(rounds // TESTED_EVERY):
-        for _ in range(TESTED_EVERY):
-            federation.round(range(CLIENTS))
-        yield 100 * federation.accuracy()
+
+
+def _trained(federation: Federation) -> float:
+    """On to the next test; its accuracy in percent."""
+    for _ in range(TESTED_EVERY):
+        federation.round(range(CLIENTS))
+    return 100 * federation.accuracy()
