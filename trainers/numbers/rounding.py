@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 CHUNK = 1 << 17  # numbers: what is needed beside the tensors is a few MiB, whatever their size
-MIDDLE = {torch.bfloat16: (1 << 15) - 1, torch.float16: (1 << 12) - 1}
-"""Bits of a float32 that are 0 if it lies in the middle between two numbers of that dtype, or is one."""
+CUT = (1 << 40) - 1
+"""All but the first 13 binary digits of a float64: two more stay than float16 has, and float32 holds them all."""
 
 
 def rounded(wide: Tensor, dtype: torch.dtype) -> Tensor:
@@ -26,22 +26,16 @@ def rounded(wide: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def round_into(target: Tensor, wide: Tensor) -> None:
-    """`target` = `wide`, rounded once; equally long, on the CPU. Cost: of 16 bits four passes over it, else one."""
-    if target.dtype not in MIDDLE or wide.dtype is not torch.float64:
-        target.copy_(wide)
-        return
-    # By way of float32 it is the same, unless that rounds to the middle between two neighbours: a step back from there.
-    near = wide.to(torch.float32)
-    numbers, exact = near.numpy(), wide.numpy()
-    suspect = numbers.view(np.int32) & MIDDLE[target.dtype] == 0
-    if np.count_nonzero(suspect) > len(suspect) // 64:  # more than are worth to be picked out
-        suspect &= numbers != exact
-    at = suspect.nonzero()[0]
-    numbers[at] = _towards(exact[at], numbers[at])
-    target.copy_(near)
+    """`target` = `wide`, rounded once; equally long, on the CPU. Cost: of 16 bits six passes over it, else one.
 
-
-def _towards(exact: np.ndarray, near: np.ndarray) -> np.ndarray:
-    """The next float32 on the way from `near` to `exact`; where that is the same number, that."""
-    beyond = np.where(exact > near, np.float32(np.inf), np.float32(-np.inf))
-    return np.where(exact == near, near, np.nextafter(near, beyond))
+    Source: Boldo and Melquiond 2008, doi:10.1109/TC.2007.70819: what was rounded to odd, with two digits to spare,
+    rounds to the nearest as if it had not been.
+    """
+    if target.dtype in (torch.bfloat16, torch.float16) and wide.dtype is torch.float64:
+        bits = wide.numpy().view(np.int64)
+        odd = bits & CUT
+        odd += CUT  # carries into the last digit that stays, unless nothing is cut off
+        odd |= bits
+        odd &= ~CUT
+        wide = torch.from_numpy(odd.view(np.float64)).float()
+    target.copy_(wide)
