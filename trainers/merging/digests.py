@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from threading import Lock
@@ -19,14 +20,24 @@ class Digests:
     """
 
     def __init__(self, source: str, files: Sequence[Path]) -> None:
-        self._lock, self._made = Lock(), dict[Path, str]()
-        self._parts = self._digested(source, files)
+        self._lock, self._made, self._behind = Lock(), dict[Path, str](), 0
+        self._parts, self._owed = self._digested(source, files), deque[int]()
 
     def go_on(self, size_bytes: int) -> None:
-        """By so many bytes or a few more, which the caller has just read or is about to. Raises SourceInvalid."""
-        with self._lock:
-            while size_bytes > 0 and (part := next(self._parts, 0)):
-                size_bytes -= part
+        """By so many bytes or a few more, which the caller has just read or is about to. Raises SourceInvalid.
+
+        While another thread is at it, they are left to that one, or to the next.
+        """
+        self._owed.append(size_bytes)
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            while self._owed:
+                self._behind += self._owed.popleft()
+                while self._behind > 0 and (part := next(self._parts, 0)):
+                    self._behind -= part
+        finally:
+            self._lock.release()
 
     def finish(self) -> Mapping[Path, str]:
         """All of them, as 64 hex digits. Raises SourceInvalid: a file was changed meanwhile."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import shutil
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
@@ -46,7 +48,7 @@ class Shards:
 
     def __init__(self, folder: Path, ledger: Ledger, shard_bytes: int, seen: Seen) -> None:
         self._folder, self._ledger, self._limit, self._seen = folder, ledger, shard_bytes, seen
-        self._bytes = self._put = 0
+        self._bytes = self._largest = self._put = 0
         self._starts: dict[str, tuple[str, bytes]] = {}  # first tensor of a shard -> its file and header
         self._ends: set[str] = set()
         self._index: dict[str, str] = {}
@@ -57,7 +59,8 @@ class Shards:
     def order(self, result: Mapping[str, Header]) -> list[str]:
         """Shard by shard as the tensors come, in a shard as safetensors wants them."""
         groups = _groups(result, self._limit)
-        self._bytes = sum(entry.like().nbytes for entry in result.values())
+        sizes = [entry.like().nbytes for entry in result.values()]
+        self._bytes, self._largest = sum(sizes), max(sizes, default=0)
         wanted: list[str] = []
         for number, group in enumerate(groups, start=1):
             file = SINGLE if len(groups) == 1 else f"model-{number:05}-of-{len(groups):05}.safetensors"
@@ -80,7 +83,7 @@ class Shards:
             raise ResultNonFinite(name, str(tensor.dtype))
         if name in self._starts:
             file, start = self._starts[name]
-            self._file, self._how = Written(self._folder / file), {}
+            self._file, self._how = Written(self._folder / file, self._largest), {}
             self._file.write(start)
         assert self._file is not None, f"{name} comes before the first tensor of its shard"
         self._file.write(bytes_of(tensor))
@@ -100,29 +103,35 @@ class Shards:
 
 
 class Written:
-    """A file that is being written, and its SHA-256, which takes longer: of each part while the next one is written."""
+    """A file that is being written, and its SHA-256, which takes longer: of each part while the next one is written.
 
-    def __init__(self, path: Path) -> None:
+    The system is told to bring what is written to the disk and keep none of it in memory, where it would push out the
+    sources; nobody waits for that. The same pages are then used again, which on a virtual machine is far cheaper.
+    room_bytes: of parts that wait for the digest.
+    """
+
+    def __init__(self, path: Path, room_bytes: int) -> None:
         self._stream, self._digest = path.open("wb"), hashlib.sha256()
-        self._aside = ThreadPoolExecutor(1, "digest")
-        self._digested: Future[None] | None = None
+        self._aside, self._to_disk = ThreadPoolExecutor(1, "digest"), ThreadPoolExecutor(1, "to disk")
+        self._undigested, self._room = deque[tuple[int, Future[None]]](), room_bytes
 
     def write(self, part: bytes | memoryview) -> None:
-        """part: unchanged until the next one."""
+        """part: not changed afterwards."""
         self._stream.write(part)
-        self._wait()
-        self._digested = self._aside.submit(self._digest.update, part)
+        self._to_disk.submit(os.posix_fadvise, self._stream.fileno(), 0, self._stream.tell(), os.POSIX_FADV_DONTNEED)
+        while self._undigested and len(part) > self._room:
+            size, digested = self._undigested.popleft()
+            digested.result()
+            self._room += size
+        self._undigested.append((len(part), self._aside.submit(self._digest.update, part)))
+        self._room -= len(part)
 
     def finish(self) -> str:
         """Returns the digest."""
+        self._to_disk.shutdown(cancel_futures=True)
         self._stream.close()
-        self._wait()
         self._aside.shutdown()
         return self._digest.hexdigest()
-
-    def _wait(self) -> None:
-        if self._digested is not None:
-            self._digested.result()
 
 
 def merge_to_folder(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from dataclasses import replace
 from functools import partial
+from heapq import nlargest
 from typing import NamedTuple, Protocol
 
 from torch import Tensor
@@ -59,8 +60,9 @@ def merge(plan: Plan, sink: Sink) -> None:
         last = max(1, len(plan.result) - 1)
         own = {name: options_at(plan.options, name, number / last) for number, name in enumerate(plan.result)}
         plan = replace(plan, own=own)
+    sizes = {name: plan.result[name].like().nbytes for name in sink.order(plan.result)}
     with one_core_each(plan.threads) as pool:
-        for made in ahead(pool, partial(_made, plan, alike), sink.order(plan.result), plan.threads):
+        for made in ahead(pool, partial(_made, plan, alike), sizes, sum(nlargest(plan.threads + 1, sizes.values()))):
             sink.put(made)
             del made  # its memory is for the next one
 

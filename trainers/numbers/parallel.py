@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from functools import cache, partial
@@ -71,16 +71,18 @@ def one_core_each(count: int) -> Iterator[ThreadPoolExecutor]:
         torch.set_num_threads(before)
 
 
-def ahead(pool: ThreadPoolExecutor, do: Callable[[T], R], items: Iterable[T], count: int) -> Iterator[R]:
-    """What `do` gives for each item, in their order; `count` of them are begun or there beside the one that is looked
-    at."""
-    begun: deque[Future[R]] = deque()
-    for item in items:
-        begun.append(pool.submit(do, item))
-        if len(begun) > count:
-            yield begun.popleft().result()
+def ahead(pool: ThreadPoolExecutor, do: Callable[[T], R], sizes: Mapping[T, int], room: int) -> Iterator[R]:
+    """What `do` gives for each key, in their order. Those that are begun or there, with the one that is looked at, have
+    no more than `room` of their sizes together, which is at least the largest."""
+    begun: deque[tuple[int, Future[R]]] = deque()
+    for item, size in sizes.items():
+        while size > room:
+            room += begun[0][0]
+            yield begun.popleft()[1].result()
+        begun.append((size, pool.submit(do, item)))
+        room -= size
     while begun:
-        yield begun.popleft().result()
+        yield begun.popleft()[1].result()
 
 
 def _cores() -> int:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from unittest.mock import Mock
+
 import pytest
 import torch
 from hypothesis import given
@@ -39,3 +42,16 @@ def test_what_goes_wrong_on_another_core_is_raised(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(parallel, "_cores", lambda: 2)
     with pytest.raises(RuntimeError, match="size of tensor"):
         weighted_mean([torch.zeros(2 * parallel.ENOUGH), torch.zeros(parallel.ENOUGH)], [1.0, 1.0])
+
+
+@given(sizes=st.lists(st.integers(0, 9), max_size=20), more=st.integers(0, 30))
+def test_as_much_is_begun_ahead_as_there_is_room_for(sizes: list[int], more: int) -> None:
+    room, pool = max(sizes, default=0) + more, Mock()
+    pool.submit.side_effect = lambda do, item: Mock(result=partial(do, item))
+    seen = []
+    for number in parallel.ahead(pool, int, dict(enumerate(sizes)), room):
+        begun = pool.submit.call_count
+        assert sum(sizes[number:begun]) <= room
+        assert begun == len(sizes) or sum(sizes[number : begun + 1]) > room
+        seen.append(number)
+    assert seen == [*range(len(sizes))]

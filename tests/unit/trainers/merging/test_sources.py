@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
 
@@ -82,6 +83,15 @@ def test_a_files_digest_is_its_own_whatever_was_read_before(
     source = Watched(open_source("file", path))
     for name in read:
         source.tensor(name)
+    assert source.sha256 == {path: sha256(path.read_bytes()).hexdigest()}
+
+
+def test_a_files_digest_is_its_own_however_many_threads_read_it(tmp_path: Path) -> None:
+    tensors = {str(number): torch.randn(1 << 19) for number in range(16)}
+    path = saved(tmp_path / "x.safetensors", tensors)
+    source = Watched(open_source("file", path))
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(source.tensor, tensors))
     assert source.sha256 == {path: sha256(path.read_bytes()).hexdigest()}
 
 
