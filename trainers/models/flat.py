@@ -109,6 +109,12 @@ class FlatModel:
                 parameter.data = numbers.to(self._device, copy=True)
         self.load_buffers(weights)
 
+    def put_channels_last(self) -> None:
+        """Until the next `load`, trained parameters of four dimensions lie in memory so, and so what they compute."""
+        for parameter in self._trained:
+            if parameter.dim() == 4:
+                parameter.data = torch.empty_like(parameter, memory_format=torch.channels_last).copy_(parameter.data)
+
     def load_buffers(self, weights: Tensors) -> None:
         """Takes over these alone, by copying. Raises WeightsMismatch."""
         for place, name in self._buffers:

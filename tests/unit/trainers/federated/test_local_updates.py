@@ -42,6 +42,15 @@ class Counting(nn.Module):
         return inputs
 
 
+class Viewing(nn.Module):
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs.view(len(inputs), -1)
+
+
+def large_convolutions(flatten: nn.Module) -> nn.Module:
+    return nn.Sequential(nn.Conv2d(1, 64, 3), nn.Tanh(), nn.Conv2d(64, 128, 3), flatten, nn.Linear(2048, 10))
+
+
 MODELS: Mapping[str, Any] = {
     "linear": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10)),
     "perceptron": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10)),
@@ -52,6 +61,8 @@ MODELS: Mapping[str, Any] = {
     "batch norm": lambda: nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10)),
     "large": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 1000), nn.Dropout(0.5), nn.Linear(1000, 10)),
     "large and counting": lambda: nn.Sequential(nn.Flatten(), Counting(), nn.Linear(64, 1000), nn.Linear(1000, 10)),
+    "large convolutions": lambda: large_convolutions(nn.Flatten()),
+    "large convolutions, viewed": lambda: large_convolutions(Viewing()),
     "centred": lambda: nn.Sequential(nn.Flatten(), Centred(), nn.Linear(64, 10)),
     "counting": lambda: nn.Sequential(nn.Flatten(), Counting(), nn.Linear(64, 10)),
 }
@@ -141,9 +152,29 @@ def test_clients_end_where_each_would_end_alone(model: str, optimizer: Mapping[s
     require_equal(Small(), model, settings(model, optimizer))
 
 
-def test_clients_of_a_large_model_end_with_the_bits_that_each_would_have_alone() -> None:
-    context, asked = Context(Small(), seed=3), settings("large", ADAM)
-    weights = first(context, "large")
+@pytest.mark.parametrize("optimizer", [{**SGD, "lr": 0.01}, {**ADAM, "lr": 0.001, "eps": 1e-4}], ids=["sgd", "adamw"])
+def test_so_do_those_of_large_convolutions(optimizer: Mapping[str, Any]) -> None:
+    require_equal(Small(), "large convolutions", settings("large convolutions", optimizer, proximal=0.1))
+
+
+def test_channels_are_last_while_clients_are_together_and_for_no_work_after_that() -> None:
+    context, model = Context(Small(), seed=3), "large convolutions"
+    weights, asked, last = first(context, model), settings(model, {**SGD, "lr": 0.01}, epochs=1), set()
+    context.model(asked["model"]).module.get_submodule("2").register_forward_hook(
+        lambda layer, inputs, output: last.add(output.is_contiguous(memory_format=torch.channels_last))
+    )
+    together(context, weights, asked)
+    assert last == {True}
+    last.clear()
+    params = {**asked, "client": "0", "simulated": {"number": 0, "partition": DIRICHLET}}
+    run_kind("local_update", weights, params, context)
+    assert last == {False}
+
+
+@pytest.mark.parametrize("model", ["large", "large convolutions, viewed"])
+def test_clients_of_a_large_model_end_with_the_bits_that_each_would_have_alone(model: str) -> None:
+    context, asked = Context(Small(), seed=3), settings(model, ADAM)
+    weights = first(context, model)
     outputs, metrics = together(context, weights, asked)
     for row, client in enumerate(CLIENTS):
         params = {**asked, "client": str(client), "simulated": {"number": client, "partition": DIRICHLET}}
