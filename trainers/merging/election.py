@@ -55,7 +55,7 @@ class _Election:
             self.balance += float(elected.sum())
             signs = elected.numpy()  # whose comparisons take a tenth of the time of torch's
             numbers = changes.numpy()
-            places = ((signs == 0) & (numbers != 0).any(axis=0)).nonzero()[0]
+            places = ((signs == 0) & (numbers[:-1] != 0).any(axis=0)).nonzero()[0]  # the last cannot cancel alone
             if len(places):
                 self.places += (places + start).tobytes()
                 self.cancelled += numbers[:, places].T.tobytes()
