@@ -19,6 +19,9 @@ GB = 1e9
 SIZES = {"0.75": (0.75 * GB, 2), "4": (4 * GB, 2)}
 """By part: bytes of a model, and repetitions."""
 
+ONCE_S = 100
+"""What takes mergekit longer is done once, by both."""
+
 SMALL_BYTES, QUICK_BYTES = 0.75 * GB, 0.2 * GB
 
 LOOKED_AT = ("model.layers.0.mlp.up_proj.weight", "model.layers.0.self_attn.q_proj.weight")
@@ -76,9 +79,12 @@ def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
             took[number].append(merge(case, folder, folder / "merged"))
             off[number] = [_off(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
             shutil.rmtree(folder / "merged")  # or the next one would wait for the disk, and lack that memory
+        if took[1][-1].wall_s > ONCE_S:
+            break
     ours, peer = map(_fastest, took)
     return {
         "method": case.method,
+        "runs": len(took[0]),
         "ours, s": ours.wall_s,
         "mergekit, s": peer.wall_s,
         "times faster": peer.wall_s / ours.wall_s,
