@@ -84,6 +84,7 @@ METHODS: Mapping[str, Method] = {
     "scaffold, momentum": Method({"name": "scaffold"}),
     "feddyn": Method({"name": "feddyn", "alpha": 0.1}),
     "fedawa": Method({"name": "fedawa"}),
+    "fedawa, equal shares": Method({"name": "fedawa", "lr": 1e-12}),
     "median": Method({"name": "median"}),
     "trimmed_mean": Method({"name": "trimmed_mean"}),
     "geometric_median": Method({"name": "geometric_median"}),
