@@ -232,6 +232,8 @@ def merge() -> Texts:
     yield "take {:.0f} to {:.0f} s, mergekit {:.0f} to {:.0f} s", taken
     yield "{:.1f} GB of private memory at most, where that takes {:.1f} GB", private
     yield "{:.1f} to {:.1f} times as fast", [end(row["times faster"] for row in large) for end in (min, max)]
+    ((ours, cp),) = rows("merge_speed_4", "uniform reads and writes, GB/s", "cp does")
+    yield "At 4 GB `uniform` moves {:.2f} of the bytes", [ours / cp]
 
 
 def federate() -> Texts:
