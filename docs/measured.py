@@ -22,6 +22,7 @@ RULES = {
     "fedavg, server adam": "`fedavg`, `server_optimizer: {{name: adam, lr: 0.01}}`",
     "scaffold, momentum": "`scaffold`",
     "scaffold": "`scaffold`, clients without momentum",
+    "fedawa, equal shares": "`fedawa`, shares left equal",
     "fedlaw, guard: false": "`fedlaw`, `guard: false`, the paper's",
     "fedlaw, learn: lambda": "`fedlaw`, `learn: lambda`",
     "fedlaw, learn: lambda, fine_tune": "`fedlaw`, `learn: lambda`, `fine_tune: true`",
@@ -280,11 +281,12 @@ def _rules(epochs: int) -> tuple[str, Sequence[object]]:
     """A whole table of benchmarks/fedlaw."""
     places = [(alpha, clients) for clients in (5, 20) for alpha in (0.1, 1, 10)]
     found: dict[Any, Row] = {}
-    for part in (*(f"{alpha}-{clients}-{epochs}" for alpha, clients in places), "scaffold_momentum"):
+    for part in (*(f"{alpha}-{clients}-{epochs}" for alpha, clients in places), "scaffold_momentum", "equal_shares"):
         found |= rows(f"fedlaw_{part}", "rule", "α", "clients a round", "local epochs")
     rules = [*dict.fromkeys(rule for rule, *_ in found)]
-    rules.remove("scaffold, momentum")
-    rules.insert(rules.index("scaffold"), "scaffold, momentum")
+    for rule, before in (("scaffold, momentum", "scaffold"), ("fedawa, equal shares", "median")):
+        rules.remove(rule)
+        rules.insert(rules.index(before), rule)
     heads = (f"α = {alpha}, {'all' if clients == 20 else clients}" for alpha, clients in places)
     lines, figures = [f"| `local.epochs: {epochs}` | {' | '.join(heads)} |", f"|---|{'--:|' * len(places)}"], []
     for rule in rules:
