@@ -261,7 +261,8 @@ def federate() -> Texts:
         [small[system,]["clients/s"] for system in ("ripieno, together", *systems)],
     )
     curve = rows("fedlaw_pfllib", "PFLlib's setting, rounds")
-    yield "has {} % after 20 rounds, {} after 40 and {} after 80,", [curve[at,]["accuracy %"] for at in (20, 40, 80)]
+    yield "has {} % after 20 rounds, {} after 40 and {} after 80.", [curve[at,]["accuracy %"] for at in (20, 40, 80)]
+    yield "The best of {} rounds has {} %, which", [*max(curve), curve[max(curve)]["accuracy %"]]
     for epochs in (1, 5):
         yield _rules(epochs)
     yield (
@@ -315,7 +316,7 @@ def search() -> Texts:
         columns = ("regret, points", "± regret")
         figures = [found["curves", method, budget][column] for budget in (10, 25, 50) for column in columns]
         yield f"| {told.get(method, f'`{method}`')} |{' {:.1f} ± {:.1f} |' * 3}", figures
-    yield "others have recorded (LCBench), {} searches each", [found["curves", "tpe", 50]["searches"]]
+    yield "others have recorded (LCBench), {:,} searches each", [found["curves", "tpe", 50]["searches"]]
     whole, fewer = (rows(f"search_tables_{part}", "method", "budget, trainings") for part in ("policy", "finished"))
     others = ("random", "tpe", "cma_es", "AutoHAS's policy", "Optuna TPE")
     yield (
