@@ -22,8 +22,9 @@ from benchmarks import environments
 from benchmarks.harness import Target
 from benchmarks.sheets.fedlaw import CLIENTS, FOLDER
 from orchestrator.journal.code import COMPUTE, hash_of
+from orchestrator.storage.durable import write_durably
 from ripieno.testing.rounds import Federation
-from trainers import Split, Task, make_deterministic
+from trainers import Split, Task, decode, encode, make_deterministic
 from trainers.data import fashion_mnist
 from trainers.data.images import Images
 
@@ -71,17 +72,20 @@ def compared(quick: bool) -> tuple[list[dict[str, Any]], Target]:
 
 def _continued(federation: Federation) -> list[float]:
     """The accuracies of earlier calls of the same code, and of this one."""
-    file = environments.FOLDER / f"{PART}-{hash_of((*COMPUTE, 'benchmarks/fedlaw/published.py'))}.pt"
+    file = environments.FOLDER / f"{PART}-{hash_of((*COMPUTE, 'benchmarks/fedlaw/published.py'))}"
     file.parent.mkdir(exist_ok=True)
     accuracies: list[float] = []
     if file.exists():
-        federation.weights, federation.work_id, accuracies = torch.load(file)
+        kept = decode(bytearray(file.read_bytes()))
+        accuracies, federation.work_id = kept.pop("accuracies").tolist(), int(kept.pop("work_id"))
+        federation.weights = kept
     end = monotonic() + SECONDS
     with suppress(KeyboardInterrupt):
         while TESTED_EVERY * len(accuracies) < ROUNDS and monotonic() < end:
             accuracies.append(_trained(federation))
-            torch.save((dict(federation.weights), federation.work_id, accuracies), file.with_suffix(".part"))
-            file.with_suffix(".part").replace(file)
+            state = {"accuracies": accuracies, "work_id": federation.work_id}
+            beside = {name: torch.tensor(value, dtype=torch.float64) for name, value in state.items()}
+            write_durably(file, encode({**federation.weights, **beside}))
     return accuracies
 
 
