@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from threading import Lock
@@ -20,24 +19,21 @@ class Digests:
     """
 
     def __init__(self, source: str, files: Sequence[Path]) -> None:
-        self._lock, self._made, self._behind = Lock(), dict[Path, str](), 0
-        self._parts, self._owed = self._digested(source, files), deque[int]()
+        self._lock, self._made = Lock(), dict[Path, str]()
+        self._parts, self._owed = self._digested(source, files), 0
 
     def go_on(self, size_bytes: int) -> None:
         """By so many bytes or a few more, which the caller has just read or is about to. Raises SourceInvalid.
 
         While another thread is at it, they are left to that one, or to the next.
         """
-        self._owed.append(size_bytes)
-        if not self._lock.acquire(blocking=False):
-            return
-        try:
-            while self._owed:
-                self._behind += self._owed.popleft()
-                while self._behind > 0 and (part := next(self._parts, 0)):
-                    self._behind -= part
-        finally:
-            self._lock.release()
+        self._owed += size_bytes  # only the pace hangs on it: what two threads miscount, `finish` makes up for
+        if self._lock.acquire(blocking=False):
+            try:
+                while self._owed > 0 and (part := next(self._parts, 0)):
+                    self._owed -= part
+            finally:
+                self._lock.release()
 
     def finish(self) -> Mapping[Path, str]:
         """All of them, as 64 hex digits. Raises SourceInvalid: a file was changed meanwhile."""

@@ -46,6 +46,7 @@ def test_what_goes_wrong_on_another_core_is_raised(monkeypatch: pytest.MonkeyPat
 
 @given(sizes=st.lists(st.integers(0, 9), max_size=20), more=st.integers(0, 30))
 def test_as_much_is_begun_ahead_as_there_is_room_for(sizes: list[int], more: int) -> None:
+    """A mock for the pool counts what was begun, with no thread to wait for."""
     room, pool = max(sizes, default=0) + more, Mock()
     pool.submit.side_effect = lambda do, item: Mock(result=partial(do, item))
     seen = []
