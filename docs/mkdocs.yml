@@ -41,6 +41,7 @@ nav:
       - Tracking: tracking.md
       - Journal, resume, replay: journal.md
   - On a cluster:
+      - Multi-node training: multi-node.md
       - Many runs: controller.md
       - Ray jobs: ray-jobs.md
       - Operations: operations.md

@@ -20,6 +20,7 @@ ELSEWHERE = {
     "controller.md": "tests/e2e/test_controller.py",
     "extending.md": "tests/unit/spec/test_additions.py",
     "faults.md": "tests/chaos",
+    "multi-node.md": "tests/e2e/test_other_hosts.py",
     "operations.md": "tests/e2e/test_other_hosts.py",
     "ray-jobs.md": "tests/e2e/test_ray_jobs.py",
     "sites.md": "tests/e2e/test_sites.py",
