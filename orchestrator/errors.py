@@ -10,6 +10,7 @@ RipienoError
 │   ├── OtherSpec       a run of that name is there, begun with another spec (begun)
 │   ├── FolderTaken     something else than a run lies where it was to lie (begun)
 │   ├── JournalHeld     another engine writes this run's journal
+│   ├── OtherRelease    a run of a release whose journal this one cannot follow
 │   ├── DecidesOtherwise a run that other code decided, as this one would not
 │   ├── StorageInvalid  a storage whose URI cannot be
 │   └── JournalDamaged  a journal that cannot be continued or replayed
@@ -146,6 +147,17 @@ class JournalDamaged(BadInput):
             f"{self.file}, byte {self.offset}: {self.reason}. Nothing was changed. "
             "If the run has a copy in its storage, move its folder away and run `ripieno restore RUN --storage URI`."
         )
+
+
+class OtherRelease(BadInput):
+    """Another release wrote a run, and this one cannot do with it what was asked. reason: includes the fix."""
+
+    def __init__(self, run: str, reason: str) -> None:
+        super().__init__(run, reason)
+        self.run, self.reason = run, reason
+
+    def __str__(self) -> str:
+        return f"run {self.run!r}: {self.reason}."
 
 
 class DecidesOtherwise(BadInput):

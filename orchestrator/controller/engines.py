@@ -22,6 +22,7 @@ from orchestrator.errors import JournalDamaged, JournalHeld
 from orchestrator.journal.lock import JournalLock, holder_of
 from orchestrator.outcome.outcome_file import load_outcome
 from orchestrator.replay.status import engine_of
+from orchestrator.spec.stored import upgrade
 from orchestrator.storage.durable import write_durably
 from orchestrator.storage.folder import RunFolder
 from orchestrator.storage.private import private_files
@@ -137,7 +138,7 @@ class Processes:
         """Of an engine that is about to start, and what its environment has besides."""
         spec = self._spec_of(entry)
         with private_files():
-            write_durably(spec, [json.dumps(entry.spec).encode()])
+            write_durably(spec, [json.dumps(upgrade(entry.spec)).encode()])
         return ["run", str(spec), "--name", entry.run, "--resume"], {
             "PYTHONPATH": f"{import_path()['PYTHONPATH']}{os.pathsep}{entry.folder}",
             ENGINE_VARIABLE: str(self._folder / FILE),

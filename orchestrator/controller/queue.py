@@ -245,4 +245,5 @@ class Queue:
 
 
 def _canonical(spec: Mapping[str, Any]) -> str:
-    return json.dumps(spec, sort_keys=True)
+    """A spec that is submitted again after an upgrade is the same spec: its run keeps its behavior version."""
+    return json.dumps({**spec, "behavior": None}, sort_keys=True)

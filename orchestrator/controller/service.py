@@ -33,6 +33,7 @@ from orchestrator.controller.sharing import shared
 from orchestrator.errors import BadInput, JournalDamaged, RipienoError, RunExists
 from orchestrator.outcome.outcome_file import load_outcome
 from orchestrator.spec import Spec
+from orchestrator.spec.models import BEHAVIOR
 from orchestrator.storage.folder import NAME, RunFolder
 from orchestrator.storage.uris import printable_spec
 from protos import controller_pb2 as pb
@@ -146,7 +147,7 @@ class _Service(ControllerServicer):
         if not NAME.fullmatch(asked.run):
             raise Refused(f"{plain(asked.run, SHOWN)!r} cannot name a run")
         try:
-            given = {**json.loads(asked.spec), "state": str(self._queue.state)}
+            given = {"behavior": BEHAVIOR, **json.loads(asked.spec), "state": str(self._queue.state)}
             if self._tracking is not None:
                 given["tracking"] = {"uri": self._tracking, **given.get("tracking", {})}
             spec = Spec.model_validate(given)

@@ -14,6 +14,7 @@ from orchestrator.errors import BadInput
 from orchestrator.searching.space import Space
 from orchestrator.spec import Spec
 from orchestrator.spec.search import Known, Search
+from orchestrator.spec.stored import read_stored
 from orchestrator.storage.folder import RunFolder
 from orchestrator.storage.runs import find_run
 
@@ -49,7 +50,7 @@ def earlier_trials(spec: Spec, search: Search, space: Space) -> list[Known]:
     if not file.exists():
         raise NothingToGoOnFrom(run, "has left no trials: is it a search that came to its end?")
     try:
-        before = Spec.model_validate_json(files.spec.read_text(encoding="utf-8")).search
+        before = read_stored(files.spec).search
         table = pa.ipc.open_file(str(file)).read_all()
     except (OSError, ValueError) as error:  # pyarrow's and pydantic's among them
         reason = str(error).partition("\n")[0]

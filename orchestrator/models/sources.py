@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from cluster.entry import import_path, python
 from orchestrator.errors import BadInput
 from orchestrator.outcome.ended import NotAsLeft, require_as_left
-from orchestrator.spec.models import Spec
+from orchestrator.spec.stored import read_stored
 from orchestrator.storage.folder import RunFolder
 from orchestrator.storage.runs import NoSuchRun, find_run
 from orchestrator.storage.uris import printable
@@ -136,7 +136,7 @@ def _run(source: str, state: Path, name: str, verb: str = "") -> RunFolder:
 
 def _start_of(source: str, files: RunFolder) -> str:
     """The source that a run began with, as its spec has it."""
-    start = getattr(Spec.model_validate_json(files.spec.read_text(encoding="utf-8")).section, "start", None)
+    start = getattr(read_stored(files.spec).section, "start", None)
     if not isinstance(start, str):
         raise SourceMissing(source, "is a run that began with fresh weights")
     return start

@@ -9,6 +9,7 @@ import msgspec
 
 from orchestrator.errors import BadInput
 from orchestrator.spec import Federate, Spec
+from orchestrator.spec.stored import read_stored
 from orchestrator.storage.folder import RunFolder
 from orchestrator.storage.runs import find_run
 from trainers.training.accounting import Sums
@@ -61,7 +62,7 @@ def _federations(spec: Spec) -> Iterator[tuple[RunFolder, Federate]]:
     while (start := getattr(section, "start", None) or "").startswith(RUN):
         try:
             files = RunFolder(find_run(state, start.removeprefix(RUN)))
-            section = Spec.model_validate_json(files.spec.read_text(encoding="utf-8")).section
+            section = read_stored(files.spec).section
         except (BadInput, OSError, ValueError):  # the gate says it of the start itself
             return
         if isinstance(section, Federate):

@@ -6,10 +6,11 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from orchestrator.errors import JournalDamaged
+from orchestrator.errors import JournalDamaged, OtherRelease
 from orchestrator.journal.reader import JournalReader
 from orchestrator.journal.records import Started
 from orchestrator.spec import Spec
+from orchestrator.spec.stored import NewerBehavior, parse_stored
 from orchestrator.storage.folder import RunFolder
 
 
@@ -28,6 +29,7 @@ def read_run(folder: Path) -> RecordedRun:
 
     Raises:
         JournalDamaged: its beginning cannot be read, or it has none, or a spec of another version.
+        OtherRelease: a newer release wrote it.
     """
     files = RunFolder(folder.resolve())
     journal = JournalReader(files.journal, files.run)
@@ -35,8 +37,10 @@ def read_run(folder: Path) -> RecordedRun:
     if started is None:
         raise JournalDamaged(str(files.journal), 0, "the run was killed before it began")
     try:
-        spec = Spec.model_validate(started.spec)
+        spec = parse_stored(started.spec)
         _ = spec.verb  # which it may lack
+    except NewerBehavior as newer:
+        raise OtherRelease(files.run, str(newer)) from None
     except ValueError as error:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"its spec is not one that this version reads: {reason}") from None

@@ -12,6 +12,7 @@ from orchestrator.errors import BadInput, JournalDamaged, NoRoom, what_then
 from orchestrator.journal.lock import JournalLock
 from orchestrator.journal.reader import JournalReader
 from orchestrator.replay.differences import differing
+from orchestrator.replay.recorded_run import read_run
 from orchestrator.spec import Spec
 from orchestrator.storage.folder import RunFolder
 from orchestrator.verbs import verb_of
@@ -19,10 +20,10 @@ from orchestrator.verbs import verb_of
 NAMED = 5
 """Keys that are named where specs differ; of more their number."""
 
-FREE = ("state", "resources", "threads")
+FREE = ("state", "resources", "threads", "behavior")
 """Keys that may be others when a run goes on: where its state lies now, and what it has from now on.
 
-Threads follow that by themselves; the run keeps its own, and so its bits.
+Threads follow that by themselves; the run keeps its own, and so its bits. It also keeps its behavior version.
 """
 
 BEFORE_IT_BEGINS = frozenset({"spec.json", "spec.json.tmp", "journal", "kept", "snapshots", "values"})
@@ -66,10 +67,8 @@ def begun(spec: Spec, name: str) -> Path | None:
     files = RunFolder(Path(spec.state).resolve() / name)
     if not has_begun(files):
         return None
-    started = JournalReader(files.journal, name).started()
-    assert started is not None
     asked = spec if spec.then else verb_of(spec).resolved(spec)
-    found = differing(started.spec, asked.model_dump(mode="json"))
+    found = differing(read_run(files.path).spec.model_dump(mode="json"), asked.model_dump(mode="json"))
     keys = tuple(difference.name for difference in found if difference.name.partition(".")[0] not in FREE)
     if keys:
         raise OtherSpec(name, str(files.path), keys)

@@ -20,6 +20,7 @@ from orchestrator.running.report import TRACKER_TIMEOUT_S
 from orchestrator.spec import Spec
 from orchestrator.spec.common import Resources
 from orchestrator.spec.stages import continued
+from orchestrator.spec.stored import parse_stored
 from orchestrator.storage.folder import RunFolder
 from orchestrator.storage.private import private_files
 from orchestrator.storage.uris import printable
@@ -71,7 +72,7 @@ def resume_chain(
         if (outcome := done_as(last, files)) is not None:
             return outcome
         with where_it_began(started):
-            spec = Spec.model_validate(started.spec)
+            spec = parse_stored(started.spec)
             here = {"state": str(files.state), "resources": resources or spec.resources}  # wherever that was before
             spec = spec.model_copy(update=here)
             return _carry_on(spec, files, started, journal, do, zygote)

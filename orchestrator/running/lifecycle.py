@@ -44,6 +44,7 @@ from orchestrator.running.stop import Never, Stop
 from orchestrator.running.streamed import stream
 from orchestrator.spec import Spec
 from orchestrator.spec.common import Resources
+from orchestrator.spec.stored import parse_stored
 from orchestrator.storage.private import private_files
 from orchestrator.tracking import Tracker
 from orchestrator.tracking.destination import destination_of
@@ -118,7 +119,7 @@ def resume(
         if (outcome := done_as(last, files)) is not None:
             return outcome
         with where_it_began(started):
-            spec = Spec.model_validate(started.spec)
+            spec = parse_stored(started.spec)
             spec = spec.model_copy(update={"resources": resources or spec.resources})
             make_deterministic(spec.threads, spec.deterministic)
             with opened(files, spec, started, journal) as run:
@@ -196,7 +197,7 @@ def _driven(
         reconcile(core, pool)
     company.stop.notify(pool.interrupt)
     with Keeper(run.spec, run.files, run.journal, run.snapshots) as keeper:
-        due = Every(SNAPSHOT_EVERY_S)
+        due = Every(run.spec.times.snapshot_s or SNAPSHOT_EVERY_S)
         engine = Engine(core, pool, run.journal, run.values, run.snapshots, due, watching, keeper.snapshot_taken)
         with frozen_collector():
             done = engine.run(company.stop)

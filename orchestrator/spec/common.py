@@ -253,7 +253,7 @@ class Tracking(Section):
 
 
 class Times(Section):
-    """The only three times that are set; every other wait is learnt from what was observed."""
+    """The only times that are set; every other wait is learnt from what was observed."""
 
     heartbeat_s: float = Field(
         default=2.0,
@@ -269,6 +269,13 @@ class Times(Section):
         gt=0,
         le=1e9,
         description="seconds after which a piece of work is given up; null: learnt from round trips",
+    )
+    snapshot_s: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e9,
+        description="seconds from the end of one snapshot to the start of the next; null: 30, or longer where "
+        "snapshots would otherwise take more than 3 % of the time",
     )
 
 

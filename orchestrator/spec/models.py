@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import Field
+from pydantic.json_schema import SkipJsonSchema
 
 from orchestrator.spec.common import Inject, Resources, Schedule, Section, Times, Tracking, VerbSection
 from orchestrator.spec.federate import Federate
@@ -24,6 +25,13 @@ from orchestrator.spec.trainer import Trainer, ranks_of
 VERBS = ("train", "federate", "search", "merge")
 """The sections that say what to do; a spec has exactly one of them."""
 
+BEHAVIOR = 2
+"""Behavior version of new runs, and the newest one that this code can read.
+
+A stored run is read by feeding its journal to the core again, so a change to what a strategy or quorum decides must
+apply only where `Spec.behavior` is at least the version that introduced it. Version 1 is that of all runs which
+recorded none.
+"""
 
 PARTED = ("train", "search")
 """Those whose workers may be several processes."""
@@ -133,6 +141,7 @@ class Spec(OneVerb):
     )
     times: Times = Field(default=Times(), description="the only times to set")
     inject: Inject = Field(default=Inject(), description="faults made on purpose, for demonstrations")
+    behavior: SkipJsonSchema[int] = Field(default=BEHAVIOR, ge=1, le=BEHAVIOR)  # recorded by Ripieno, not by users
 
     @property
     def of_files(self) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from orchestrator.spec.models import VERBS, Spec
+from orchestrator.spec.models import BEHAVIOR, VERBS, Spec
 from orchestrator.spec.problems import Keys, Problem, SpecInvalid, dotted, shown
 from orchestrator.spec.schema import allowed, meaning, names, nearest_key, options
 from orchestrator.spec.sound import Sound, Unsound
@@ -115,6 +115,11 @@ def _sentence(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, str]:
     if isinstance(error["input"], Unsound):
         return keys, f"{dotted(keys)} {error['input'].why}"
     kind, given = error["type"], shown(error["input"])
+    if keys == ("behavior",):
+        return keys, (
+            f"behavior: {given} is not a behavior version that this Ripieno knows (1 to {BEHAVIOR}). "
+            "Remove the key, which Ripieno sets itself, or upgrade Ripieno."
+        )
     if keys[0] in EVERY and keys[1:2] == ("evaluate_every",) and _is_about_the_choice(keys, kind):
         return keys[:2], f"{dotted(keys[:2])}: {shown(data[keys[0]]['evaluate_every'])} is not {EVERY[str(keys[0])]}."
     if kind == "value_error" and isinstance(error["input"], dict) and error["input"]:

@@ -1,20 +1,63 @@
-"""A spec from a file, as it was written or as a run has it."""
+"""Specs that Ripieno stored: in a journal, a run's folder or a controller's queue, by this or an earlier release."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
-from orchestrator.spec.models import Spec
+from orchestrator.spec.models import BEHAVIOR, Spec
 from orchestrator.spec.problems import SpecInvalid
 from orchestrator.spec.shape import shape
 from orchestrator.spec.source import read_file
 
 
-def load(file: Path) -> Spec:
-    """The spec of a run that was started: single values are checked again, what it names outside is not.
+class NewerBehavior(ValueError):
+    """A stored spec has a behavior version that only a newer release knows."""
+
+    def __str__(self) -> str:
+        return (
+            f"it was written by a newer Ripieno (behavior version {self.args[0]}; this one reads up to {BEHAVIOR}). "
+            "Upgrade Ripieno to open it"
+        )
+
+
+def upgrade(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored spec as plain data, with the behavior version that earlier releases left unrecorded."""
+    return {"behavior": 1, **stored}
+
+
+def parse_stored(stored: object) -> Spec:
+    """Parse a spec that was stored as plain data.
 
     Raises:
-        SpecInvalid: the file is damaged, or of another version.
+        NewerBehavior: A newer release wrote it.
+        ValueError: It is damaged.
+    """
+    if not isinstance(stored, Mapping):
+        raise ValueError("a spec must be a mapping")
+    data = upgrade(stored)
+    if isinstance(data["behavior"], int) and data["behavior"] > BEHAVIOR:
+        raise NewerBehavior(data["behavior"])
+    return Spec.model_validate(data)
+
+
+def read_stored(file: Path) -> Spec:
+    """Read the `spec.json` of a run's folder.
+
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: See `parse_stored`.
+    """
+    return parse_stored(json.loads(file.read_bytes()))
+
+
+def load(file: Path) -> Spec:
+    """Load a spec file, checking single values but nothing that it names outside.
+
+    Raises:
+        SpecInvalid: The file is damaged, or of another version.
     """
     spec, broken = shape(read_file(file))
     if broken:

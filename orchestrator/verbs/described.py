@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from orchestrator.spec import Spec
+from orchestrator.spec.stored import parse_stored
 from orchestrator.verbs import verb_of
 
 
@@ -21,7 +22,7 @@ def in_short(spec: Spec) -> str:
 def recorded_in_short(spec: Mapping[str, Any]) -> str:
     """The same of one that was written down; only the task if that is damaged or of another version."""
     try:
-        return in_short(Spec.model_validate(spec))
+        return in_short(parse_stored(spec))
     except ValueError:
         return str(spec.get("task", "?"))
 
@@ -29,7 +30,7 @@ def recorded_in_short(spec: Mapping[str, Any]) -> str:
 def described(spec: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Row by row; little of a spec that is damaged or of another version."""
     try:
-        wanted = Spec.model_validate(spec)
+        wanted = parse_stored(spec)
         task = [("task", wanted.task)] if wanted.task else []
         return [*task, *verb_of(wanted).describe(wanted)]
     except ValueError:

@@ -19,7 +19,7 @@ from orchestrator.spec.source import Source, overridden, read_file
 
 GOOD = {"task": "package.module:Class", "train": {"workers": 4, "optimizer": {"name": "sgd", "lr": 0.1}}}
 TRAIN_KEYS = ", ".join(Train.model_fields)
-TOP_KEYS = ", ".join(Spec.model_fields)
+TOP_KEYS = ", ".join(key for key in Spec.model_fields if key != "behavior")  # which users do not write
 QUORUMS = "full, static, dynamic, dbw, rate, adasync, bell"
 ALONE = "full, dynamic, dbw, rate, adasync, bell"
 WORKERS = "a whole number >= 1 or a mapping with the keys min, max"
