@@ -93,7 +93,7 @@ def sentences(*overrides: str) -> list[str]:
         (
             "times.patience=3",
             "times.patience: no such key; did you mean 'patience_s'? "
-            "Allowed: heartbeat_s, patience_s, hard_deadline_s.",
+            "Allowed: heartbeat_s, patience_s, hard_deadline_s, snapshot_s.",
         ),
         ("seed=-1", "seed: -1 is not a whole number >= 0."),
         ("train.quorum=dinamic", f"train.quorum: 'dinamic' is not one of {QUORUMS}; did you mean 'dynamic'?"),
