@@ -247,7 +247,7 @@ def _time_saved(saved: TimeSaved) -> str:
     source = f"by the timings of {counted(saved.workers, 'workers')}"
     if saved.unfinished:
         source += f", {saved.unfinished} of them at a gradient that never came"
-    if same_data <= 0:
+    if same_data < 0.005:  # would be shown as 0%
         took = f"gradients took {duration(saved.actual_s)}, and {least}{duration(saved.same_data_s)} waiting for all"
         return f"none: {took}; {source}"
     times = f"{duration(saved.actual_s)}, not {duration(saved.same_data_s)}"

@@ -41,6 +41,7 @@ class Core:
             after the first.
         preparation: by role, the params of the work by which a worker gets ready; roles that are not in it need none.
         independent: see `Troubles`.
+        whole_rounds: whether the quorum is shown `Evidence.tails_s`.
     """
 
     def __init__(
@@ -54,10 +55,12 @@ class Core:
         workers: int = 0,
         preparation: Mapping[str, Mapping[str, Json]] | None = None,
         independent: bool = False,
+        whole_rounds: bool = True,
     ) -> None:
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
         troubles = Troubles(independent)
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, troubles=troubles)
+        self.state.history.tails_s = [] if whole_rounds else None
 
     def handle(self, wake: Wake) -> Actions:
         """Takes one wake and says what to do now. Raises RunFailed, again at the same wake on replay."""

@@ -238,8 +238,11 @@ class Evidence(NamedTuple):
     in_flight_s: for each busy worker, how long it has been at it.
     signals: the strategy's, of the last closed step, those it has of: loss (mean over the k results), k, sum_norm2
         (Σ‖gᵢ‖²), norm2 (‖ḡ‖²), change_norm2 (‖ḡ - ḡ before‖²), step_dot_gradient (ḡ·Δ, Δ the step before),
-        step_norm2 (‖Δ‖²), learning_rate, momentum, learning_rate_exponent (p of η ∝ k^p).
+        step_norm2 (‖Δ‖²), learning_rate, momentum, learning_rate_exponent (p of η ∝ k^p); where the exchange overlaps
+        with backward, remaining_ratio and exchange_s (see `quorum.tail.Tail`).
     memory: what this policy returned last time, None at first.
+    tails_s: of the last 9 rounds, seconds from the quorum until the next round opened: exchange and optimizer step.
+        Empty in runs of behavior 1.
     """
 
     round: int
@@ -254,6 +257,7 @@ class Evidence(NamedTuple):
     signals: Mapping[str, float]
     memory: Json
     seed: int
+    tails_s: Sequence[float] = ()
 
 
 class Decision(NamedTuple):

@@ -6,7 +6,7 @@ from math import inf
 
 from orchestrator.core.protocols import Quorum, Strategy
 from orchestrator.core.records import WORKER, Arrivals, Closed, Counts, Decided, Evidence, Late, Work
-from orchestrator.core.state import Round, State
+from orchestrator.core.state import TAILS, Round, State
 
 ROUNDS = 50  # kept with their arrivals
 PATIENCE, LEAST_S = 3, 1.0
@@ -27,6 +27,9 @@ def accept(state: State, work: Work) -> None:
         round_.required += 1
     elif not round_.met and not round_.rung:
         round_.pending.add(work.id)
+        history = state.history
+        if history.met_s is not None and history.tails_s is not None:
+            history.tails_s, history.met_s = [*history.tails_s, state.now_s - history.met_s][-TAILS:], None
 
 
 def settle(state: State, strategy: Strategy, quorum: Quorum, asked: bool = False) -> None:
@@ -70,7 +73,15 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
     arrivals = [arrivals for _, arrivals in history.rounds.values()]
     latest_first = reversed(state.placement.flights.values())  # so that of a worker's the oldest counts
     in_flight_s = {out.worker: now_s - out.dispatched_s for out in latest_first if out.work.counts is Counts.QUORUM}
-    shown = (history.round_trips, arrivals, in_flight_s, strategy.signals, state.memory, state.seed)
+    shown = (
+        history.round_trips,
+        arrivals,
+        in_flight_s,
+        strategy.signals,
+        state.memory,
+        state.seed,
+        history.tails_s or (),
+    )
     decision = quorum.decide(Evidence(number, round_.opened_s, now_s, eligible, present, arrived, *shown))
     assert 1 <= decision.wait_for <= present, (decision, present)
     state.memory = decision.memory
@@ -103,7 +114,7 @@ def _meet(round_: Round, state: State, decided: Decided) -> None:
     number, opened_s, counted, pending = round_.number, round_.opened_s, round_.counted, round_.pending
     _, eligible, present, _, decision = decided
     round_.met = Closed(number, opened_s, state.now_s, inf, decision.wait_for, eligible, present, len(counted))
-    round_.deadline_s = inf
+    round_.deadline_s, state.history.met_s = inf, state.now_s
     state.due.extend(counted)
     if not round_.interrupted:
         offsets_s = [told.result.received_s - opened_s for told in counted]

@@ -16,6 +16,7 @@ from orchestrator.errors import RunFailed
 STORY = 20  # events that an error tells of
 ROUND_TRIPS = 40  # kept a worker
 ANSWERS = 100
+TAILS = 9
 
 
 class Round(Struct):
@@ -42,6 +43,8 @@ class History(Struct):
     round_trips: dict[str, deque[RoundTrip]] = {}  # of workers of role "worker" that are ready
     answers_s: list[float] = []  # the latest ANSWERS, from being asked for what one has
     rounds: dict[int, tuple[float, Arrivals]] = {}  # that met their quorum: when it opened, what came; oldest first
+    tails_s: list[float] | None = None  # the latest TAILS, see `Evidence`; None: this run does not measure them
+    met_s: float | None = None  # when the latest quorum was met, until the next round opens
 
 
 class State(Struct):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from statistics import fmean
 
-from orchestrator.core.records import PREPARE, Actions, Assignment, Cause, Result, Wake
+from orchestrator.core.records import PREPARE, Actions, Assignment, Cause, Closed, Result, Wake
 
 GRADIENTS = ("gradient", "local_steps")
 STOPPED = (Cause.CANCELLED, Cause.TIMEOUT)
@@ -17,7 +18,9 @@ class Timings:
     """Of one run, from its wakes: seconds of gradients by worker, of other work by kind, and what was waited for.
 
     ready_s: of each worker's getting ready, the last time that it did. stopped_s: of each worker the longest gradient
-    that was ended before it was there. Cost: memory grows by 8 bytes a result.
+    that was ended before it was there. transfers_s: the part of each of `gradients_s` that was not computing.
+    tails_s: of each round, from its quorum until it closed. full_transfers_s, full_tails_s: the same for the rounds
+    that waited for all, in which no late worker competed for a link. Cost: memory grows by 24 bytes a result.
     """
 
     gradients_s: dict[str, list[float]] = field(default_factory=dict)
@@ -26,6 +29,11 @@ class Timings:
     stopped_s: dict[str, float] = field(default_factory=dict)
     waited_for: list[int] = field(default_factory=list)
     init: Mapping[str, float] = field(default_factory=dict)  # metrics of the work that made the first weights
+    transfers_s: dict[str, list[float]] = field(default_factory=dict)
+    tails_s: list[float] = field(default_factory=list)
+    full_transfers_s: dict[str, list[float]] = field(default_factory=dict)
+    full_tails_s: list[float] = field(default_factory=list)
+    _counted: dict[int, list[tuple[str, float]]] = field(default_factory=dict)  # by open round: worker, transfer
     _out: dict[int, tuple[Assignment, float]] = field(default_factory=dict)
     _now_s: float = 0.0
 
@@ -36,7 +44,11 @@ class Timings:
                 self._ended(*self._out.pop(event.work_id), event)
         for assignment in actions.submit:
             self._out[assignment.work.id] = (assignment, wake.now_s)
-        self.waited_for.extend(closed.wait_for for closed in actions.closed)
+        for work, result, dispatched_s in actions.told:
+            if work.kind in GRADIENTS and result.failure is None:
+                self._counted.setdefault(work.round, []).append((result.worker, _transfer_s(result, dispatched_s)))
+        for closed in actions.closed:
+            self._closed(closed)
 
     def unfinished_s(self) -> dict[str, float]:
         """Of each worker that had longer without an end than any gradient took that it finished, how long that was: at
@@ -60,6 +72,26 @@ class Timings:
             drawn.setdefault(worker, []).append(elapsed_s)
         return dict(sorted(drawn.items()))
 
+    def remove_contention(self) -> dict[str, list[float]]:
+        """Return `drawn_from` with each worker's transfers scaled down to their mean in rounds that waited for all."""
+        drawn = self.drawn_from()
+        for worker, full_s in self.full_transfers_s.items():
+            transfers_s = self.transfers_s.get(worker, full_s)
+            if (mean_s := fmean(transfers_s)) > fmean(full_s):
+                excess = 1 - fmean(full_s) / mean_s
+                for at, transfer_s in enumerate(transfers_s):
+                    drawn[worker][at] -= excess * transfer_s
+        return drawn
+
+    def _closed(self, closed: Closed) -> None:
+        counted = self._counted.pop(closed.round, [])
+        self.waited_for.append(closed.wait_for)
+        self.tails_s.append(closed.closed_s - closed.met_s)
+        if closed.arrived >= closed.present:
+            self.full_tails_s.append(self.tails_s[-1])
+            for worker, transfer_s in counted:
+                self.full_transfers_s.setdefault(worker, []).append(transfer_s)
+
     def _ended(self, assignment: Assignment, dispatched_s: float, result: Result) -> None:
         kind, worker, elapsed_s = assignment.work.kind, result.worker, result.received_s - dispatched_s
         if result.failure is not None:
@@ -67,9 +99,14 @@ class Timings:
                 self.stopped_s[worker] = max(elapsed_s, self.stopped_s.get(worker, 0.0))
         elif kind in GRADIENTS:
             self.gradients_s.setdefault(worker, []).append(elapsed_s)
+            self.transfers_s.setdefault(worker, []).append(_transfer_s(result, dispatched_s))
         elif kind == PREPARE:
             self.ready_s[worker] = elapsed_s
         else:
             self.others_s.setdefault(kind, []).append(elapsed_s)
             if kind == "init":
                 self.init = result.metrics
+
+
+def _transfer_s(result: Result, dispatched_s: float) -> float:
+    return max(result.received_s - dispatched_s - result.computed_s, 0.0)

@@ -21,6 +21,7 @@ from orchestrator.quorum.noise import (
 )
 from orchestrator.quorum.order_table import order_table, remembered
 from orchestrator.quorum.signals import Step, read_step
+from orchestrator.quorum.tail import estimate_tail
 
 SAMPLES = 5
 STEPS = 50
@@ -32,7 +33,9 @@ class Dbw:
     """Wait for the k that promises the most certain decrease of the loss per second.
 
     That is argmax G(k)/T(h, k), see `gain_smooth`. T comes from arrival times, given the h that was waited for before
-    (see `order_table`). Waits for all until V, L and T can be estimated and when no k promises progress; for one more
+    (see `order_table`), plus the round's `Tail`.
+
+    Waits for all until V, L and T can be estimated and when no k promises progress; for one more
     than last time at least when the loss rose by 1 %. Seldom more than a tenth slower than waiting for all. But one
     step's decrease of the loss drowns in noise: with small batches it stays near n, and where η ∝ k it turns to n for
     ten rounds at a time. `dynamic` is better at both.
@@ -64,7 +67,7 @@ class Dbw:
             now = replace(now, by_rank=table.memory())
         if table is None or now.last is None or not now.variances or not now.curvatures:
             return now.decided(n, f"all {n} present: no statistics yet, {_missing(now, timed=table is not None)}")
-        times = table.after(now.waited_for or n)
+        times = estimate_tail(evidence).extend(table.after(now.waited_for or n))
         landscape = Landscape(now.last.gradient_norm2, now.last.variance, now.mean_curvature, now.last.step)
         numbers = f"N {landscape.gradient_norm2:.3g}, V {landscape.variance:.3g}, L {landscape.curvature:.3g}"
         best = largest_decrease_per_second(landscape, times)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 from statistics import fmean
 from typing import Annotated, Any, ClassVar, Literal, cast
@@ -11,6 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal, cast
 from msgspec import Meta
 
 from orchestrator.core.records import Decision, Evidence, Json
+from orchestrator.quorum.contention import Contention
 from orchestrator.quorum.gain_floor import Choice, Progress, most_progress_per_second
 from orchestrator.quorum.loss_floor import LossHistory
 from orchestrator.quorum.monte_carlo import round_times
@@ -33,9 +34,10 @@ class Dynamic:
     own round trips (see `monte_carlo`), refreshed every fourth round and when the number of workers changed. Waits for
     all until a step with a variance was seen and half of the workers were timed; in the first round, whose stragglers
     nobody knows, for twice as long as the first result took at most, but for half of the workers. Steps with missing or
-    non-finite signals are skipped.
+    non-finite signals are skipped. A round's time includes exchange and optimizer step (see `Tail`). For the aim
+    "epochs" it waits for all while that is measured to be faster than predicted (see `Contention`).
 
-    Holds: decisions survive a snapshot, their history is all in `Decision.memory` (at most 70 numbers and T(k)).
+    Holds: decisions survive a snapshot, their history is all in `Decision.memory` (at most 85 numbers and T(k)).
     Cost: at a refresh 1 ms at 10 workers, at most 11 ms up to 10,000; 0.03 ms between (one core).
     Source: ours, after Xu, Neglia, Sebastianelli 2020, arXiv:2004.14696. Theirs (`dbw`) is right where one step's
         decrease of the loss can be measured; with small batches it waits for nearly all.
@@ -80,7 +82,11 @@ class Dynamic:
             return now.decided(n, f"all {n} present: no statistics yet, fewer than half of them were timed")
         progress = Progress(now.step, fmean(now.variances), now.losses.gap)
         choice = most_progress_per_second(progress, now.times, keeps_up=for_epochs)
-        return now.decided(choice.k, _why(choice, progress, now.times))
+        decision = Decision(choice.k, _why(choice, progress, now.times))
+        if for_epochs:
+            decision, contention = now.contention.check(decision, evidence, now.times)
+            now = replace(now, contention=contention)
+        return decision._replace(memory=replace(now, wait_for=decision.wait_for).to_json())
 
     def _absorbed(self, past: _Past, evidence: Evidence) -> _Past:
         """The past with the step that was closed since."""
@@ -136,6 +142,7 @@ class _Past:
     times: RoundTimes | None = None
     times_age: int = 0
     wait_for: int = 1
+    contention: Contention = field(default_factory=Contention)
 
     def opening(self, evidence: Evidence) -> Decision:
         """Of the first round."""
@@ -160,6 +167,7 @@ class _Past:
             "times": None if self.times is None else self.times.to_json(),
             "times_age": self.times_age,
             "wait_for": self.wait_for,
+            "contention": self.contention.to_json(),
         }
 
     @classmethod
@@ -177,4 +185,5 @@ class _Past:
             times=None if past["times"] is None else RoundTimes.from_json(past["times"]),
             times_age=past["times_age"],
             wait_for=past["wait_for"],
+            contention=Contention.from_json(past.get("contention")),
         )

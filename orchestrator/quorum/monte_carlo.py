@@ -14,6 +14,7 @@ from orchestrator.core.records import Evidence, RoundTrip
 from orchestrator.quorum.candidates import candidates
 from orchestrator.quorum.changes import since_changes
 from orchestrator.quorum.round_times import RoundTimes
+from orchestrator.quorum.tail import NO_TAIL, Tail, estimate_tail
 
 EVERY_K_UP_TO = 64
 GRID = 16
@@ -68,7 +69,7 @@ class Workers:
 
 
 def round_times(evidence: Evidence, *, current: int, overdue: float = 1.0) -> RoundTimes | None:
-    """T(k) of the workers present; None while fewer than half of them were ever timed.
+    """T(k) of the workers present, the tail included; None while fewer than half of them were ever timed.
 
     Under push-and-wait every started computation ends, so late results must be among the round trips; then nothing is
     censored. A busy worker out for longer than any of its round trips is drawn no shorter than that: it is noticed
@@ -99,10 +100,10 @@ def round_times(evidence: Evidence, *, current: int, overdue: float = 1.0) -> Ro
     replicas = REPLICAS if n <= EVERY_K_UP_TO else REPLICAS_OF_MANY
     draws = workers.draw(random, (ROUNDS, replicas))
     play = push_and_interrupt if workers.open.mean() > INTERRUPTED else push_and_wait
-    return RoundTimes.rising(ks, play(draws, [-(-k * m // n) for k in ks]))
+    return RoundTimes.rising(ks, play(draws, [-(-k * m // n) for k in ks], estimate_tail(evidence)))
 
 
-def push_and_wait(draws: NDArray[np.float64], ranks: Sequence[int]) -> NDArray[np.float64]:
+def push_and_wait(draws: NDArray[np.float64], ranks: Sequence[int], tail: Tail = NO_TAIL) -> NDArray[np.float64]:
     """Mean seconds of a round that waits for the k-th of m workers, for each k of `ranks`, 1 <= k <= m.
 
     From all idle; a worker still busy when a round opens first ends what it does. The first half of the rounds is left
@@ -110,6 +111,7 @@ def push_and_wait(draws: NDArray[np.float64], ranks: Sequence[int]) -> NDArray[n
 
     Args:
         draws: shape [rounds, replicas, m], seconds >= 0.
+        tail: follows each quorum; late workers keep computing during it, and nobody starts anything.
     Cost: O(rounds · replicas · m) a rank.
     """
     rounds, replicas, m = draws.shape
@@ -119,18 +121,19 @@ def push_and_wait(draws: NDArray[np.float64], ranks: Sequence[int]) -> NDArray[n
         busy[:] = 0.0  # how long each worker stays busy with older work after the round opens
         for number in range(rounds):
             np.add(busy, draws[number], out=finish)
-            closed = np.partition(finish, rank - 1, axis=1)[:, rank - 1 : rank]  # (replicas, 1)
+            met = np.partition(finish, rank - 1, axis=1)[:, rank - 1 : rank]  # (replicas, 1)
+            closed = tail.add_to(met)
             if number >= rounds - WARM_UP_ROUNDS:
                 seconds[at] += float(closed.mean())
-            np.copyto(busy, finish, where=busy < closed)
+            np.copyto(busy, finish, where=busy < met)
             busy -= closed
             np.maximum(busy, 0.0, out=busy)
     return seconds / WARM_UP_ROUNDS
 
 
-def push_and_interrupt(draws: NDArray[np.float64], ranks: Sequence[int]) -> NDArray[np.float64]:
+def push_and_interrupt(draws: NDArray[np.float64], ranks: Sequence[int], tail: Tail = NO_TAIL) -> NDArray[np.float64]:
     """The same where all start anew with each round: plain order statistics."""
-    by_rank: NDArray[np.float64] = np.sort(draws, axis=2).mean(axis=(0, 1))
+    by_rank: NDArray[np.float64] = tail.add_to(np.sort(draws, axis=2)).mean(axis=(0, 1))
     chosen: NDArray[np.float64] = by_rank[np.asarray(ranks) - 1]
     return chosen
 

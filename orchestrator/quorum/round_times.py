@@ -1,4 +1,4 @@
-"""T(k): how long a round of n workers takes until its k-th result."""
+"""T(k): how long a round of n workers takes if it waits for k results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orchestrator.core.records import Json
 
 @dataclass(frozen=True, slots=True)
 class RoundTimes:
-    """Mean seconds until the k-th result, for some of the k in 1..n.
+    """Mean seconds of a round that waits for k, for some of the k in 1..n.
 
     ks: rising, 1 <= k <= n, the last is n. seconds: one a k, > 0, never falling.
     """

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
+from statistics import median
 
 from orchestrator.core.protocols import Quorum
 from orchestrator.core.records import Decision, Evidence, Ref, Work
 from orchestrator.outcome.outcome import TimeSaved
 from orchestrator.outcome.timings import Timings
 from orchestrator.pools.execute import Execute
-from orchestrator.pools.latency import Constant, Latency, Model, Trace
+from orchestrator.pools.latency import Constant, Latency, Trace
 from orchestrator.pools.turns import turns
 from orchestrator.pools.virtual import VirtualPool
 from orchestrator.quorum import Need, make_quorum
+from orchestrator.quorum.tail import Tail, read_overlap
 from orchestrator.spec import Spec
 from orchestrator.spec.variations import changed, without_judgement
 from orchestrator.verbs.core_of import core_of
@@ -32,13 +34,16 @@ class Recorded:
         return Decision(min(self.waited_for.get(evidence.round, evidence.present), evidence.present), "as recorded")
 
 
-def time_saved(spec: Spec, timings: Timings) -> TimeSaved | None:
+def time_saved(spec: Spec, timings: Timings, signals: Mapping[str, float] = {}) -> TimeSaved | None:
     """Virtual seconds of a `train` run as it was, and had each step waited for all; None: no step was timed, each step
     did, or slow workers were interrupted, so that nobody knows how long they take.
 
     Both are simulated from the same recorded durations, drawn at random for each worker, so that what is compared is
     the waiting and nothing else. A worker that never finished a gradient takes as long as it was at one, which is the
     least that it can be; getting ready and evaluations cost nothing. Of more than MOST_STEPS, some are played for all.
+    Waiting for all is simulated with the transfers and tails of the rounds that did wait for all, if there are any:
+    late workers slow down the others' transfers. `signals` are the strategy's last ones; they say how an overlapped
+    exchange lengthens a round.
     Cost: some 20 µs a gradient.
     """
     assert spec.train is not None
@@ -51,17 +56,22 @@ def time_saved(spec: Spec, timings: Timings) -> TimeSaved | None:
     steps, gradients, times = len(played), sum(played), len(timings.waited_for) / len(played)
     full, as_it_was = make_quorum("full"), Recorded(dict(enumerate(played, start=1)))
     same_data = ceil(gradients / (spec.train.shared_out or len(drawn)))
+    uncontended = timings.remove_contention()
+    tail = read_overlap(signals) or Tail(median(timings.tails_s or [0.0]))
+    full_tail = read_overlap(signals) or Tail(median(timings.full_tails_s or timings.tails_s or [0.0]))
     return TimeSaved(
-        full_s=times * _simulated_s(spec, timings, full, steps),
-        actual_s=times * _simulated_s(spec, timings, as_it_was, steps),
-        same_data_s=times * _simulated_s(spec, timings, full, same_data),
+        full_s=times * _simulated_s(spec, timings, uncontended, full_tail, full, steps),
+        actual_s=times * _simulated_s(spec, timings, drawn, tail, as_it_was, steps),
+        same_data_s=times * _simulated_s(spec, timings, uncontended, full_tail, full, same_data),
         workers=len(drawn),
         unfinished=len(timings.unfinished_s()),
     )
 
 
-def _simulated_s(spec: Spec, timings: Timings, quorum: Quorum, steps: int) -> float:
-    traces = {number: Trace(trips_s) for number, trips_s in enumerate(timings.drawn_from().values())}
+def _simulated_s(
+    spec: Spec, timings: Timings, drawn: Mapping[str, Sequence[float]], tail: Tail, quorum: Quorum, steps: int
+) -> float:
+    traces = {number: Trace(trips_s) for number, trips_s in enumerate(drawn.values())}
     more_data_than_steps_can_use = float(steps * max(len(traces), 1))
     played = changed(
         without_judgement(spec),
@@ -71,21 +81,17 @@ def _simulated_s(spec: Spec, timings: Timings, quorum: Quorum, steps: int) -> fl
         learning_rate_rule="constant",
     )
     core = core_of(played, quorum, ready=True)
-    latency = Latency(by_worker=traces, by_kind=_means(timings.others_s))
+    by_kind = {"init": Constant(0.0), "evaluate": Constant(0.0), "aggregate": Constant(tail.exchange_s)}
+    latency = Latency(by_worker=traces, by_kind=by_kind)
     pool = VirtualPool(len(traces), _pretend(timings.init), seed=spec.seed, latency=latency)
+    held_up_s = 0.0  # by backward passes that outlast an overlapped exchange
     for _, actions in turns(core, pool):
+        for closed in actions.closed:
+            held_up_s += max(tail.remaining_ratio * (closed.met_s - closed.opened_s) - tail.exchange_s, 0.0)
         steps -= len(actions.closed)
         if steps <= 0:
             break
-    return core.state.now_s
-
-
-def _means(durations: Mapping[str, Iterable[float]]) -> dict[str, Model]:
-    means: dict[str, Model] = {"init": Constant(0.0), "evaluate": Constant(0.0)}
-    if "aggregate" in durations:
-        aggregate = list(durations["aggregate"])
-        means["aggregate"] = Constant(sum(aggregate) / len(aggregate))
-    return means
+    return core.state.now_s + held_up_s
 
 
 ANSWER = {"loss": 1.0, "norm2": 1.0, "samples": 1.0, "learning_rate": 1.0, "effective_learning_rate": 1.0}

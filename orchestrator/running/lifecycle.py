@@ -163,7 +163,7 @@ def _carried(run: OpenRun, core: Core | None, company: Company) -> Outcome:
     summary = _of_all(run, ending, seen_here) if resumed else seen_here
     if run.verb.timed:
         with ending.noting("what not waiting saved"):
-            summary.time_saved = time_saved(run.spec, summary.timings)
+            summary.time_saved = time_saved(run.spec, summary.timings, {} if core is None else core.strategy.signals)
     leave_timing(run, ending, summary)
     return report(run, ending, summary, tracker)
 

@@ -21,4 +21,5 @@ def core_of(spec: Spec, quorum: Quorum | None = None, *, ready: bool = False) ->
         workers=section.first_workers,
         preparation=None if ready else verb.preparation(spec),
         independent=section.independent,
+        whole_rounds=spec.behavior >= 2,
     )

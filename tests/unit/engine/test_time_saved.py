@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.core.records import PREPARE
 from orchestrator.outcome.timings import Timings
-from orchestrator.pools.latency import Constant, Latency
+from orchestrator.pools.latency import Constant, Latency, ShiftedExponential
 from orchestrator.replay.time_saved import time_saved
 from orchestrator.spec import Spec
 from tests.support.recorded import SAMPLES, played, spec_of
@@ -25,7 +25,6 @@ def test_each_timed_worker_takes_its_own_time_whatever_it_is_called(
         gradients_s={fast: [1.0], middle: [2.0], slow: [8.0]},
         waited_for=[2] * STEPS,
         init=SAMPLES,
-        others_s={"aggregate": [0.0]},
     )
     saved = time_saved(spec_of(workers=4, min_workers=4), timings)
     assert saved is not None
@@ -38,7 +37,6 @@ def test_where_late_gradients_are_interrupted_nobody_knows_how_long_all_would_ha
         gradients_s={"worker-0": [1.0], "worker-1": [8.0]},
         waited_for=[1] * STEPS,
         init=SAMPLES,
-        others_s={"aggregate": [0.0]},
     )
     assert time_saved(spec_of(workers=2), timings) is not None
     assert time_saved(spec_of(workers=2, late="interrupt", micro_batch_size=1), timings) is None
@@ -84,3 +82,34 @@ def test_how_long_getting_ready_took_changes_no_figure_of_what_was_saved(seconds
     saved = time_saved(spec, timings)
     assert saved is not None
     assert saved.actual_s < 0.4 * saved.same_data_s
+
+
+def test_waiting_for_all_is_not_charged_with_the_contention_that_late_workers_caused() -> None:
+    timings = Timings(
+        gradients_s={"near": [1.0], "far": [9.0]},
+        transfers_s={"near": [0.0], "far": [8.0]},
+        full_transfers_s={"near": [0.0], "far": [1.0]},
+        tails_s=[2.0],
+        full_tails_s=[1.0],
+        waited_for=[1] * STEPS,
+        init=SAMPLES,
+    )
+    saved = time_saved(spec_of(workers=2), timings)
+    assert saved is not None
+    assert (saved.actual_s, saved.same_data_s) == pytest.approx((3.0 * STEPS, 3.0 * STEPS / 2))
+
+
+def test_a_run_that_always_waited_for_all_saved_nothing() -> None:
+    spec = spec_of(quorum="full", epochs=0.5)
+    timings = timings_of(spec, Latency(ShiftedExponential(), by_kind={**QUICK, "aggregate": Constant(0.5)}))
+    saved = time_saved(spec, timings)
+    assert saved is not None
+    assert timings.full_tails_s == pytest.approx([0.5] * len(timings.waited_for))
+    assert saved.actual_s == pytest.approx(saved.same_data_s)
+
+
+def test_an_overlapped_exchange_hides_behind_the_backward_pass_of_a_straggler() -> None:
+    timings = Timings(gradients_s={"quick": [0.2], "slow": [0.6]}, waited_for=[1] * STEPS, init=SAMPLES)
+    saved = time_saved(spec_of(workers=2), timings, {"remaining_ratio": 2.0, "exchange_s": 0.65})
+    assert saved is not None
+    assert (saved.actual_s, saved.full_s) == pytest.approx((0.85 * STEPS, 1.8 * STEPS))
