@@ -69,6 +69,8 @@ class WorkerSession:
         worker: its name.
         folder: where values are read and written: the engine's, or one of its own if that cannot be reached.
         foreign: messages of another epoch, ignored.
+        control: work items that `take` does not return, because another thread answers them.
+        on_relay: called on the session's thread with what another worker passed to `relay`; must not block.
         ended: why the session has ended, "" while it goes on. replaced: because another process came in this name.
     """
 
@@ -105,6 +107,8 @@ class WorkerSession:
             host_token=token,
         )
         self.foreign = 0
+        self.control: SimpleQueue[Given] = SimpleQueue()
+        self.on_relay: Callable[[str, bytes], None] = lambda key, value: None
         self._changed = Condition()  # guards all below
         self._ledger = Ledger()
         self._latest: Given | None = None  # of what was taken
@@ -171,6 +175,19 @@ class WorkerSession:
             elif not self._shares:
                 self.folder.remove(result.outputs.values())  # of an engine that is no more
 
+    def relay(self, workers: Iterable[str], key: str, value: bytes) -> None:
+        """Send a small value to other workers through the engine. It is lost if a stream is broken."""
+        self._post(pb.FromWorker(relay=pb.Relay(workers=workers, key=key, value=value)))
+
+    def send_heartbeat(self) -> None:
+        self._post(pb.FromWorker(heartbeat=pb.Heartbeat()))
+
+    def _post(self, message: pb.FromWorker) -> None:
+        with self._changed:
+            if self._epoch:
+                message.epoch = self._epoch
+                self._outbox.put([message])
+
     def close(self, reason: str = "done") -> None:
         """Says goodbye, after all that was answered, and removes the worker's own folder. Takes CLOSE_S at most."""
         with self._changed:
@@ -221,9 +238,7 @@ class WorkerSession:
         with self._changed:
             self._changed.wait_for(lambda: self._epoch or self._ended)  # the welcome may say how often
         while not self._closing.wait(self._heartbeat_s):
-            with self._changed:
-                if self._epoch:
-                    self._outbox.put([pb.FromWorker(epoch=self._epoch, heartbeat=pb.Heartbeat())])
+            self.send_heartbeat()
 
     def _converse(self) -> str:
         """One stream, from Hello to its end. Returns why it ended."""
@@ -336,7 +351,10 @@ class WorkerSession:
 
     def _obey(self, message: pb.ToWorker, body: str | None) -> None:
         if body == "assignments":
-            self._ledger.give(message.assignments.items)
+            for given in self._ledger.give(message.assignments.items):
+                self.control.put(given)
+        elif body == "relay":
+            self.on_relay(message.relay.key, message.relay.value)
         elif body == "cancel":
             for given in self._ledger.cancel(message.cancel.attempts):
                 self.answer(given, pb.Result(attempt=given.assignment.attempt, failure=CANCELLED))

@@ -53,8 +53,13 @@ class Ledger:
             self._sent.clear()
         return list(self._sent)
 
-    def give(self, items: Iterable[pb.Assignment]) -> None:
-        self._pending.extend(Given(item, self._era) for item in items)
+    def give(self, items: Iterable[pb.Assignment]) -> list[Given]:
+        """Queue work items. Returns the control items among them, which are taken at once instead."""
+        given = [Given(item, self._era) for item in items]
+        self._pending.extend(item for item in given if not item.assignment.control)
+        control = [item for item in given if item.assignment.control]
+        self._taken.update((key_of(item.assignment.attempt), item) for item in control)
+        return control
 
     def take(self) -> Given:
         """The oldest pending work; there must be some."""

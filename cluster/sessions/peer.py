@@ -118,6 +118,16 @@ class Peer:
         self.cancel([attempt])
         self._loop.call_soon_threadsafe(self._give_up, attempt)
 
+    @property
+    def heard_s(self) -> float | None:
+        """When its last message arrived, by `time.monotonic`; None while its stream is broken. For any thread."""
+        stream = self.stream
+        return None if stream is None else stream.heard_s
+
+    def relay(self, key: str, value: bytes) -> None:
+        """The server's: deliver what another worker relayed."""
+        self._put(pb.ToWorker(relay=pb.Relay(key=key, value=value)))
+
     def open(self, stream: Stream, hello: pb.Hello, welcome: pb.Welcome) -> None:
         """The server's: speaks through this stream from now on, and gives again what got lost between two."""
         if self.stream is not None:

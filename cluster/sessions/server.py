@@ -315,6 +315,10 @@ class SessionServer:
         elif body == "goodbye":
             peer.leaving = f"it said goodbye: {plain(message.goodbye.reason, REASON)}"
             return False
+        elif body == "relay" and not peer.site:
+            for worker in message.relay.workers:
+                if (recipient := self._peers.get(worker)) is not None and not recipient.site:
+                    recipient.relay(message.relay.key, message.relay.value)
         elif body != "heartbeat":
             stream.pass_over()
         return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from orchestrator.core.failures import verdict
 from orchestrator.core.members import get_ready
 from orchestrator.core.placement import Attempt
-from orchestrator.core.records import PREPARE, Cause, Counts, Failure, Late, Result, RoundTrip, Told
+from orchestrator.core.records import CONTROL, PREPARE, Cause, Counts, Failure, Late, Result, RoundTrip, Told
 from orchestrator.core.state import ANSWERS, State
 
 GONE = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED)  # the worker is, and says so in the same wake
@@ -26,7 +26,7 @@ def take(state: State, result: Result) -> None:
     if result.failure is not None:
         _failed(state, flight, result, result.failure)
         return
-    if work.counts is not Counts.TRANSFER:
+    if work.counts is not Counts.TRANSFER and work.counts not in CONTROL:
         state.troubles.succeeded(worker)
     told = Told(work, result, flight.dispatched_s)
     if round_ is not None:
@@ -41,7 +41,7 @@ def take(state: State, result: Result) -> None:
             arrivals.offsets_s.append(received_s - opened_s)
     elif reason := state.troubles.unlike(worker, result.metrics):
         raise state.failed(reason)
-    elif work.counts is Counts.REQUIRED:
+    elif work.counts in (Counts.REQUIRED, Counts.EXCHANGE):
         state.rounds[work.round].required -= 1
     if work.kind == PREPARE:
         get_ready(state, worker)
@@ -84,4 +84,6 @@ def _judge(state: State, attempt: Attempt, told: Told, failure: Failure) -> None
             if round_ is not None:
                 round_.pending.discard(attempt.work.id)
                 round_.decided = None
+            elif attempt.work.counts is Counts.EXCHANGE:
+                state.rounds[attempt.work.round].required -= 1
             state.due.append(told)

@@ -13,7 +13,7 @@ from orchestrator.core.failures import Troubles
 from orchestrator.core.members import join, leave, waiting
 from orchestrator.core.placement import Attempt
 from orchestrator.core.protocols import Quorum, Strategy
-from orchestrator.core.records import ANY, NOTHING, WORKER, Actions, Counts, Idle, Joined, Json, Result, Wake
+from orchestrator.core.records import ANY, CONTROL, NOTHING, WORKER, Actions, Counts, Idle, Joined, Json, Result, Wake
 from orchestrator.core.rounds import accept, close, settle
 from orchestrator.core.state import State
 
@@ -118,13 +118,15 @@ class Core:
     def _ask(self) -> None:
         state, placement = self.state, self.state.placement
         rung = any(round_.rung and not round_.met for round_ in state.rounds.values())
-        idle = Idle({}, ()) if rung else Idle(placement.free[WORKER], placement.fresh)  # what it began would be late
-        for work in self.strategy.ask(idle):
+        free, fresh = ({}, []) if rung else (placement.free[WORKER], placement.fresh)  # what it began would be late
+        for work in self.strategy.ask(Idle(free, fresh, placement.ready[WORKER], placement.workers)):
             accept(state, work)
-            if work.place.worker in placement.workers or not work.place.worker:
-                placement.put(Attempt(work))
-            else:
+            if work.place.worker and work.place.worker not in placement.workers:
                 refuse(state, Attempt(work))
+            elif work.counts in CONTROL:
+                state.actions.submit.append(placement.give(Attempt(work), work.place.worker, state.now_s))
+            else:
+                placement.put(Attempt(work))
         placement.fresh.clear()
         for assignment in placement.place(state.now_s):
             round_ = state.rounds.get(assignment.work.round)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from orchestrator.core.placement import Attempt
-from orchestrator.core.records import ANY, PREPARE, Cause, Counts, Failure
+from orchestrator.core.records import ANY, CONTROL, PREPARE, Cause, Counts, Failure
 
 
 class Rule(NamedTuple):
@@ -29,6 +29,8 @@ RULES: Mapping[Cause, Rule] = {
     Cause.BAD_REPLY: Rule(2, elsewhere=True),
     Cause.UNFIT: Rule(1, elsewhere=False),
     Cause.CANCELLED: Rule(1, elsewhere=False),
+    Cause.SILENT: Rule(1, elsewhere=True),
+    Cause.NETWORK: Rule(1, elsewhere=True),
 }
 """Work pinned to a worker cannot go elsewhere: where `elsewhere` holds it is told as failed at once."""
 
@@ -47,7 +49,7 @@ def verdict(attempt: Attempt, failure: Failure) -> Attempt | str | None:
     work, rule = attempt.work, RULES[failure.cause]
     failures = (*attempt.failures, (failure.cause, failure.message))
     often = sum(cause == failure.cause for cause, _ in failures) >= rule.attempts
-    if not often and not (rule.elsewhere and work.place.worker):
+    if not often and work.counts not in CONTROL and not (rule.elsewhere and work.place.worker):
         return Attempt(work, attempt.number + 1, attempt.worker if rule.elsewhere else ANY, failures)
     if work.counts is Counts.REQUIRED:
         return f"{work.kind} {work.id} failed for good: {failure.cause}: {failure.message}"

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from orchestrator.core.records import ANY, PREPARE, WORKER, Assignment, Joined, Late, Place, Work
+from orchestrator.core.records import ANY, CONTROL, PREPARE, WORKER, Assignment, Joined, Late, Place, Work
 
 PINNED = ""  # the queue of work that names its worker
 
@@ -99,10 +99,10 @@ class Placement(Struct):
                     skipped += 1
 
     def give(self, attempt: Attempt, worker: str, now_s: float) -> Assignment:
-        """For one of its slots, if it was opened; what it gets ready by takes none."""
+        """For one of its slots, if it was opened; preparation and control work take none."""
         work, number, _, failures, _ = attempt
         free = self.free[self.workers[worker].role]
-        if (left := free.pop(worker, 0) - 1) > 0:
+        if work.counts not in CONTROL and (left := free.pop(worker, 0) - 1) > 0:
             free[worker] = left  # behind all others, so that work is spread
         self.flights[work.id] = Attempt(work, number, worker, failures, now_s)
         return Assignment(work, worker, number)
@@ -110,7 +110,7 @@ class Placement(Struct):
     def land(self, flight: Attempt) -> None:
         """Takes work off a worker and frees its slot."""
         del self.flights[flight.work.id]
-        if flight.work.kind != PREPARE:
+        if flight.work.kind != PREPARE and flight.work.counts not in CONTROL:
             free = self.free[self.workers[flight.worker].role]
             free[flight.worker] = free.get(flight.worker, 0) + 1
             self.fresh.append(flight.worker)

@@ -5,7 +5,7 @@ NamedTuples, because one of each is made for every piece of work (four times che
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, NewType, TypeAlias
 
@@ -33,6 +33,16 @@ WORKER, AGGREGATOR = "worker", "aggregator"
 
 HOST = "host"
 """The label of a worker that says which machine it is on, for people."""
+
+REMOTE = "remote"
+"""The label that a pool adds to a worker on another host than the engine's."""
+
+RESIDENT = "resident"
+"""Prefix of outputs that stay on workers: the engine never holds, sends or persists them. Also the parameter of a
+`gradient` or `local_steps` work item whose weights and outputs are resident."""
+
+JOIN = "join"
+"""The work item that asks a worker to become a member of the collective exchange."""
 
 PREPARE = "prepare"
 """The kind of work that the core itself asks, of each worker once, before any other: ids of such work count down from
@@ -64,6 +74,16 @@ class Counts(StrEnum):
     REQUIRED = "required"  # the round cannot close without it
     ASIDE = "aside"  # neither: told as soon as it is in (evaluation)
     TRANSFER = "transfer"  # as ASIDE, and it computes nothing: it says neither how well its worker is, nor how fast
+    EXCHANGE = "exchange"  # control work that keeps its round open; see CONTROL
+    BACKGROUND = "background"  # control work that belongs to no round
+
+
+CONTROL = (Counts.EXCHANGE, Counts.BACKGROUND)
+"""Work that takes no slot: a second thread of its worker does it. It is told at once and never retried."""
+
+
+def is_resident(ref: str) -> bool:
+    return f".{RESIDENT}_" in ref
 
 
 class Late(StrEnum):
@@ -87,6 +107,8 @@ class Cause(StrEnum):
     BAD_REPLY = "bad reply"
     UNFIT = "unfit"  # the data that the work was to use will not do, here or elsewhere; other work's may
     CANCELLED = "cancelled"
+    SILENT = "missed heartbeats"  # during a collective exchange; the worker may come back
+    NETWORK = "network error"  # between the members of a collective exchange
     NO_ROOM = "no room"  # where values are handed over: the pool ends the engine, and no core hears of it
 
 
@@ -306,11 +328,13 @@ class Idle(NamedTuple):
     """What a strategy is asked with: live views of workers of role "worker", valid during `ask` only.
 
     free: slots, >= 1, of those that have one. fresh: who got ready or a slot free since the last `ask`, and others; may
-    name one twice, or one that is no longer free.
+    name one twice, or one that is no longer free. ready: free or busy. joined: all that are connected, of any role.
     """
 
     free: Mapping[str, int]
     fresh: Sequence[str]
+    ready: Set[str] = frozenset()
+    joined: Mapping[str, Joined] = {}
 
 
 class Actions(Struct):

@@ -15,7 +15,7 @@ PATIENCE, LEAST_S = 3, 1.0
 
 def accept(state: State, work: Work) -> None:
     """Work for the quorum of a round that is over begins it anew: so an endless one goes on."""
-    if work.counts in (Counts.ASIDE, Counts.TRANSFER):
+    if work.counts in (Counts.ASIDE, Counts.TRANSFER, Counts.BACKGROUND):
         return
     round_ = state.rounds.get(work.round)
     if round_ is not None and round_.met and not round_.required and work.counts is Counts.QUORUM:
@@ -23,7 +23,7 @@ def accept(state: State, work: Work) -> None:
         round_ = None
     if round_ is None:
         round_ = state.rounds[work.round] = Round(work.round, state.now_s, state.waited_for)
-    if work.counts is Counts.REQUIRED:
+    if work.counts in (Counts.REQUIRED, Counts.EXCHANGE):
         round_.required += 1
     elif not round_.met and not round_.rung:
         round_.pending.add(work.id)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from orchestrator.core.records import WORKER, Actions, Counts, Joined, Left, Result, Wake
+from orchestrator.core.records import CONTROL, WORKER, Actions, Counts, Joined, Left, Result, Wake
 from orchestrator.outcome.attendance import Answer, Attendance, Verdict
 
 
@@ -90,7 +90,7 @@ class Spent:
     def _count(self, wake: Wake, answers: Sequence[Answer]) -> None:
         computed_s = {event.work_id: event.computed_s for event in wake.events if isinstance(event, Result)}
         for answer in answers:
-            if answer.counts is Counts.TRANSFER:
+            if answer.counts in (Counts.TRANSFER, *CONTROL):
                 continue  # beside what its worker does
             if answer.worker not in self._there:
                 self._count_elsewhere(answer, wake.now_s)

@@ -9,6 +9,7 @@ from heapq import heappop, heappush
 from math import isfinite
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from socket import gethostname
 from threading import Condition, Lock
 from time import monotonic
 from typing import NamedTuple, TypeAlias
@@ -22,6 +23,11 @@ from cluster.sessions.server import SessionServer
 from cluster.sessions.sites import Sites
 from cluster.shared_memory import SharedFolder
 from orchestrator.core.records import (
+    CONTROL,
+    HOST,
+    JOIN,
+    REMOTE,
+    RESIDENT,
     Assignment,
     Cause,
     Counts,
@@ -35,6 +41,7 @@ from orchestrator.core.records import (
     Work,
 )
 from orchestrator.errors import NoRoom
+from orchestrator.pools.silence import SilenceDetector, silence_limit_s
 from orchestrator.pools.stragglers import Stragglers
 from orchestrator.pools.wire import assignment_to_proto, result_from_proto
 from protos import ripieno_pb2 as pb
@@ -90,6 +97,9 @@ class RemotePool:
     one whose work runs into its time-out hangs: its process is ended, and it has Left for TIMEOUT. One that
     has long been slower than the others is to be started on another node.
 
+    Control work runs beside a worker's queue. A member of a collective exchange that misses heartbeats stays present,
+    but its part of the exchange fails as SILENT, so that the others can go on.
+
     Values go through the shared folder, or, to workers that cannot reach it, through their streams.
 
     Threads: as `Pool` says; `died` may be called from any.
@@ -135,6 +145,9 @@ class RemotePool:
         self._unmeasured: set[Key] = set()  # of those that began when nobody knew what is long
         self._longest_s: dict[str, float] = {}  # by kind of work
         self._stragglers = Stragglers()
+        self._silence = SilenceDetector(silence_limit_s(heartbeat_s), 5 * heartbeat_s)
+        self._members: set[str] = set()  # of a collective exchange: they send heartbeats more often
+        self._next_check_s = 0.0
         self._values = SharedFolder(folder, create=False)
         self._launcher, self._wanted = launcher, frozenset[str]()
         self._hiring, self._closed = Lock(), False  # whoever wants workers may do so while this is closed
@@ -162,8 +175,10 @@ class RemotePool:
         for assignment in assignments:
             work, worker, attempt = assignment
             key, queue = (work.id, attempt), self._queues[worker]
-            self._outstanding[key], self._since_s[key], queue[key] = assignment, now_s, None
-            if len(queue) == 1:
+            self._outstanding[key], self._since_s[key] = assignment, now_s
+            if work.counts not in CONTROL:
+                queue[key] = None
+            if work.counts in CONTROL or len(queue) == 1:
                 self._begins(key)
             batches.setdefault(worker, []).append(assignment_to_proto(assignment))
         for worker, batch in batches.items():
@@ -186,6 +201,7 @@ class RemotePool:
                 else:
                     events.extend(self._told(news))
             events.extend(self._overdue())
+            events.extend(self._fail_silent())
             if deadline_s is not None and self._now_s() >= deadline_s:
                 break
         return Wake(self._now_s(), tuple(map(_kept, events)))
@@ -235,6 +251,7 @@ class RemotePool:
         while self._due and self._due[0][1] not in self._outstanding:
             heappop(self._due)
         ends_s = [*(due_s for due_s, _ in self._due[:1]), *(() if deadline_s is None else (deadline_s,))]
+        ends_s += [self._next_check_s] if self._members else []
         news: list[News] = []
         with suppress(Empty):
             news.append(self._news.get(timeout=max(0.0, min(ends_s) - self._now_s()) if ends_s else None))
@@ -250,7 +267,8 @@ class RemotePool:
             self._peers[peer.worker] = peer
             with self._word:
                 self._ends.pop(peer.worker, None)  # of one that never came
-            return [Joined(peer.worker, peer.slots, peer.role, peer.labels)]
+            remote = not peer.site and peer.labels.get(HOST, gethostname()) != gethostname()
+            return [Joined(peer.worker, peer.slots, peer.role, peer.labels | ({REMOTE: "true"} if remote else {}))]
         if isinstance(news, Went):
             if self._peers.get(peer.worker) is not peer:
                 return []  # its process was ended before
@@ -267,6 +285,8 @@ class RemotePool:
         work = self._outstanding[key].work
         if peer.site:
             result = self._inspected(work, result)
+        if work.kind == JOIN:
+            self._members.add(peer.worker)
         took_s = result.computed_s
         if result.failure is None and not peer.site:
             waited_s = result.received_s - self._since_s[key]
@@ -279,7 +299,7 @@ class RemotePool:
     def _compare(self, worker: str, work: Work, took_s: float) -> None:
         """Has who is much slower than the others leave its node. Work of endless rounds, which keep what is late, says
         nothing: one trial takes longer than another."""
-        if self._launcher is None or work.late is Late.KEEP or work.counts is Counts.TRANSFER:
+        if self._launcher is None or work.late is Late.KEEP or work.counts in (Counts.TRANSFER, *CONTROL):
             return
         self._stragglers.answered(worker, work.kind, took_s)
         for slow in self._stragglers.found(self._now_s()):
@@ -333,6 +353,7 @@ class RemotePool:
         tell = log.info if reason == NOT_WANTED else log.warning
         tell("worker_left", worker=worker, cause=cause.value, reason=plain(reason, REASON))
         peer = self._peers.pop(worker)
+        self._members.discard(worker)
         if peer.shares:
             self._values.abandon(peer.process.hex())
         failure = Failure(cause, f"{worker} is gone: {reason}")
@@ -343,9 +364,25 @@ class RemotePool:
         self._values.remove([name for name in self._values.names() if name.partition(".")[0] in ids])
         waited = Failure(Cause.PREEMPTED, f"{worker} is gone, and had not begun it")
         failures = [*([failure] if hung is None else []), *[waited] * len(lost)]
-        ends: list[Event] = [*map(self._failed, lost, failures), Left(worker, cause)]
+        ends: list[Event] = [*map(self._failed, lost, failures)]
+        control = [item for item in self._outstanding.values() if item.worker == worker]
+        ends += [self._failed(item, waited if lost else failure) for item in control]
         del self._queues[worker]
-        return ends
+        return [*ends, Left(worker, cause)]
+
+    def _fail_silent(self) -> list[Event]:
+        """Give up the part that silent members have in the exchange."""
+        if not self._members or self._now_s() < self._next_check_s:
+            return []
+        self._next_check_s = self._now_s() + self._silence.interval_s
+        silent = self._silence.check({worker: self._peers[worker].heard_s for worker in self._members})
+        events: list[Event] = []
+        for key, item in list(self._outstanding.items()) if silent else ():
+            work, worker, _ = item
+            if worker in silent and work.kind != JOIN and (work.counts in CONTROL or RESIDENT in work.params):
+                self._peers[worker].give_up(key)
+                events.append(self._failed(item, Failure(Cause.SILENT, f"{worker} stopped sending heartbeats")))
+        return events
 
     def _end_of(self, peer: Peer) -> str:
         """How its process ended, "" if nobody knows; of one that was launched the word comes soon after the silence."""
@@ -364,9 +401,11 @@ class RemotePool:
             if key in self._unmeasured and not self._is_long(key, now_s):
                 heappush(self._due, (now_s + LEAST_DEADLINE_S, key))
             elif key in self._outstanding:
-                late.append(self._outstanding[key])  # one a worker at the most
+                late.append(self._outstanding[key])
         events: list[Event] = [self._failed(item, Failure(Cause.TIMEOUT, "no answer in time")) for item in late]
         for work, worker, attempt in late:
+            if worker not in self._peers:
+                continue  # it hung in control work too
             if self._launcher is None or self._peers[worker].site:
                 self._peers[worker].give_up((work.id, attempt))
             else:
@@ -385,6 +424,8 @@ class RemotePool:
         del self._since_s[key]
         self._cancelled.discard(key)
         self._unmeasured.discard(key)
+        if assignment.work.counts in CONTROL:
+            return
         queue = self._queues[assignment.worker]
         was_at_it = next(iter(queue)) == key
         del queue[key]

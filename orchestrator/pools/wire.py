@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cluster.plain import plain
-from orchestrator.core.records import Assignment, Cause, Failure, Ref, Result, Work
+from orchestrator.core.records import CONTROL, Assignment, Cause, Failure, Ref, Result, Work, is_resident
 from protos import ripieno_pb2 as pb
 
 RESULT_BYTES = 3 << 20
@@ -21,8 +21,9 @@ def assignment_to_proto(assignment: Assignment) -> pb.Assignment:
         attempt=pb.Attempt(work_id=work.id, attempt=assignment.attempt),
         round=work.round,
         kind=work.kind,
-        inputs=[pb.Input(input=name, value=ref) for name, ref in work.inputs.items()],
+        inputs=[pb.Input(input=name, value=ref) for name, ref in work.inputs.items() if not is_resident(ref)],
         params=_packed(work.params),
+        control=work.counts in CONTROL,
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orchestrator.core.records import WORKER, Actions, Closed, Counts, Joined, Left, Wake
+from orchestrator.core.records import CONTROL, WORKER, Actions, Closed, Counts, Joined, Left, Wake
 from orchestrator.outcome.attendance import Attendance
 from orchestrator.replay.follow import Follower
 from orchestrator.replay.recorded_run import read_run
@@ -67,7 +67,7 @@ class History:
                 joined_s, _ = self.there[event.worker].pop()
                 self.there[event.worker].append((joined_s, now_s))
         for answer in self._attendance.answers(wake, actions):
-            if answer.worker in self.there and answer.counts is not Counts.TRANSFER:
+            if answer.worker in self.there and answer.counts not in (Counts.TRANSFER, *CONTROL):
                 started_s, is_counted = now_s - answer.round_trip_s, answer.counts is Counts.QUORUM
                 self.timeline.add(answer.worker, started_s, now_s, answer.verdict, is_counted=is_counted)
         for row in actions.rows:

@@ -8,6 +8,7 @@ from itertools import islice
 import structlog
 
 from orchestrator.core import Core
+from orchestrator.core.records import is_resident
 from orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
 from orchestrator.journal.code import this_code
 from orchestrator.journal.records import Ended
@@ -55,10 +56,11 @@ def _from(run: OpenRun, points: Sequence[Point], tracker: Tracker | None) -> Cor
         lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
         if splits := changed_splits(core, local):
             _log.warning("data_changed", splits=", ".join(splits), so=OTHER_DATA)
-        run.shared.remove(set(run.shared.names()) - held(core))  # of a killed engine: what is not held is made anew
-        if lost := sum(ref not in run.values for ref in held(core)):
+        needed = {ref for ref in held(core) if not is_resident(ref)}  # workers recompute the resident ones
+        run.shared.remove(set(run.shared.names()) - needed)  # of a killed engine: what is not held is made anew
+        if lost := sum(ref not in run.values for ref in needed):
             _log.info("values_are_made_again", values=lost, because="the engine that had them is gone")
-        lineage.rebuild(held(core), run.values, local.execute(run.values))
+        lineage.rebuild(needed, run.values, local.execute(run.values))
     except RunFailed as failed:  # it was killed before it could say so
         end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
         raise

@@ -19,6 +19,7 @@ from orchestrator.core.records import (
     Told,
     Wake,
     Work,
+    is_resident,
 )
 from trainers.gangs import RANKS, TRAINER
 
@@ -46,15 +47,19 @@ def as_answered(work: Work, result: Result) -> Work:
 
 def roots(core: Core) -> set[Ref]:
     """References from which all that is still needed can be made: the strategy's, inputs of unfinished work, and what
-    was answered, is not yet told and could not be made again."""
+    was answered, is not yet told and could not be made again. Resident values are left out."""
+    return {ref for ref in _referenced(core) if not is_resident(ref)}
+
+
+def _referenced(core: Core) -> set[Ref]:
     given = (work.inputs.values() for work in unfinished(core))
     lasting = (told.result.outputs.values() for told in _untold(core) if told.work.lasting)
     return set(core.strategy.held()).union(*given, *lasting)
 
 
 def held(core: Core) -> set[Ref]:
-    """All references that may still be used: `roots`, and outputs not yet told. O(outstanding work)."""
-    return roots(core).union(*(told.result.outputs.values() for told in _untold(core)))
+    """All references that may still be used: `roots`, resident ones, and outputs not yet told."""
+    return _referenced(core).union(*(told.result.outputs.values() for told in _untold(core)))
 
 
 def lasting(core: Core, wake: Wake) -> list[Ref]:

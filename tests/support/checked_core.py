@@ -7,7 +7,7 @@ from collections import Counter
 
 from orchestrator.core import Core
 from orchestrator.core.placement import PINNED
-from orchestrator.core.records import GIVEN, NOTHING, PREPARE, WORKER, Actions, Counts, Result, Wake
+from orchestrator.core.records import CONTROL, GIVEN, NOTHING, PREPARE, WORKER, Actions, Counts, Result, Wake
 from orchestrator.core.state import State
 from orchestrator.journal.snapshots import from_json, to_json
 from orchestrator.values.needed import held
@@ -56,7 +56,8 @@ def require_members(state: State) -> None:
 def require_slots(state: State) -> None:
     """Of each worker that was opened, free slots and work together are its slots; nobody else has any of either."""
     placement = state.placement
-    out = [flight.worker for flight in placement.flights.values() if flight.work.kind != PREPARE]
+    flights = [flight for flight in placement.flights.values() if flight.work.counts not in CONTROL]
+    out = [flight.worker for flight in flights if flight.work.kind != PREPARE]
     free = {worker: slots for there in placement.free.values() for worker, slots in there.items()}
     opened = [worker for ready in placement.ready.values() for worker in ready if worker not in placement.closed]
     assert Counter(out) + Counter(free) == Counter({worker: placement.workers[worker].slots for worker in opened})
@@ -72,7 +73,7 @@ def require_rounds(state: State) -> None:
     assert max(Counter([*ids, *counted]).values(), default=1) == 1
     pending = [work_id for round_ in state.rounds.values() for work_id in round_.pending]
     assert len(pending) == len(set(pending) & set(ids))
-    required = Counter(work.round for work in works if work.counts is Counts.REQUIRED)
+    required = Counter(work.round for work in works if work.counts in (Counts.REQUIRED, Counts.EXCHANGE))
     assert required == Counter({number: round_.required for number, round_ in state.rounds.items()})
     assert not any(round_.met and round_.pending for round_ in state.rounds.values())
     assert (state.due, state.placement.fresh, state.actions) == ([], [], NOTHING)

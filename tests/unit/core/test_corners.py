@@ -14,6 +14,7 @@ from msgspec import Struct
 from orchestrator.core import Core
 from orchestrator.core.records import (
     AGGREGATOR,
+    CONTROL,
     WORKER,
     Actions,
     Assignment,
@@ -192,7 +193,9 @@ class Whim:
         ]
         asked = [self.one(draw, place, Counts.QUORUM) for place in places]
         if draw.random() < 0.3:
-            asked.append(self.one(draw, Place(), draw.choice(list(Counts))))
+            counts = draw.choice(list(Counts))
+            place = Place(draw.choice([*sorted(idle.joined), "nobody"])) if counts in CONTROL else Place()
+            asked.append(self.one(draw, place, counts))
         if draw.random() < 0.1:
             asked.append(self.one(draw, Place(role=AGGREGATOR), draw.choice([Counts.ASIDE, Counts.REQUIRED])))
         if draw.random() < 0.1:
@@ -277,7 +280,8 @@ class Mob:
     def take(self, actions: Actions) -> None:
         self.out.update({(item.work.id, item.attempt): item for item in actions.submit})
         self.cancelled.update(actions.cancel)
-        assert Counter(item.worker for item in self.out.values()) <= Counter(self.slots)
+        busy = Counter(item.worker for item in self.out.values() if item.work.counts not in CONTROL)
+        assert busy <= Counter(self.slots)
 
     def joined(self, worker: str) -> Joined:
         self.slots[worker] = self.draw.choice([1, 1, 2, 3])
