@@ -9,27 +9,27 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.testbed import Hosts, find_missing_requirement, format_address
 from orchestrator.outcome.outcome_file import load_outcome
 from orchestrator.replay.verify import replay
 from tests.support.chaos.stage import Stage
 from tests.support.chaos.troubles import answers, joined, left
 from tests.support.command import Command
-from tests.support.hosts import ENGINE, Hosts, may_make_hosts
 from tests.support.remote_worker import until
 
-pytestmark = pytest.mark.skipif(not may_make_hosts(), reason="network namespaces need root")
+pytestmark = pytest.mark.skipif(bool(find_missing_requirement()), reason=find_missing_requirement())
 
 
 class Apart(Stage):
     """Only the aggregator is launched on the engine's host."""
 
-    host = ENGINE
+    host = format_address(0)
     launched = ("aggregator-0",)
 
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    with Hosts(others=2) as hosts:
+    with Hosts(3) as hosts:
         yield hosts
 
 
@@ -42,28 +42,28 @@ def test_a_worker_lies_on_two_hosts_and_takes_the_steps_of_one_on_one(hosts: Hos
             said, entry = tmp_path / f"said-{len(list(tmp_path.iterdir()))}", f"tests.support.two_hosts:{name}"
             return stack.enter_context(Command(entry, argument, said=said, folder=tmp_path, namespaces=namespaces))
 
-        command("lend", json.dumps(["10.77.1.2", str(place)]), hosts.on(1))
+        command("lend", json.dumps([hosts[1].address, str(place)]), hosts[1].list_namespaces("net", "mnt"))
         until(place.exists, within_s=60)
-        apart, together = command("work", str(place), hosts.engines), command("work", "")
+        apart, together = command("work", str(place), hosts[0].list_namespaces("net")), command("work", "")
         assert (apart.wait(300), together.wait(300)) == (0, 0), apart.said() + together.said()
         assert apart.said().splitlines()[-1] == together.said().splitlines()[-1] != ""
 
 
 def test_values_cross_between_hosts_and_a_cable_may_be_pulled(hosts: Hosts, tmp_path: Path) -> None:
     stage = Apart(tmp_path, "apart")
-    stage.namespaces = hosts.engines
+    stage.namespaces = hosts[0].list_namespaces("net")
     with stage:
         stage.until(lambda: joined(stage, "aggregator-0")() == 1)
         for number in (1, 2):
-            stage.invite(f"worker-{number}", hosts.on(number))
+            stage.invite(f"worker-{number}", hosts[number].list_namespaces("net", "mnt"))
         for number in (1, 2):
             stage.until_more(answers(stage, f"worker-{number}"), 3)
-            assert hosts.shared_memory(number) != [], "its values lie in its own"
+            assert list(hosts[number].locate("/dev/shm").iterdir()) != [], "its values lie in its own"
 
-        hosts.cut(2)
+        hosts[2].partition()
         stage.until(lambda: left(stage, "worker-2")() == 1)
         stage.until_more(answers(stage, "worker-1"), 3)
-        hosts.heal(2)
+        hosts[2].heal()
         stage.until(lambda: joined(stage, "worker-2")() == 2)
         stage.until_more(answers(stage, "worker-2"), 3)
 
@@ -79,5 +79,5 @@ def test_values_cross_between_hosts_and_a_cable_may_be_pulled(hosts: Hosts, tmp_
         again = replay(stage.files.path)
         assert again.same
         assert again.weights_sha256 == outcome.weights_sha256 != ""
-        assert [hosts.shared_memory(number) for number in (1, 2)] == [[], []]
+        assert [list(hosts[number].locate("/dev/shm").iterdir()) for number in (1, 2)] == [[], []]
         assert stage.left_behind() == []

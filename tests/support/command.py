@@ -19,6 +19,8 @@ from orchestrator.controller.engines import ENTRY
 from orchestrator.workers.hashing import HASH_SEED
 from tests.support.warm import warm
 
+CLONE_NEWNS, MNT_DETACH = 0x20000, 2
+
 
 class Command:
     """Leads a session of its own, and ends with its `with`.
@@ -100,5 +102,8 @@ def begin(argument: str) -> None:
         with ExitStack() as stack:
             for file in [stack.enter_context(Path(name).open()) for name in namespaces]:
                 assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0, f"{file.name} cannot be entered"
+        if not Path("/proc/self").exists():  # a testbed host's, among whose processes this one is not
+            libc = ctypes.CDLL(None)
+            assert (libc.unshare(CLONE_NEWNS), libc.umount2(b"/proc", MNT_DETACH)) == (0, 0)
         os.chdir(folder)  # of another view of the file system
     call(entry, its_argument, ())

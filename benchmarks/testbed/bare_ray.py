@@ -1,0 +1,9 @@
+"""`python -m benchmarks.testbed.bare_ray start …`: Ray's command line, for nodes without dashboard and agents."""
+
+from ray.scripts.scripts import main
+
+from cluster.launchers.bare_node import bare_nodes
+
+if __name__ == "__main__":
+    with bare_nodes():
+        main()
