@@ -1,60 +1,92 @@
 # make docs; with live reload: .venv/bin/mkdocs serve -f docs/mkdocs.yml
 site_name: Ripieno
-site_description: Training, federation, search and merging of one PyTorch task on one engine
+site_description: Distributed training, federated learning, hyperparameter search and model merging for PyTorch
 docs_dir: pages
 site_dir: ../site
 theme:
   name: material
-  font: false                  # nothing is fetched from elsewhere
+  font: false                  # load no external resources
   features: [content.code.copy, navigation.footer, navigation.tabs, search.suggest]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: material/weather-night, name: Dark}}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: material/weather-sunny, name: Light}}
 nav:
-  - Start:
-      - Start: index.md
-      - First ten minutes: first-ten-minutes.md
-      - From your loop: from-your-loop.md
-      - Gallery: gallery.md
-      - How it compares: compare.md
-  - Train:
-      - Train: train.md
-      - Data: data.md
-      - Quorums: quorums.md
-      - Elastic: elastic.md
-      - Models in parts: gangs.md
-      - Overlap: overlap.md
-      - Language models: language-models.md
-      - Simulate: simulate.md
-  - Federate:
-      - Federate: federate.md
-      - Sites: sites.md
-      - Compression: compression.md
-  - Search and merge:
-      - Search: search.md
-      - AutoHAS: autohas.md
-      - Merge: merge.md
-      - Chains: chains.md
-  - Look at runs:
-      - In a browser: ui.md
-      - Reports: report.md
-      - Tracking: tracking.md
-      - Journal, resume, replay: journal.md
-  - On a cluster:
-      - Multi-node training: multi-node.md
-      - Many runs: controller.md
-      - Ray jobs: ray-jobs.md
-      - Operations: operations.md
-      - Faults: faults.md
-  - How it works:
-      - The engine: engine.md
-      - What is exact: determinism.md
-      - What a step costs: step-costs.md
-      - Extending: extending.md
+  - Get started:
+      - index.md
+      - installation.md
+      - quickstart.md
+      - porting.md
+      - examples.md
+      - comparison.md
+  - Concepts:
+      - architecture.md
+      - quorums.md
+      - journal.md
+      - glossary.md
+  - Training:
+      - train.md
+      - data.md
+      - loss-and-metrics.md
+      - optimizers.md
+      - mixed-precision.md
+      - checkpoints.md
+      - fine-tuning.md
+      - huggingface.md
+      - elastic.md
+      - fsdp-deepspeed.md
+      - local-sgd.md
+      - compression.md
+      - simulate.md
+  - Federated:
+      - federate.md
+      - aggregation.md
+      - differential-privacy.md
+      - cross-silo.md
+  - Search:
+      - search.md
+      - search-methods.md
+      - autohas.md
+  - Merging:
+      - merge.md
+      - merge-methods.md
+      - ensembles.md
+      - merge-large-models.md
+      - chains.md
+  - Clusters:
+      - multi-node.md
+      - controller.md
+      - scheduling.md
+      - ray-jobs.md
+      - fault-tolerance.md
+      - security.md
+      - mlflow.md
+      - monitoring.md
+      - troubleshooting.md
   - Reference:
-      - Spec: spec.md
-      - Python: api.md
+      - spec.md
+      - cli.md
+      - api.md
+      - extending.md
+      - plugin-api.md
+      - metrics.md
+      - reproducibility.md
+  - Benchmarks:
+      - benchmarks/index.md
+      - benchmarks/backup-workers.md
+      - benchmarks/overhead.md
+      - benchmarks/fault-tolerance.md
+      - benchmarks/elastic.md
+      - benchmarks/fsdp-deepspeed.md
+      - benchmarks/local-sgd.md
+      - benchmarks/compression.md
+      - benchmarks/federated-simulation.md
+      - benchmarks/aggregation.md
+      - benchmarks/search.md
+      - benchmarks/merging.md
+      - benchmarks/scheduling.md
+      - benchmarks/gallery.md
 plugins:
+  - meta
   - search
   - mkdocstrings:
       handlers:

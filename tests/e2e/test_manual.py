@@ -13,18 +13,25 @@ from safetensors.torch import save_file
 
 from tests.unit.test_docs import EXAMPLES, PAGES, ROOT, blocks
 
-TYPED = ("index.md", "data.md", "first-ten-minutes.md", "simulate.md", "report.md", "merge.md", "README.md")
+TYPED = (
+    "index.md",
+    "installation.md",
+    "data.md",
+    "quickstart.md",
+    "simulate.md",
+    "monitoring.md",
+    "merge-large-models.md",
+    "README.md",
+)
 """Pages, and the READMEs of examples."""
 
 ELSEWHERE = {
     "controller.md": "tests/e2e/test_controller.py",
+    "cross-silo.md": "tests/e2e/test_sites.py",
     "extending.md": "tests/unit/spec/test_additions.py",
-    "faults.md": "tests/chaos",
     "multi-node.md": "tests/e2e/test_other_hosts.py",
-    "operations.md": "tests/e2e/test_other_hosts.py",
     "ray-jobs.md": "tests/e2e/test_ray_jobs.py",
-    "sites.md": "tests/e2e/test_sites.py",
-    "ui.md": "tests/e2e/test_ui.py",
+    "scheduling.md": "tests/e2e/test_controller.py",
 }
 """What needs several processes, hosts or another environment, and what tries it."""
 
@@ -60,7 +67,7 @@ def test_what_a_page_says_can_be_typed(page: Path, tmp_path: Path) -> None:
     for block in blocks(page):
         if block.language == "sh":
             typed += [line for line in block.text.splitlines() if not OF_CI.search(line) and not FAR.search(line)]
-        elif block.language == "python" and page.name == "first-ten-minutes.md":
+        elif block.language == "python" and page.name == "quickstart.md":
             typed += ["cat > task.py <<'END'", block.text, "END"]
     typed = [LONG.sub(SHORT, line) for line in typed]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "orchestrator" / "public")))}

@@ -4,7 +4,7 @@ from enum import StrEnum
 
 
 class Fault(StrEnum):
-    """Each value is its name in docs/pages/faults.md, where a row says how it is noticed and what happens."""
+    """docs/pages/fault-tolerance.md describes the response to each of these."""
 
     CRASH = "crash"  # a worker's process dies, and another one takes its place
     HANG = "hang"  # a worker takes work and never answers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
 import re
 import sys
@@ -25,7 +26,8 @@ from orchestrator.spec.search import Method
 from trainers.merging import RECIPES
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted((ROOT / "docs" / "pages").glob("*.md"))
+MANUAL = ROOT / "docs" / "pages"
+PAGES = sorted(MANUAL.rglob("*.md"))
 EXAMPLES = sorted((ROOT / "examples").glob("*/README.md"))
 TEXTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *EXAMPLES, *PAGES]
 COMMANDS = get_command(app)
@@ -118,41 +120,49 @@ def test_every_key_that_is_set_or_named_is_one_of_the_spec(page: Path) -> None:
 
 
 def test_the_manual_has_a_section_for_every_quorum() -> None:
-    sections = re.findall(r"^## `(\w+)`$", (ROOT / "docs/pages/quorums.md").read_text(encoding="utf-8"), re.MULTILINE)
+    sections = re.findall(r"^## `(\w+)`$", (MANUAL / "quorums.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert sorted(sections) == sorted(QUORUMS)
 
 
 def test_the_manual_has_a_section_for_every_method_of_search() -> None:
-    sections = re.findall(r"^## `(\w+)`$", (ROOT / "docs/pages/search.md").read_text(encoding="utf-8"), re.MULTILINE)
+    sections = re.findall(r"^## `(\w+)`$", (MANUAL / "search-methods.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert set(sections) >= set(Method.model_fields)
 
 
 def test_the_manual_has_a_section_for_every_aggregation() -> None:
-    headings = re.findall(r"^### (.+)$", (ROOT / "docs/pages/federate.md").read_text(encoding="utf-8"), re.MULTILINE)
+    headings = re.findall(r"^### (.+)$", (MANUAL / "aggregation.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert sorted(", ".join(headings).split(", ")) == sorted(Aggregation.model_fields)
 
 
 def test_the_manual_names_every_merge_method_with_its_options() -> None:
-    page = (ROOT / "docs/pages/merge.md").read_text(encoding="utf-8")
+    page = (MANUAL / "merge-methods.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(\w+)` \|[^|]*\| (yes)? ?\|(.*)\|$", page, re.MULTILINE)
     told = {name: (bool(base), set(re.findall(r"`(\w+)` \(", options))) for name, base, options in rows}
     assert told == {name: (recipe.needs_base, set(recipe.schema)) for name, recipe in RECIPES.items()}
 
 
-@pytest.mark.parametrize("script", ["measured", "spec_reference", "step_costs"])
-def test_what_is_made_of_models_and_results_is_current(script: str) -> None:
+@pytest.mark.parametrize("script", ["benchmark_tables", "cli_reference", "spec_reference"])
+def test_what_is_made_of_models_and_results_is_current(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
     place = importlib.util.spec_from_file_location(script, ROOT / "docs" / f"{script}.py")
     assert place is not None
     assert place.loader is not None
     module = importlib.util.module_from_spec(place)
+    monkeypatch.setitem(sys.modules, script, module)  # dataclasses look their module up
     place.loader.exec_module(module)
     assert module.main(["--check"]) == 0
 
 
 def test_every_page_is_in_the_manuals_list() -> None:
-    groups = [name for entry in _manual()["nav"] for name in entry.values()]
-    entries = [entry for group in groups for entry in (group if isinstance(group, list) else [{"": group}])]
-    assert sorted(name for entry in entries for name in entry.values()) == [page.name for page in PAGES]
+    listed = [MANUAL / name for section in _manual()["nav"] for names in section.values() for name in names]
+    assert sorted(listed) == PAGES
+
+
+@pytest.mark.parametrize("module", ["", ".data", ".extending", ".huggingface", ".layers", ".lightning", ".merging"])
+def test_the_api_reference_lists_every_public_name(module: str) -> None:
+    source = ROOT / "orchestrator" / "public" / "ripieno" / f"{module[1:] or '__init__'}.py"
+    (names,) = re.findall(r"^__all__ = (\[.*?\])", source.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
+    pages = "".join((MANUAL / name).read_text(encoding="utf-8") for name in ("api.md", "plugin-api.md"))
+    assert set(re.findall(rf"^::: ripieno{module}\.(\w+)$", pages, re.MULTILINE)) == set(ast.literal_eval(names))
 
 
 def test_the_manuals_tables_have_as_many_cells_as_their_heads() -> None:
@@ -191,6 +201,6 @@ def _resolved(schema: Any) -> list[dict[str, Any]]:
     return [inner for choice in choices for inner in _resolved(choice)] if choices else [schema]
 
 
-def _manual() -> dict[str, list[dict[str, str]]]:
-    found: dict[str, list[dict[str, str]]] = yaml.safe_load((ROOT / "docs" / "mkdocs.yml").read_text(encoding="utf-8"))
+def _manual() -> dict[str, Any]:
+    found: dict[str, Any] = yaml.safe_load((ROOT / "docs" / "mkdocs.yml").read_text(encoding="utf-8"))
     return found

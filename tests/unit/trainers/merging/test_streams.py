@@ -192,13 +192,13 @@ def test_bytes_are_told_in_the_unit_that_people_use() -> None:
 
 
 def test_what_the_manual_shows_merges_three_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    text = (ROOT / "docs/pages/merge.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/pages/merge-large-models.md").read_text(encoding="utf-8")
     *_, shown = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     monkeypatch.chdir(tmp_path)
     for seed, name in enumerate(("base", "code", "math")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "model.safetensors").write_bytes(b"".join(encode(model(seed))))
-    exec(compile(shown, "merge.md", "exec"), {})
+    exec(compile(shown, "merge-large-models.md", "exec"), {})
     assert json.loads((tmp_path / "merged" / MANIFEST).read_bytes())["method"] == "ties"
 
 

@@ -1,0 +1,354 @@
+"""Generate the benchmark tables of the README and the manual from benchmarks/results.
+
+A page marks each table with `<!-- table: NAME -->` and `<!-- end -->`, where NAME is a key of `TABLES`. With `--check`,
+nothing is written and the exit code is 1 if a page is out of date.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeAlias
+
+ROOT = Path(__file__).parents[1]
+RESULTS = ROOT / "benchmarks" / "results"
+MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+LABELS = {
+    "const": "equal",
+    "α=0.2": "20% random",
+    "α=0.7": "70% random",
+    "α=1.0": "exponential",
+    "Pareto": "Pareto 1.5",
+    "slow4": "4 slow",
+    "half": "8 slow down",
+    "tide": "4, 10, 4 slow",
+    "ways of 10 steps": "10 local steps",
+    "scaffold": "scaffold, no momentum",
+    "scaffold, momentum": "scaffold",
+    "goodput, nobody says how long it takes": "goodput, durations unknown",
+    "four": "4 tasks, MLP",
+    "two": "2 tasks, MLP",
+    "four, convolutions": "4 tasks, CNN",
+    "trained apart": "MLP",
+    "trained apart, convolutions": "CNN",
+}
+"""Clearer names for some values in the result files."""
+
+Row: TypeAlias = Mapping[str, Any]
+Cell: TypeAlias = str | Callable[[Row], object]
+"""The name of a field, or a function of the row."""
+
+
+def load_report(name: str) -> Row:
+    report: Row = json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
+    return report
+
+
+def find_row(result: str, fields: Row) -> Row:
+    """Return the first row of a result file that has these field values."""
+    return next(row for row in load_report(result)["rows"] if fields.items() <= row.items())
+
+
+def format_value(value: object) -> str:
+    if isinstance(value, float):
+        return f"{value:,.0f}" if abs(value) >= 100 else f"{value:#.3g}" if value else "0"
+    return f"{value:,}" if isinstance(value, int) else LABELS.get(str(value), str(value))
+
+
+def format_cell(cell: Cell, row: Row) -> str:
+    return format_value(row[cell] if isinstance(cell, str) else cell(row))
+
+
+def format_table(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
+    lines = [f"| {' | '.join(cells)} |" for cells in (head, *body)]
+    return "\n".join([lines[0], "|---" + "|--:" * (len(head) - 1) + "|", *lines[1:]])
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table with one line per result row, or a pivot table.
+
+    Args:
+        command: Arguments of `python -m benchmarks` that produce the results.
+        results: Glob patterns of result files, without the suffix.
+        columns: Headings and cells. In a pivot table, these identify the line.
+        having: A field that selects one kind of row from the files.
+        where: A further filter.
+        pivot: The heading and the cell that each row adds to its line.
+    """
+
+    command: str
+    results: str
+    columns: Mapping[str, Cell]
+    having: str = ""
+    where: Callable[[Row], bool] = field(default=lambda row: True)
+    pivot: tuple[Cell, Cell] | None = None
+
+    def __call__(self) -> str:
+        files = [file for pattern in self.results.split() for file in sorted(RESULTS.glob(f"{pattern}.json"))]
+        reports = [load_report(file.stem) for file in files]
+        rows = [{**report["settings"], **row} for report in reports for row in report["rows"]]
+        rows = [row for row in rows if (not self.having or self.having in row) and self.where(row)]
+        if not rows:
+            raise ValueError(f"no rows in {RESULTS}/{self.results}.json match the table")
+        commits = ", ".join(dict.fromkeys(f"`{report['commit']}`" for report in reports))
+        machines = " and ".join(dict.fromkeys("{cores}-core {cpu}".format(**report["machine"]) for report in reports))
+        return f"{self._format(rows)}\n\n`python -m benchmarks {self.command}` at {commits}; {machines}."
+
+    def _format(self, rows: Sequence[Row]) -> str:
+        lines = [tuple(format_cell(cell, row) for cell in self.columns.values()) for row in rows]
+        if self.pivot is None:
+            return format_table(list(self.columns), lines)
+        heading, value = self.pivot
+        cells = {
+            (line, format_cell(heading, row)): format_cell(value, row) for line, row in zip(lines, rows, strict=True)
+        }
+        headings = list(dict.fromkeys(name for _, name in cells))
+        body = [[*line, *(cells.get((line, name), "–") for name in headings)] for line in dict.fromkeys(lines)]
+        return format_table([*self.columns, *headings], body)
+
+
+def with_range(name: str) -> Cell:
+    return lambda row: "{} ({}–{})".format(*(format_value(row[name + end]) for end in ("", ": from", ": to")))
+
+
+def with_error(name: str, error: str, digits: int = 1) -> Cell:
+    return lambda row: f"{row[name]:.{digits}f}±{row[error]:.{digits}f}"
+
+
+def ratio(name: str, reference: str) -> Cell:
+    return lambda row: f"{row[name] / row[reference]:.2f}"
+
+
+def scaled(name: str, unit: float) -> Cell:
+    return lambda row: f"{row[name] / unit:,.1f}"
+
+
+def compare_rules(epochs: int) -> Table:
+    def format_accuracy(row: Row) -> str:
+        return "diverges" if row.get("seeds that diverged") else format_cell(with_error("accuracy %", "sd"), row)
+
+    parts = [f"fedlaw_{alpha}-{clients}-{epochs}" for clients in (5, 20) for alpha in (0.1, 1, 10)]
+    return Table(
+        f"fedlaw --part ALPHA-CLIENTS-{epochs}",
+        " ".join([*parts, "fedlaw_scaffold_momentum", "fedlaw_equal_shares"]),
+        {"Rule": "rule"},
+        where=lambda row: row["local epochs"] == epochs,
+        pivot=(lambda row: f"α={row['α']:g}, {row['clients a round']}", format_accuracy),
+    )
+
+
+def format_headlines() -> str:
+    """Format the README's table. Each line links to the page with its method, command and hardware."""
+
+    def line(text: str, page: str, ours: float, theirs: float, unit: str, peer: str) -> list[str]:
+        link = f"[{text}](docs/pages/benchmarks/{page}.md)"
+        return [link, f"{format_value(ours)}{unit}", f"{format_value(theirs)}{unit} ({peer})"]
+
+    def pair(result: str, name: str, systems: Sequence[str], fields: Row) -> tuple[float, float]:
+        ours, theirs = (find_row(result, {"system": system, **fields})[name] for system in systems)
+        return ours, theirs
+
+    slow = find_row("gangs_quorums", {"optimizer": "adamw", "workers answer with": "gradients"})
+    killed = pair("goodput", "goodput", ("ripieno", "Ray Train"), {"failure every, s": 15, "kept": "yes"})
+    start = pair("start_up", "first round, s", ("ripieno", "Ray Train"), {})
+    clients = pair("federated_simulation", "clients/s", ("ripieno, together", "pfl-research"), {})
+    ties = find_row("merge_speed", {"method": "ties"})
+    straggler = slow["not, s"], slow["waiting for all, s"]
+    lines = [
+        line(
+            "Time to target loss, one of three workers 5× slower", "fsdp-deepspeed", *straggler, " s", "waiting for all"
+        ),
+        line("Relative throughput with a worker killed every 15 s", "fault-tolerance", *killed, "", "Ray Train"),
+        line("Time from command to first step", "overhead", *start, " s", "Ray Train"),
+        line("Simulated federated clients per second, MLP", "federated-simulation", *clients, "", "pfl-research"),
+        line("TIES merge of two 0.75 GB models", "merging", ties["ours, s"], ties["mergekit, s"], " s", "mergekit"),
+    ]
+    return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
+
+
+REGRET = with_error("regret, points", "± regret")
+MERGED = ("tasks", with_error("of their own fine-tunes", "deviation", 2))
+STAGES = (
+    "assignment out", "weights in", "forward/backward", "gradient out", "result in", "engine + journal", "aggregate",
+)  # fmt: skip
+
+# fmt: off
+TABLES: Mapping[str, Callable[[], str]] = {
+    "headlines": format_headlines,
+    "quorum_processes": Table(
+        "backup_workers --part processes", "backup_workers_processes",
+        {"Delays": "processes", "`dynamic`, s": "dynamic, s", "`full`, s": "full, s", "k = 3, s": "k=3, s"},
+    ),
+    "quorum_synthetic": Table(
+        "backup_workers --part SETTING", "backup_workers_[A-F] backup_workers_CNN backup_workers_noise",
+        {"Setting": "setting"}, "ratio", pivot=("round trips", lambda row: f"{row['ratio']:.2f}"),
+    ),
+    "quorum_traces": Table(
+        "backup_workers --traces FOLDER", "backup_workers_traces",
+        {"Trace": "round trips", "Spread": lambda row: f"{row['spread']:.2f}", "Best k": "best k",
+         **{f"`{name}`": ratio(name, "best static") for name in ("dynamic", "adasync", "rate", "dbw", "full")}},
+        "ratio",
+    ),
+    "step_overhead": Table(
+        "step_overhead", "step_overhead",
+        {"Parameters": "parameters", "Workers": "processes", "Compute, ms": "compute, ms", "Ripieno, ms": "ours, ms",
+         "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range"},
+        "ours / DDP",
+    ),
+    "step_stages": Table(
+        "step_overhead", "step_overhead",
+        {"Parameters": "parameters", "Workers": "processes", **{stage: stage for stage in STAGES}}, "aggregate",
+    ),
+    "start_up": Table(
+        "start_up [--part cluster]", "start_up start_up_cluster",
+        {"System": "system", "MLflow": "MLflow", "First round, s": with_range("first round, s"),
+         "Exit, s": with_range("whole, s")},
+    ),
+    "tracking": Table(
+        "tracking --quick", "tracking",
+        {"Case": "case", "Workers": "workers", "Rounds/s without": "rounds/s off", "Ratio": "on / off"},
+    ),
+    "goodput": Table(
+        "goodput", "goodput",
+        {"Failure every, s": "failure every, s", "System": "system",
+         "Goodput": lambda row: "{goodput:.2f} ({from:.2f}–{to:.2f})".format(**row), "Samples/s": "samples/s",
+         "Runs": "runs"},
+        where=lambda row: row["kept"] == "yes",
+    ),
+    "elastic_batch": Table(
+        "sheets --part elastic_batch", "sheets_elastic_batch",
+        {"Workers": "workers", "Optimizer": "optimizer", "Steps": "steps", "Accuracy, %": "accuracy %"},
+    ),
+    "gangs": Table(
+        "gangs", "gangs",
+        {"Trainer": "trainer", "Launcher": "started by", "Start-up, s": with_range("start-up, s"),
+         "Step, ms": with_range("step, ms")},
+    ),
+    "gang_quorums": Table(
+        "gangs --part quorums", "gangs_quorums",
+        {"Optimizer": "optimizer", "Exchange": "workers answer with", "`full`, s": "waiting for all, s",
+         "Backup workers, s": "not, s", "Speed-up": "times faster"},
+    ),
+    "bell": Table(
+        "bell", "bell", {"Time between failures": "failures"},
+        pivot=("quorum", lambda row: f"{row['of what is possible']:.2f} ({row['speed-up']:.1f}×)"),
+    ),
+    "overlap_time": Table(
+        "overlap", "overlap",
+        {"Link, Mbit/s": "Mbit/s", "Round, s": "a round, s", "With overlap": "with overlap",
+         "Speed-up": "times faster"},
+        "Mbit/s",
+    ),
+    "overlap_accuracy": Table(
+        "overlap", "overlap",
+        {"Optimizer": "inner", "Local steps": "local steps", "Accuracy, %": "accuracy %",
+         "With overlap": "with overlap", "Points lost": with_error("points lost", "± standard error", 2)},
+        "inner",
+    ),
+    "compression_accuracy": Table(
+        "compression", "compression", {"Run": "way"}, "way", pivot=("compression", with_error("accuracy %", "±")),
+    ),
+    "compression_codecs": Table(
+        "compression", "compression",
+        {"Codec": "codec", "Relative size": "of the bytes", "Encode, ms": "encode 10 M, ms",
+         "Decode, ms": "decode 10 M, ms", "Break-even, Gbit/s": "worth it below, Gbit/s"},
+        "codec",
+    ),
+    "federated_simulation": Table(
+        "federated_simulation --part MODEL", "federated_simulation*", {"System": "system"},
+        pivot=("model", lambda row: f"{format_value(row['clients/s'])} ({row['whole, s']:.0f})"),
+    ),
+    "rules_one_epoch": compare_rules(1),
+    "rules_five_epochs": compare_rules(5),
+    "pfllib": Table(
+        "fedlaw --part pfllib", "fedlaw_pfllib", {"Round": lambda row: "Accuracy, %"},
+        where=lambda row: row["PFLlib's setting, rounds"] % 20 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
+    ),
+    "byzantine": Table(
+        "sheets --part byzantine", "sheets_byzantine",
+        {"Rule": "rule", "No attack": "none", "Sign flipped": "sign flipped", "Scaled ×100": "x 100", "NaN": "NaN",
+         "Labels flipped": "labels flipped"},
+    ),
+    "privacy": Table(
+        "sheets --part privacy", "sheets_privacy", {"Protects": "privacy of"},
+        pivot=(lambda row: f"ε={row['epsilon']}", with_error("accuracy %", "sd")),
+    ),
+    "search_curves": Table(
+        "search_tables --part curves --traces FOLDER", "search_tables", {"Method": "method"},
+        pivot=(lambda row: f"Budget {row['budget, trainings']}", REGRET),
+    ),
+    "search_finished": Table(
+        "search_tables --part tables", "search_tables_policy search_tables_finished",
+        {"Method": "method", "Regret": REGRET, "Searches": "searches"},
+        where=lambda row: row["budget, trainings"] == 50 and (row["method"] == "gp" or row["searches"] > 100),
+    ),
+    "autohas_grid": Table(
+        "sheets --part autohas", "sheets_autohas",
+        {"Method": "search", "Seeds in the top 3": "in top 3", "Cost": "cost", "Regret": "regret, points"},
+    ),
+    "search_quality": Table("search_quality", "search_quality", {"Method": "method"}, pivot=("space", REGRET)),
+    "search_throughput": Table(
+        "search_throughput --part METHOD", "search_throughput_random search_throughput_asha", {"Method": "method"},
+        where=lambda row: row["trials"] == 10_000, pivot=(lambda row: f"`prefetch: {row['slots']}`", "trials/s"),
+    ),
+    "merge_quality": Table(
+        "merge_quality", "merge_quality", {"Method": "method"},
+        where=lambda row: "apart" not in row["tasks"], pivot=MERGED,
+    ),
+    "merge_unrelated": Table(
+        "merge_quality", "merge_quality", {"Method": "method"}, where=lambda row: "apart" in row["tasks"], pivot=MERGED,
+    ),
+    "merge_speed": Table(
+        "merge_speed [--part 4]", "merge_speed merge_speed_4",
+        {"Method": "method", "Model, GB": "GB of a model", "Ripieno, s": "ours, s", "mergekit, s": "mergekit, s",
+         "Ripieno, MB": "private, MB", "mergekit, MB": "its "},
+        "method",
+    ),
+    "pollux": Table(
+        "scheduler --part workloads --traces FOLDER", "scheduler_workloads", {"Policy": "policy"},
+        pivot=(lambda row: f"Load {row['load']}", lambda row: format(row["of Pollux's"], ".2f")),
+    ),
+    "scheduler_drawn": Table(
+        "scheduler --part drawn --traces FOLDER", "scheduler_drawn", {"Policy": "policy"},
+        pivot=(lambda row: f"Load {row['load of drawn workloads']}", lambda row: format(row["of las'"], ".2f")),
+    ),
+    "philly": Table(
+        "scheduler --part philly --traces FOLDER", "scheduler_philly_*",
+        {"Load": lambda row: str(row["load"]), "Policy": "policy", "Mean wait, min": scaled("mean wait, s", 60),
+         "p99 wait, min": scaled("p99 wait, s", 60), "Mean completion, h": scaled("mean completion, s", 3600),
+         "Fairness": "fairness", "Preemptions": "stopped"},
+    ),
+    "scheduler_idle": Table(
+        "scheduler --part idle", "scheduler_idle",
+        {"Workers": "a run with", "First job, s": with_range("run, s"),
+         "Second job's wait, s": with_range("the other waits, s")},
+    ),
+    "gallery": Table(
+        "gallery", "gallery",
+        {"Task": "task", "Verb": "verb", "Metric": "metric", "Ripieno": "Ripieno", "Plain loop": "a plain loop"},
+    ),
+}
+# fmt: on
+
+
+def main(arguments: list[str]) -> int:
+    stale = []
+    for page in (ROOT / "README.md", *sorted((ROOT / "docs" / "pages" / "benchmarks").glob("*.md"))):
+        before = page.read_text(encoding="utf-8")
+        after = MARKED.sub(lambda mark: f"{mark[1]}\n{TABLES[mark[2]]()}\n\n{mark[3]}", before)
+        if after != before and "--check" in arguments:
+            stale.append(str(page.relative_to(ROOT)))
+        elif after != before:
+            page.write_text(after, encoding="utf-8")
+    if stale:
+        print(f"{', '.join(stale)}: tables differ from benchmarks/results; run: make docs", file=sys.stderr)
+    return 1 if stale else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
