@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     DoNamed: TypeAlias = Callable[[Spec, str | None], Outcome]
 
 EXIT_CODES = {"done": 0, "failed": 1, "interrupted": 130}
-SHARED, SITES = "Many runs share a machine or a cluster", "Clients of a federation on their own machines"
+SHARED, SITES = "Controller and job queue", "Federated sites"
 WITHOUT_SET = re.compile(r"extra argument.*?\(([\w.]+=\S*?)[ )]")
 Template = Literal["train", "federate", "search", "merge", "gpt"]
 
@@ -92,7 +92,7 @@ app = typer.Typer(
     cls=Commands,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    help="Many training runs, one result: training that does not wait for stragglers.",
+    help="Distributed PyTorch training, federated learning, hyperparameter search and model merging.",
 )
 
 
@@ -127,7 +127,7 @@ def run(
     resume: GoOn = False,
     seeds: Seeds = 1,
 ) -> None:
-    """Do what a spec says: here, or on the Ray cluster that RAY_ADDRESS names."""
+    """Run a spec on this machine, or on the Ray cluster at RAY_ADDRESS."""
     if resume and name is None:
         raise typer.BadParameter("--resume goes on with the run that --name names; give both.")
     from orchestrator.cli.usual import usual_spec, written
@@ -193,10 +193,10 @@ def _do(spec: Spec, ahead: HeadStart, name: str | None, show: Show, *, resume: b
 
 @app.command()
 def new(
-    folder: Annotated[Path, typer.Argument(metavar="NAME", help="A new folder.")],
-    template: Annotated[Template, typer.Option("--template", help="What to begin with.")] = "train",
+    folder: Annotated[Path, typer.Argument(metavar="NAME", help="Folder to create.")],
+    template: Annotated[Template, typer.Option("--template", help="Project template.")] = "train",
 ) -> None:
-    """Begin with a folder of your own: a task, a spec and a test, which run as they are."""
+    """Create a project folder with a working task, spec and test."""
     from orchestrator.cli.new import write_new
     from orchestrator.cli.reports import pairs, to_type
     from orchestrator.cli.say import say
@@ -210,7 +210,7 @@ def new(
 def resume(
     run: RunName, resources: Resources = None, state: State = RUNS, json: Json = False, quiet: Quiet = False
 ) -> None:
-    """Go on with a run that was paused or interrupted, failed, crashed or lost its machine."""
+    """Resume a run that was paused, interrupted or failed."""
     if submitted.resumes(run, state, resources or ()):
         return
     from orchestrator.gate.resources import with_resources
@@ -227,11 +227,13 @@ def resume(
 
 @app.command()
 def restore(
-    run: Annotated[str, typer.Argument(metavar="RUN", help="The run's whole id.")],
-    storage: Annotated[str, typer.Option("--storage", metavar="URI", help="As its spec has it: a path, s3://, gs://.")],
+    run: Annotated[str, typer.Argument(metavar="RUN", help="Full run ID.")],
+    storage: Annotated[
+        str, typer.Option("--storage", metavar="URI", help="The spec's storage location: a path, s3:// or gs://.")
+    ],
     state: State = RUNS,
 ) -> None:
-    """Bring back a run whose disk is lost, from the copy in its storage; then it can be resumed."""
+    """Restore a run from its backup in storage, so that it can be resumed."""
     from orchestrator.replay.fetch import fetch
 
     for sentence in fetch(storage, run, state):
@@ -248,9 +250,11 @@ app.command()(ui)
 
 @app.command()
 def explain(
-    key: Annotated[str, typer.Argument(metavar="KEY", help="As --set has it, or its last part; none: all.")] = "",
+    key: Annotated[
+        str, typer.Argument(metavar="KEY", help="Dotted key, or its last part. Omit it to list the top-level keys.")
+    ] = "",
 ) -> None:
-    """Say what a key of a spec does, what may stand there, and what stands there by itself."""
+    """Describe a spec key, its allowed values and its default."""
     from orchestrator.cli.explain import explained, key_named
     from orchestrator.cli.say import say
 
@@ -259,7 +263,7 @@ def explain(
 
 @app.command()
 def schema() -> None:
-    """The JSON Schema of a spec, for completion in editors."""
+    """Print the JSON Schema of a spec, for editor completion."""
     from orchestrator.spec import json_schema
 
     print(json_.dumps(json_schema(), indent=2))
@@ -267,7 +271,7 @@ def schema() -> None:
 
 @app.command()
 def doctor(json: Json = False) -> None:
-    """What is installed, what this machine and the cluster have, and what is misconfigured."""
+    """Check the installation, this machine and the cluster."""
     from orchestrator.cli.doctor import examine
     from orchestrator.cli.reports import examined
 
@@ -293,13 +297,13 @@ app.add_typer(service, name="controller", rich_help_panel=SHARED)
 app.add_typer(certs, name="certs", rich_help_panel=SITES)
 app.add_typer(site, name="site", rich_help_panel=SITES)
 
-track = typer.Typer(no_args_is_help=True, help="The record of runs in MLflow.")
+track = typer.Typer(no_args_is_help=True, help="Manage MLflow tracking.")
 app.add_typer(track, name="track")
 
 
 @track.command()
 def sync(run: RunName, state: State = RUNS) -> None:
-    """Send MLflow what it missed of a run, from its journal; nothing twice. Exit 1 if it still misses some."""
+    """Send a run's missing records to MLflow. Exits with 1 if some are still missing."""
     from orchestrator.replay.catch_up import catch_up
     from orchestrator.replay.stages import runs_of
     from orchestrator.storage.states import find_begun

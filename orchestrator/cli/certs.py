@@ -11,7 +11,7 @@ from orchestrator.errors import BadInput
 
 MOST_DAYS = 36_500
 
-certs = typer.Typer(no_args_is_help=True, help="Keys and certificates for a server and the sites that dial in to it.")
+certs = typer.Typer(no_args_is_help=True, help="Manage certificates for a federated server and its sites.")
 
 
 class NotMade(BadInput):
@@ -32,17 +32,21 @@ def _certs() -> None:
 
 @certs.command()
 def init(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The authority's folder; made if it is not there.")],
-    sites: Annotated[list[str], typer.Option("--site", metavar="NAME", help="A site. Repeatable.")],
+    folder: Annotated[
+        Path, typer.Argument(metavar="FOLDER", help="Folder of the certificate authority; created if missing.")
+    ],
+    sites: Annotated[list[str], typer.Option("--site", metavar="NAME", help="Site name. Repeatable.")],
     hosts: Annotated[
         list[str] | None,
-        typer.Option("--host", metavar="HOST", help="Name or address that sites reach the server by. Repeatable."),
+        typer.Option(
+            "--host", metavar="HOST", help="Host name or address that sites use to reach the server. Repeatable."
+        ),
     ] = None,
     days: Annotated[
-        int, typer.Option("--days", min=1, max=MOST_DAYS, help="How long new certificates are valid.")
+        int, typer.Option("--days", min=1, max=MOST_DAYS, help="Validity of new certificates, in days.")
     ] = 365,
 ) -> None:
-    """Make what is missing: an authority, the server's folder and a folder for each site. Nothing is written over."""
+    """Create a certificate authority and certificates for the server and each site. Existing files are kept."""
     from cluster.certificates import CertificateInvalid
     from cluster.certificates import init as make
 

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
     from orchestrator.controller.capacity import Capacity
 
 Database = Annotated[
-    str, typer.Option(envvar="RIPIENO_DATABASE", metavar="URL", help="Of the queue; else SQLite in the folder.")
+    str,
+    typer.Option(
+        envvar="RIPIENO_DATABASE", metavar="URL", help="Database URL of the queue. Default: SQLite in the state folder."
+    ),
 ]
 SHOWN = 10
 LOOPBACK = ("127.", "localhost", "[::1]")
@@ -34,59 +37,64 @@ service = typer.Typer(invoke_without_command=True)
 @service.callback()
 def controller(
     context: typer.Context,
-    local: Annotated[bool, typer.Option("--local", help="Use this machine's CPUs and GPUs, and no cluster.")] = False,
+    local: Annotated[
+        bool, typer.Option("--local", help="Use this machine's CPUs and GPUs instead of a cluster.")
+    ] = False,
     policy: Annotated[
-        str, typer.Option(metavar="NAME", help="Who comes first: goodput, las, backfill or fifo.")
+        str, typer.Option(metavar="NAME", help="Scheduling policy: goodput, las, backfill or fifo.")
     ] = "goodput",
     share: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME=WEIGHT",
-            help="Of a user or project, beside 1 of each other one; repeatable, as the next two.",
+            help="Fair-share weight of a user or project; others have 1. Repeatable.",
         ),
     ] = None,
     quota: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME=NUMBER", help="The most CPUs, and GPUs, that a user or project may have at once."),
+        typer.Option(
+            metavar="NAME=NUMBER", help="Maximum CPUs and GPUs that a user or project may hold at once. Repeatable."
+        ),
     ] = None,
     hours: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME=NUMBER", help="The most CPU-hours, and GPU-hours, of theirs in 30 days."),
+        typer.Option(
+            metavar="NAME=NUMBER", help="Maximum CPU-hours and GPU-hours of a user or project in 30 days. Repeatable."
+        ),
     ] = None,
     grows_to: Annotated[
         list[str] | None,
         typer.Option(
             metavar="KIND=NUMBER",
-            help="How many CPUs or GPUs the cluster's autoscaler can bring: GPU=80, or 'GPU H100=80'; repeatable.",
+            help="Capacity that the autoscaler can reach: GPU=80 or 'GPU H100=80'. Repeatable.",
         ),
     ] = None,
     engines_on_ray: Annotated[
         bool,
-        typer.Option(
-            "--engines-on-ray", help="Start the engines of runs on the cluster's nodes, as jobs of Ray, and not here."
-        ),
+        typer.Option("--engines-on-ray", help="Run engines as Ray jobs instead of on this machine."),
     ] = False,
     task: Annotated[
-        list[str] | None, typer.Option(metavar="MODULE", help="Take tasks of this module or package only; repeatable.")
+        list[str] | None,
+        typer.Option(metavar="MODULE", help="Accept only tasks from this module or package. Repeatable."),
     ] = None,
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Where it is asked; port 0: any that is free.")
+        str, typer.Option(metavar="HOST:PORT", help="Address to listen on; port 0 picks a free port.")
     ] = "127.0.0.1:0",
     metrics: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Where Prometheus finds /metrics; else nowhere.")
+        str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
     ] = None,
     database: Database = "",
     tracking: Annotated[
         str | None,
         typer.Option(
-            envvar="MLFLOW_TRACKING_URI", metavar="URI", help="Where runs are recorded if their specs do not say."
+            envvar="MLFLOW_TRACKING_URI", metavar="URI", help="MLflow tracking URI for runs whose spec names none."
         ),
     ] = None,
     state: State = RUNS,
 ) -> None:
-    """Look after submitted runs: start them as the cluster has room, and again if their engine dies.
+    """Start the controller, which queues, schedules and restarts submitted runs.
 
-    The cluster is that which RAY_ADDRESS names. Ctrl-C ends the controller alone; the next one goes on.
+    It uses the Ray cluster at RAY_ADDRESS. Ctrl-C stops only the controller; runs continue.
     """
     if context.invoked_subcommand is not None:
         return
@@ -158,12 +166,12 @@ def controller(
 @service.command()
 def replay(
     policy: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Ask another policy what it would have said each time.")
+        str | None, typer.Option(metavar="NAME", help="Show what this policy would have decided instead.")
     ] = None,
     database: Database = "",
     state: State = RUNS,
 ) -> None:
-    """Make every decision again that changed something, and compare. Exit 1 if one differs."""
+    """Recompute the recorded scheduling decisions and compare. Exits with 1 if any differs."""
     from orchestrator.controller.decisions import Decisions
     from orchestrator.controller.queue import Queue
     from orchestrator.scheduling import POLICIES
@@ -187,18 +195,20 @@ def replay(
 
 @service.command()
 def simulate(
-    trace: Annotated[Path, typer.Option(metavar="FILE", help="CSV: when jobs came, how long they take, their GPUs.")],
-    nodes: Annotated[str, typer.Option(metavar="NxG", help="So many nodes with so many GPUs each: 16x8.")],
+    trace: Annotated[
+        Path, typer.Option(metavar="FILE", help="CSV file with the columns submitted, duration, gpus and user.")
+    ],
+    nodes: Annotated[str, typer.Option(metavar="NxG", help="Number of nodes and GPUs per node: 16x8.")],
     policy: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="One to try, repeatable; else all of them.")
+        list[str] | None, typer.Option(metavar="NAME", help="Policy to simulate. Repeatable. Default: all.")
     ] = None,
     failures: Annotated[
         float | None,
-        typer.Option(metavar="HOURS", help="Mean time between failures of 1,024 GPUs.", min=0.01),
+        typer.Option(metavar="HOURS", help="Mean time between failures per 1,024 GPUs.", min=0.01),
     ] = None,
-    picture: Annotated[Path, typer.Option(metavar="FILE", help="PNG or SVG.")] = Path("cluster.png"),
+    picture: Annotated[Path, typer.Option(metavar="FILE", help="Output plot, PNG or SVG.")] = Path("cluster.png"),
 ) -> None:
-    """Play a trace of jobs on a virtual cluster, with the policies that decide on a real one."""
+    """Simulate scheduling policies on a job trace."""
     from rich.console import Console
 
     from orchestrator.scheduling import POLICIES

@@ -24,7 +24,7 @@ MOST = 50
 
 
 def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
-    """Do a run again from its journal, and compare every decision and the final weights. Exit 1 if they differ."""
+    """Recompute a run from its journal and compare decisions and final weights. Exits with 1 if they differ."""
     import_from(Path.cwd())
     from orchestrator.cli.reports import replayed
     from orchestrator.replay.stages import runs_of
@@ -40,10 +40,10 @@ def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
 
 def bundle(
     run: RunName,
-    to: Annotated[Path | None, typer.Option("--to", metavar="FILE", help="Where to write it; else RUN.tar.gz.")] = None,
+    to: Annotated[Path | None, typer.Option("--to", metavar="FILE", help="Output file. Default: RUN.tar.gz.")] = None,
     state: State = RUNS,
 ) -> None:
-    """Put a run into one file for somebody else, who can look into it and do it again; no data, no passwords."""
+    """Pack a run into one file for sharing, without data or credentials."""
     from orchestrator.client.access import FOLDER
     from orchestrator.replay.bundle import SUFFIX, write_bundle
     from orchestrator.storage.states import find_begun
@@ -55,11 +55,11 @@ def bundle(
 
 
 def report(
-    runs: Annotated[list[str], typer.Argument(metavar="RUN…", help="Ids, or how they begin, or `last`.")],
-    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Where to write it.")] = Path("report.html"),
+    runs: Annotated[list[str], typer.Argument(metavar="RUN…", help="Run IDs, ID prefixes, or `last`.")],
+    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Output file.")] = Path("report.html"),
     state: State = RUNS,
 ) -> None:
-    """Draw one run, or several side by side, into one HTML file that needs nothing else."""
+    """Write a self-contained HTML report of one or more runs."""
     from orchestrator.cli.reports import as_text, shown
     from orchestrator.replay.stages import runs_of
     from orchestrator.replay.status import status_of
@@ -73,10 +73,10 @@ def report(
 
 def export(
     run: RunName,
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new one.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder to create.")],
     state: State = RUNS,
 ) -> None:
-    """Write the model of a run as transformers and peft read it; of an adapter, the adapter alone."""
+    """Export a run's model for transformers, or its adapter for peft."""
     import_from(Path.cwd())
     from orchestrator.replay.trained import export as write
 
@@ -85,7 +85,7 @@ def export(
 
 
 def diff(run: RunName, other: RunName, state: State = RUNS, json: Json = False) -> None:
-    """What two runs differ in: spec, code, machine, files of the task, and what came of them."""
+    """Compare two runs: spec, code, machine, task files and results."""
     from orchestrator.cli.reports import compared
     from orchestrator.replay.differences import differences
 
@@ -98,18 +98,18 @@ def list_(
     best: Annotated[
         str,
         typer.Option(
-            "--best", "--sort", metavar="METRIC", help="Those that have it, the best first: accuracy, test_loss."
+            "--best", "--sort", metavar="METRIC", help="Sort by this metric, best first: accuracy, test_loss."
         ),
     ] = "",
     where: Annotated[
         list[str] | None,
-        typer.Option("--where", metavar="KEY=VALUE", help="Those only: train.workers=8, status=failed. Repeatable."),
+        typer.Option("--where", metavar="KEY=VALUE", help="Filter runs: train.workers=8, status=failed. Repeatable."),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help=f"More than {MOST}, too.")] = False,
+    every: Annotated[bool, typer.Option("--all", help=f"List all runs, not just {MOST}.")] = False,
     state: State = RUNS,
     json: Json = False,
 ) -> None:
-    """The runs of a state folder, the newest first."""
+    """List runs, newest first."""
     from orchestrator.cli.reports import listed
     from orchestrator.cli.say import say
     from orchestrator.replay.runs import best_first, having
@@ -163,14 +163,16 @@ def _wanted(conditions: Sequence[str]) -> Mapping[str, object]:
 def show(
     run: RunName,
     why: Annotated[
-        bool, typer.Option("--why", help="Every change of decision: how many to wait for, and why.")
+        bool, typer.Option("--why", help="Print each change of the quorum's decision and its reason.")
     ] = False,
-    every: Annotated[bool, typer.Option("--all", help="With --why: every round, not only changes.")] = False,
-    advice: Annotated[bool, typer.Option("--advice", help="Where its time went, and what would save some.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="With --why: print every round.")] = False,
+    advice: Annotated[
+        bool, typer.Option("--advice", help="Break down the elapsed time and suggest improvements.")
+    ] = False,
     state: State = RUNS,
     json: Json = False,
 ) -> None:
-    """All about one run: how it stands, where its files are, why its quorum decided as it did."""
+    """Show a run's status, metrics and files."""
     from orchestrator.storage.runs import NoSuchRun
 
     try:

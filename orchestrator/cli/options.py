@@ -39,36 +39,32 @@ def _runs_here(incomplete: str) -> list[str]:
     return [name for name in (LAST, *(folder.name for folder in folders_of(RUNS))) if name.startswith(incomplete)]
 
 
-SpecFile = Annotated[Path, typer.Argument(metavar="SPEC", help="YAML or JSON file that says what to do.")]
+SpecFile = Annotated[Path, typer.Argument(metavar="SPEC", help="Spec file, YAML or JSON.")]
 SpecOrTask = Annotated[
     Path,
-    typer.Argument(metavar="SPEC", help="YAML or JSON file that says what to do, or a task's FILE.py, to train it."),
+    typer.Argument(metavar="SPEC", help="Spec file (YAML or JSON), or a task's FILE.py to train with defaults."),
 ]
 Overrides = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Change the spec: --set train.workers=8. Repeatable."),
+    typer.Option("--set", metavar="KEY=VALUE", help="Override a spec key: --set train.workers=8. Repeatable."),
 ]
 Resources = Annotated[
     list[str] | None,
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Go on with other resources: --set resources.per_worker.gpu=4. Repeatable.",
+        help="Resume with other resources: --set resources.per_worker.gpu=4. Repeatable.",
     ),
 ]
-Check = Annotated[bool, typer.Option("--check", help="Say what would happen, and start nothing.")]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON, one object a line, and nothing else.")]
-Quiet = Annotated[
-    bool, typer.Option("--quiet", "-q", help="Print warnings, and in the end the run's name, for the next command.")
-]
+Check = Annotated[bool, typer.Option("--check", help="Validate the spec and print the plan without starting.")]
+Json = Annotated[bool, typer.Option("--json", help="Print only JSON, one object per line.")]
+Quiet = Annotated[bool, typer.Option("--quiet", "-q", help="Print only warnings and the run's name.")]
 Name = Annotated[
-    str | None, typer.Option("--name", metavar="RUN", callback=_run_name, help="What to call the run; else made up.")
+    str | None, typer.Option("--name", metavar="RUN", callback=_run_name, help="Name of the run. Default: generated.")
 ]
 GoOn = Annotated[
     bool,
-    typer.Option(
-        "--resume", help="Go on with the run of this --name if it has begun: for a job that is submitted again."
-    ),
+    typer.Option("--resume", help="Resume the run with this --name if it exists."),
 ]
 Seeds = Annotated[
     int,
@@ -77,18 +73,16 @@ Seeds = Annotated[
         metavar="N",
         min=1,
         max=1000,
-        help="Do it N times, with the seed and those that follow: mean and spread.",
+        help="Repeat with N consecutive seeds and report mean and standard deviation.",
     ),
 ]
 Serve = Annotated[
     str | None,
-    typer.Option("--serve", metavar="HOST:PORT", help="Where real sites dial in; the same as serve.address."),
+    typer.Option("--serve", metavar="HOST:PORT", help="Address to accept federated sites on; sets serve.address."),
 ]
 StateOfRun = Annotated[
-    Path | None, typer.Option("--state", metavar="FOLDER", help="Where the run's folder is made; the same as state.")
+    Path | None, typer.Option("--state", metavar="FOLDER", help="State folder for the run; overrides the spec's state.")
 ]
-RunName = Annotated[
-    str, typer.Argument(metavar="RUN", help="A run's id, or how it begins, or `last`.", autocompletion=_runs_here)
-]
-State = Annotated[Path, typer.Option("--state", metavar="FOLDER", help="The state folder that holds the runs.")]
+RunName = Annotated[str, typer.Argument(metavar="RUN", help="Run ID, ID prefix, or `last`.", autocompletion=_runs_here)]
+State = Annotated[Path, typer.Option("--state", metavar="FOLDER", help="State folder that holds the runs.")]
 RUNS = USUAL

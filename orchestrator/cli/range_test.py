@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 def range_test(
     spec: SpecFile,
     overrides: Overrides = None,
-    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Where the picture goes.")] = Path("range-test.png"),
-    json: Annotated[bool, typer.Option("--json", help="Print JSON, and nothing else.")] = False,
+    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="Where to write the plot.")] = Path("range-test.png"),
+    json: Annotated[bool, typer.Option("--json", help="Print only JSON.")] = False,
 ) -> None:
-    """Find the learning rate of a train spec, or its bounds for a search: it grows until the loss does too."""
+    """Suggest a learning rate, or a search range, by raising it until the loss diverges."""
     import_from(Path.cwd(), spec.absolute().parent)
     from orchestrator.cli.events import log_to_stderr
     from orchestrator.gate import check

@@ -21,56 +21,58 @@ PICTURE = "simulation.png"
 
 
 def simulate(
-    spec: Annotated[Path, typer.Argument(metavar="SPEC", help="YAML or JSON file with a section train.")],
+    spec: Annotated[Path, typer.Argument(metavar="SPEC", help="Spec file with a train section.")],
     latency: Annotated[
         str,
         typer.Option(
             "--latency",
             metavar="SHAPE",
-            help="How long a gradient takes: constant, exponential:SPREAD, pareto:SHAPE, lognormal:SIGMA or "
+            help="Distribution of gradient times: constant, exponential:SPREAD, pareto:SHAPE, lognormal:SIGMA or "
             "uniform:LOW:HIGH.",
         ),
     ] = "",
     trace: Annotated[
-        str, typer.Option("--trace", metavar="RUN", help="Take a finished run's timings instead of --latency.")
+        str, typer.Option("--trace", metavar="RUN", help="Use a finished run's timings instead of --latency.")
     ] = "",
     workers: Annotated[
-        int | None, typer.Option("--workers", metavar="N", min=1, help="How many; else as the spec has it.")
+        int | None, typer.Option("--workers", metavar="N", min=1, help="Number of workers. Default: from the spec.")
     ] = None,
     step_seconds: Annotated[
-        float | None, typer.Option("--step-seconds", metavar="S", help="A gradient's mean time; else measured here.")
+        float | None,
+        typer.Option("--step-seconds", metavar="S", help="Mean time per gradient. Default: measured on this machine."),
     ] = None,
     aggregate_seconds: Annotated[
-        float | None, typer.Option("--aggregate-seconds", metavar="S", help="Time of a step along the gradients' mean.")
+        float | None,
+        typer.Option("--aggregate-seconds", metavar="S", help="Time to average the gradients and step the optimizer."),
     ] = None,
-    slow: Annotated[
-        str, typer.Option("--slow", metavar="N:FACTOR", help="So many workers are so many times slower.")
-    ] = "",
+    slow: Annotated[str, typer.Option("--slow", metavar="N:FACTOR", help="Make N workers FACTOR times slower.")] = "",
     crash_every: Annotated[
-        float, typer.Option("--crash-every", metavar="HOURS", help="Mean time between failures of a worker; 0: none.")
+        float,
+        typer.Option(
+            "--crash-every", metavar="HOURS", help="Mean time between failures of one worker; 0 disables them."
+        ),
     ] = 0.0,
     restart: Annotated[
-        float, typer.Option("--restart", metavar="SECONDS", help="After which a crashed worker is back.")
+        float, typer.Option("--restart", metavar="SECONDS", help="Time until a crashed worker returns.")
     ] = 60.0,
-    price: Annotated[
-        float, typer.Option("--price", metavar="MONEY", help="Of a worker's hour, for the cost in money.")
-    ] = 0.0,
+    price: Annotated[float, typer.Option("--price", metavar="MONEY", help="Price per worker-hour.")] = 0.0,
     target: Annotated[
-        float | None, typer.Option("--target", metavar="LOSS", help="Training loss to reach; else where `full` ends.")
+        float | None,
+        typer.Option("--target", metavar="LOSS", help="Target training loss. Default: the final loss of `full`."),
     ] = None,
     compute: Annotated[
-        bool, typer.Option("--compute", help="Real gradients on the virtual clock: for few workers, slow, exact.")
+        bool, typer.Option("--compute", help="Compute real gradients: exact, but slow with many workers.")
     ] = False,
     overrides: Annotated[
-        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Change the spec. Repeatable.")
+        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a spec key. Repeatable.")
     ] = None,
-    out: Annotated[Path, typer.Option("--out", metavar="FOLDER", help="Where the picture goes.")] = Path("simulation"),
-    state: Annotated[Path, typer.Option("--state", metavar="FOLDER", help="The state folder that holds RUN.")] = Path(
-        "runs"
-    ),
-    json: Annotated[bool, typer.Option("--json", help="Print JSON, and nothing else.")] = False,
+    out: Annotated[Path, typer.Option("--out", metavar="FOLDER", help="Where to write the plot.")] = Path("simulation"),
+    state: Annotated[
+        Path, typer.Option("--state", metavar="FOLDER", help="State folder that holds the --trace run.")
+    ] = Path("runs"),
+    json: Annotated[bool, typer.Option("--json", help="Print only JSON.")] = False,
 ) -> None:
-    """Play a train spec on virtual workers: time, k, goodput and cost of each quorum. Starts nothing."""
+    """Estimate the time and cost of each quorum on virtual workers."""
     from orchestrator.gate import check
     from orchestrator.simulation import Assumptions
     from orchestrator.storage.runs import find_run

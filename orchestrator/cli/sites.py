@@ -15,29 +15,30 @@ from orchestrator.cli.records import say_or_json
 from orchestrator.errors import BadInput
 from orchestrator.workers.imports import import_from
 
-site = typer.Typer(no_args_is_help=True, help="A federated site: data that stay here, work that comes from a server.")
+site = typer.Typer(no_args_is_help=True, help="Run or inspect federated sites.")
 
 
 @site.command()
 def join(
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Where the server listens: its --serve.")],
-    data: Annotated[Path, typer.Option("--data", metavar="PATH", help="This site's data: the task's `folder`.")],
-    certificates: Annotated[
-        Path, typer.Option("--certificates", metavar="FOLDER", help="This site's folder, as `certs init` made it.")
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Server address, as given to --serve.")],
+    data: Annotated[
+        Path, typer.Option("--data", metavar="PATH", help="This site's data; sets the task's `folder` attribute.")
     ],
-    task: Annotated[
-        str, typer.Option("--task", metavar="MODULE:CLASS", help="Take part in runs of this task only.")
-    ] = "",
-    device: Annotated[str, typer.Option("--device", help="Where models compute, as torch names it.")] = "cpu",
+    certificates: Annotated[
+        Path, typer.Option("--certificates", metavar="FOLDER", help="This site's certificate folder from `certs init`.")
+    ],
+    task: Annotated[str, typer.Option("--task", metavar="MODULE:CLASS", help="Accept only runs of this task.")] = "",
+    device: Annotated[str, typer.Option("--device", help="Torch device to train on.")] = "cpu",
     processes: Annotated[
-        int, typer.Option("--processes", metavar="N", min=1, help="Train each model by so many together, one a GPU.")
+        int, typer.Option("--processes", metavar="N", min=1, help="Number of FSDP processes, one per GPU.")
     ] = 1,
     patience: Annotated[
-        float, typer.Option("--patience", metavar="SECONDS", min=0.1, help="How long an absent server is tried.")
+        float,
+        typer.Option("--patience", metavar="SECONDS", min=0.1, help="How long to keep trying an unreachable server."),
     ] = 600.0,
-    once: Annotated[bool, typer.Option("--once", help="Leave after one run.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Exit after one run.")] = False,
 ) -> None:
-    """Join run after run at an address, and do their work on the data here; the task is imported from here too."""
+    """Join a federated server and train on local data. The task is imported from the current folder."""
     from orchestrator.workers.site import Site
     from orchestrator.workers.site import join as take_part
 
@@ -53,7 +54,7 @@ def join(
 
 @site.command()
 def status(run: RunName = "last", state: State = RUNS, json: Json = False) -> None:
-    """On the server: which sites take part in a run, which are gone, and which have not come."""
+    """List a run's connected, lost and missing sites. Run this on the server."""
     from orchestrator.cli.reports import attending
     from orchestrator.replay.sites import sites_of
     from orchestrator.replay.status import status_of

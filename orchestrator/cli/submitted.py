@@ -16,7 +16,7 @@ from orchestrator.workers.imports import import_from
 if TYPE_CHECKING:
     from orchestrator.client.client import Client, Submitted
 
-Run = Annotated[str, typer.Argument(metavar="RUN", help="The whole name of a run that was submitted.")]
+Run = Annotated[str, typer.Argument(metavar="RUN", help="Full name of a submitted run.")]
 T = TypeVar("T")
 OVER_SHOWN = 20
 
@@ -25,9 +25,9 @@ def submit(
     spec: SpecFile,
     overrides: Overrides = None,
     name: Name = None,
-    detach: Annotated[bool, typer.Option("--detach", help="Do not wait for the run; print its name.")] = False,
+    detach: Annotated[bool, typer.Option("--detach", help="Print the run's name and return without waiting.")] = False,
 ) -> None:
-    """Hand a run to the controller of its state folder, and watch it until its end."""
+    """Queue a run with the controller and watch it."""
     from orchestrator.client.client import Client
     from orchestrator.spec.source import overridden, read_file
 
@@ -44,7 +44,7 @@ def submit(
 
 
 def watch(run: Run, state: State = RUNS) -> None:
-    """See a submitted run until its end, as `ripieno run` shows one."""
+    """Show a submitted run's progress until it ends."""
     from orchestrator.cli.watching import watched
     from orchestrator.client.client import Client
 
@@ -53,10 +53,10 @@ def watch(run: Run, state: State = RUNS) -> None:
 
 def logs(
     run: Run,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the run has ended.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing until the run ends.")] = False,
     state: State = RUNS,
 ) -> None:
-    """What a submitted run has printed."""
+    """Print a submitted run's output."""
     from orchestrator.cli.watching import print_from, watched
     from orchestrator.client.client import Client
 
@@ -66,14 +66,14 @@ def logs(
 
 
 def cancel(run: Run, state: State = RUNS) -> None:
-    """End a submitted run where it can be resumed; one that waits is not started."""
+    """Cancel a submitted run. It can still be resumed."""
     from orchestrator.client.client import Client
 
     _told(Client(state).cancel(run), "is told to end")
 
 
 def pause(run: Run, state: State = RUNS) -> None:
-    """Stop a submitted run, so that others have its room, until `ripieno resume`."""
+    """Pause a submitted run and free its resources until `ripieno resume`."""
     from orchestrator.client.client import Client
 
     _told(Client(state).pause(run), "is told to pause")
@@ -81,28 +81,32 @@ def pause(run: Run, state: State = RUNS) -> None:
 
 def priority(
     run: Run,
-    number: Annotated[int, typer.Argument(metavar="NUMBER", min=-1000, max=1000, help="The higher the sooner.")],
+    number: Annotated[
+        int, typer.Argument(metavar="NUMBER", min=-1000, max=1000, help="New priority; higher runs first.")
+    ],
     state: State = RUNS,
 ) -> None:
-    """Put a submitted run before those of lower priority, which make room for it, or after those of higher."""
+    """Set a submitted run's priority. It can preempt runs of lower priority."""
     from orchestrator.client.client import Client
 
     _told(Client(state).priority(run, number), f"has priority {number}")
 
 
 def access(
-    user: Annotated[str, typer.Argument(metavar="USER", help="Who is let in.")],
-    role: Annotated[str, typer.Option(metavar="ROLE", help="view, submit, or operate: for everybody.")] = "submit",
+    user: Annotated[str, typer.Argument(metavar="USER", help="User name.")],
+    role: Annotated[
+        str, typer.Option(metavar="ROLE", help="view, submit (manage own runs) or operate (manage all runs).")
+    ] = "submit",
     project: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="For which they may submit; repeatable.")
+        list[str] | None, typer.Option(metavar="NAME", help="Project that the user may submit to. Repeatable.")
     ] = None,
     address: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="By which the controller is reached from there.")
+        str | None, typer.Option(metavar="HOST:PORT", help="Controller address as seen from the user's machine.")
     ] = None,
-    revoke: Annotated[bool, typer.Option("--revoke", help="Let them in no more.")] = False,
+    revoke: Annotated[bool, typer.Option("--revoke", help="Revoke the user's access.")] = False,
     state: State = RUNS,
 ) -> None:
-    """Print the access file of a user, who names it in RIPIENO_ACCESS; one from before is void."""
+    """Print a user's access file, for RIPIENO_ACCESS. Any earlier one becomes invalid."""
     import msgspec
 
     from orchestrator.client.client import Client

@@ -12,14 +12,15 @@ from orchestrator.cli.options import RUNS, State, address_of
 
 def ui(
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Where browsers find it; port 0: any that is free.")
+        str, typer.Option(metavar="HOST:PORT", help="Address to listen on; port 0 picks a free port.")
     ] = "127.0.0.1:7302",
     certificate: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="For https: PEM, with its key.", exists=True, dir_okay=False)
+        Path | None,
+        typer.Option(metavar="FILE", help="PEM file with the HTTPS certificate and key.", exists=True, dir_okay=False),
     ] = None,
     state: State = RUNS,
 ) -> None:
-    """Show runs in a browser while they go on, and what waits; and cancel, pause or hurry what was submitted."""
+    """Serve a web UI to monitor runs and manage the queue."""
     from orchestrator.cli.reports import as_text, shown
     from orchestrator.replay.status import status_of
     from orchestrator.ui.serving import serve

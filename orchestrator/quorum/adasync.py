@@ -29,7 +29,7 @@ class AdaSync:
 
     needs: ClassVar = frozenset({Need.STEPS})
 
-    k0: Annotated[int, Meta(ge=1, le=10_000, description="results that the first rounds wait for")] = 1
+    k0: Annotated[int, Meta(ge=1, le=10_000, description="number of results to wait for at the initial loss")] = 1
 
     def __post_init__(self) -> None:
         if self.k0 < 1:

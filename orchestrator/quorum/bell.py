@@ -24,7 +24,12 @@ class Bell:
     needs: ClassVar = frozenset({Need.PARTS, Need.ONE_EACH})
 
     part: Annotated[
-        float, Meta(gt=0, le=1, description="of the workers, which have to have done all of their steps")
+        float,
+        Meta(
+            gt=0,
+            le=1,
+            description="fraction of workers that must finish all their steps before the others report partial results",
+        ),
     ] = 0.5
 
     def __post_init__(self) -> None:

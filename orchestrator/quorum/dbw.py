@@ -49,8 +49,8 @@ class Dbw:
     curvature: Annotated[
         Literal["losses", "steps"],
         Meta(
-            description="what the curvature L is read off. losses: as in the paper, the mean of the last 5 steps; "
-            "steps: the gradient's change along the last 50, far less noisy, for plain SGD only"
+            description="how to estimate the curvature L. losses: from the last 5 losses, as in the paper; steps: from "
+            "gradient changes over the last 50 steps, less noisy but only for plain SGD"
         ),
     ] = "losses"
 

@@ -50,15 +50,15 @@ class Dynamic:
         Meta(
             ge=-1e30,
             le=1e30,
-            description="what the loss is known never to get below",
+            description="known lower bound of the loss",
         ),
     ] = 0.0
 
     aim: Annotated[
         Literal["epochs", "loss"],
         Meta(
-            description="what is to come soon. epochs: their end, never later than if all were waited for; loss: a "
-            "low one, though an epoch may then take several times as long"
+            description="what to optimize. epochs: finish the epochs no later than waiting for all would; loss: lower "
+            "the loss fastest, even if epochs take several times longer"
         ),
     ] = "epochs"
 

@@ -17,7 +17,9 @@ class Static:
     Source: Chen et al. 2016, arXiv:1604.00981, where k = 96 of 100 was best for Inception on ImageNet.
     """
 
-    k: Annotated[int, Meta(ge=1, le=10_000, description="results a round waits for, from 1 to as many as are asked")]
+    k: Annotated[
+        int, Meta(ge=1, le=10_000, description="number of results each round waits for, at most the number requested")
+    ]
 
     def __post_init__(self) -> None:
         if self.k < 1:

@@ -32,7 +32,7 @@ class Backfill:
     """
 
     reserved: Annotated[
-        int, Meta(ge=1, le=10_000, description="jobs at the queue's head that are promised a start")
+        int, Meta(ge=1, le=10_000, description="number of jobs at the head of the queue that get a reservation")
     ] = 16
 
     def place(self, state: State) -> Mapping[str, Gpus]:

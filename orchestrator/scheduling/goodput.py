@@ -38,11 +38,9 @@ class Goodput:
     (heSRPT). Cost: 0.03 s for 10,000 jobs on 10,000 GPUs.
     """
 
-    by: Annotated[Rank, Meta(description="short jobs come first by the work they have left, or by what they had")] = (
-        "left"
-    )
+    by: Annotated[Rank, Meta(description="rank short jobs by remaining work or by service received")] = "left"
     patience_h: Annotated[
-        float, Meta(gt=0, le=10_000, description="hours without a GPU after which a job comes first")
+        float, Meta(gt=0, le=10_000, description="hours without a GPU after which a job goes first")
     ] = 4.0
 
     def place(self, state: State) -> Mapping[str, Gpus]:

@@ -22,7 +22,7 @@ CANDIDATES = 24  # of a draw by TPE, as Optuna has it
 
 Propose: TypeAlias = Annotated[
     Literal["evenly", "sobol", "tpe", "gp", "autohas"],
-    Meta(description="new trials from the whole space, spread evenly, or near the good ones so far; see the methods"),
+    Meta(description="sampler for new trials: uniform (evenly), quasi-random (sobol) or model-based"),
 ]
 
 

@@ -14,7 +14,9 @@ from orchestrator.searching.proposals import evenly
 from orchestrator.searching.searcher import Scope, Tried
 from orchestrator.searching.space import Config, Space
 
-Startup: TypeAlias = Annotated[int, Meta(ge=1, le=100_000, description="trials drawn evenly before the model is used")]
+Startup: TypeAlias = Annotated[
+    int, Meta(ge=1, le=100_000, description="number of random trials before the sampler's model is used")
+]
 
 Suggest: TypeAlias = Callable[[Space, Sequence[Tried], int], Config]
 """What a model of these trials proposes, of which one at least has ended; all chance comes from the seed."""

@@ -8,7 +8,10 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
-Eta: TypeAlias = Annotated[float, Meta(ge=1.1, le=10_000, description="one in eta goes on, for eta times the epochs")]
+Eta: TypeAlias = Annotated[
+    float,
+    Meta(ge=1.1, le=10_000, description="reduction factor: the best 1/eta of trials continue for eta times the epochs"),
+]
 
 CLOSE = 1e-9  # relative: what rounding can make of a product of budgets
 

@@ -16,16 +16,14 @@ from orchestrator.spec.quorum import Quorum
 class Cost(Section):
     """What models are to cost: rewards lose by how far they are from it."""
 
-    parameters: int | None = Field(default=None, ge=1, le=1_000_000_000_000, description="that are trained")
-    flops: float | None = Field(
-        default=None, gt=0, le=1e18, description="floating-point operations of Task.metrics for one sample"
+    parameters: int | None = Field(
+        default=None, ge=1, le=1_000_000_000_000, description="target number of trainable parameters"
     )
+    flops: float | None = Field(default=None, gt=0, le=1e18, description="target FLOPs of Task.metrics for one sample")
     latency_s: float | None = Field(
-        default=None, gt=0, le=1e6, description="seconds that Task.metrics takes for one sample, on a worker"
+        default=None, gt=0, le=1e6, description="target seconds of Task.metrics for one sample, on a worker"
     )
-    weight: float = Field(
-        default=0.1, gt=0, le=1e6, description="of the reward, lost by a model of twice the cost, or next to none"
-    )
+    weight: float = Field(default=0.1, gt=0, le=1e6, description="reward penalty for missing the target by 100%")
 
     @property
     def targets(self) -> Mapping[str, float]:
@@ -37,72 +35,70 @@ class Cost(Section):
 class AutohasOptions(Section):
     """Short tries of drawn configurations teach a policy; its favourites are trained from scratch."""
 
-    updates: int = Field(default=100, ge=1, le=1_000_000_000, description="updates of the policy at most")
+    updates: int = Field(default=100, ge=1, le=1_000_000_000, description="maximum number of policy updates")
     candidates: int | None = Field(
         default=None,
         ge=2,
         le=10_000,
-        description="configurations drawn for an update; null: one a worker, four at least",
+        description="configurations sampled per update; null: one per worker, at least four",
     )
-    quorum: Quorum = Field(default=Quorum.model_validate("full"), description="how many of them an update waits for")
-    late: bool = Field(default=True, description="count results that were not waited for in the next update")
+    quorum: Quorum = Field(default=Quorum.model_validate("full"), description="how many candidates an update waits for")
+    late: bool = Field(default=True, description="use late results in the next update")
     steps: int = Field(
-        default=20, ge=1, le=1_000_000, description="training steps of a candidate; fewer than 20 mislead"
+        default=20, ge=1, le=1_000_000, description="training steps per candidate; fewer than 20 are misleading"
     )
     validation_samples: int = Field(
         default=256,
         ge=1,
         le=1_000_000_000,
-        description="samples that the candidates of an update are validated on, drawn anew for each",
+        description="validation samples per update, resampled each time",
     )
     values: int | None = Field(
         default=None,
         ge=1,
         le=10_000,
-        description="values that stand for a range, spaced evenly, in the logarithm where it is one; null: five, "
-        "and in the logarithm two a decade at least",
+        description="points per range, evenly spaced on its scale; null: five, and at least two per decade on a log "
+        "scale",
     )
     weights: Literal["auto", "fresh", "young", "kept"] = Field(
         default="auto",
-        description="what candidates begin with. fresh: weights of their own; young: weights that architectures share, "
-        "made anew now and then; kept: shared weights throughout; auto: kept if only the architecture is searched, "
-        "else fresh",
+        description="initial weights of candidates. fresh: newly initialized; young: shared and periodically reset; "
+        "kept: shared throughout; auto: kept if only the architecture is searched, else fresh",
     )
-    renew: int = Field(default=5, ge=1, le=1_000_000_000, description="updates after which young weights are made anew")
+    renew: int = Field(default=5, ge=1, le=1_000_000_000, description="updates between resets of young weights")
     share_steps: int = Field(
         default=1,
         ge=1,
         le=1_000_000,
-        description="steps of each architecture of an update on the shared weights, with the default optimizer",
+        description="steps that each sampled architecture trains the shared weights, with search.optimizer",
     )
     group_by: list[str] = Field(
         default=[],
-        description="parameters of the model in the space, such as model.activation: only architectures that are alike "
-        "in these share weights",
+        description="model parameters in the space, such as model.activation; only architectures that agree on them "
+        "share weights",
     )
     warm_up: int | None = Field(
         default=None,
         ge=0,
         le=1_000_000_000,
-        description="rounds that only train shared weights, before the first update; null: a quarter "
-        "of updates for kept weights, else 0",
+        description="rounds that train only the shared weights before the first update; null: a quarter of updates for "
+        "kept weights, else 0",
     )
     cost: Cost | None = Field(
-        default=None, description="{parameters: N}, {flops: N} or {latency_s: S}, that models are to have; null: any"
+        default=None, description="target model cost: {parameters: N}, {flops: N} or {latency_s: S}; null: no target"
     )
-    learning_rate: float = Field(default=0.3, gt=0, le=1e6, description="of Adam, on the policy's logits")
-    momentum: float = Field(default=0.9, ge=0, lt=1, description="of Adam, its beta1")
+    learning_rate: float = Field(default=0.3, gt=0, le=1e6, description="Adam's learning rate for the policy logits")
+    momentum: float = Field(default=0.9, ge=0, lt=1, description="Adam's beta1 for the policy")
     baseline: Literal["leave_one_out", "average", "none"] = Field(
         default="leave_one_out",
-        description="what is subtracted from a reward: the mean of the others of its update, "
-        "a running average, or nothing",
+        description="reward baseline: the mean of the update's other candidates, a running average, or none",
     )
-    entropy: float = Field(default=0.0, ge=0, le=1e6, description="weight of the policy's entropy beside the reward")
+    entropy: float = Field(default=0.0, ge=0, le=1e6, description="weight of the entropy bonus")
     floor: float = Field(
-        default=0.0, ge=0, lt=1, description="part of the probability that is spread evenly, so that no option dies out"
+        default=0.0, ge=0, lt=1, description="probability mass spread uniformly, so that no option dies out"
     )
     confident: float = Field(
-        default=0.9, gt=0, le=1, description="stop where one configuration has more than this probability"
+        default=0.9, gt=0, le=1, description="stop when one configuration exceeds this probability"
     )
 
     def weights_for(self, decisions: Sequence[Category]) -> Literal["fresh", "young", "kept"]:

@@ -97,10 +97,10 @@ class ByMetric(Section):
     metric: str = Field(
         default="accuracy",
         min_length=1,
-        description="figure of Task.metrics, on validation data; if nobody says, the loss of a task without accuracy",
+        description="validation metric from Task.metrics; defaults to the loss if the task has no accuracy",
     )
     mode: Mode | None = Field(
-        default=None, description="whether more of the metric is better, or less; null: as its name says"
+        default=None, description="whether to maximize or minimize the metric; null: inferred from its name"
     )
 
     @property
@@ -120,7 +120,7 @@ class EveryEpochs(Section):
 class EveryRounds(Section):
     """An interval in rounds."""
 
-    rounds: int = Field(ge=1, le=1_000_000_000, description="rounds: steps of the optimizer, or rounds of a federation")
+    rounds: int = Field(ge=1, le=1_000_000_000, description="number of optimizer steps, or of federated rounds")
 
 
 def _is_rounds(given: object) -> bool:
@@ -139,9 +139,10 @@ class ParameterGroup(Section):
     model_config = ConfigDict(extra="allow")
     __pydantic_extra__: dict[str, JsonValue]
 
-    match: str = Field(min_length=1, description="a pattern of their names, as the model has them: '*.bias', 'head.*'")
+    match: str = Field(min_length=1, description="pattern of parameter names: '*.bias', 'head.*'")
     name: str | None = Field(
-        default=None, description="an optimizer of their own, with no options but these, lr among them; null: the same"
+        default=None,
+        description="separate optimizer for this group, which inherits no options, not even lr; null: the main one",
     )
 
 
@@ -151,15 +152,13 @@ class Optimizer(Section):
     model_config = ConfigDict(extra="allow")
     __pydantic_extra__: dict[str, JsonValue]
 
-    name: str = Field(
-        description="a class of torch.optim, in any case: sgd, adamw, …; or another: package.module:Class"
-    )
+    name: str = Field(description="class of torch.optim, case-insensitive (sgd, adamw, …), or package.module:Class")
     lr: float = Field(gt=0, le=1e6, description="learning rate")
     groups: list[ParameterGroup] = Field(
         default=[],
         max_length=1000,
-        description="options of some parameters, [{match: '*.bias', weight_decay: 0}, …]; a schedule changes a "
-        "learning rate of their own in proportion",
+        description="parameter groups: [{match: '*.bias', weight_decay: 0}, …]; schedules scale their learning rates "
+        "proportionally",
     )
 
     @property
@@ -182,16 +181,16 @@ class Optimizer(Section):
 
 DROP_LAST = Field(
     default=False,
-    description="leave out the last samples of an epoch that fill no batch, unless they are all there is; without it "
-    "they are a smaller batch, but a single one joins the batch before",
+    description="drop an epoch's last incomplete batch, unless it is the only one; otherwise a single leftover sample "
+    "joins the previous batch",
 )
 
 
 START = Field(
     default=None,
     min_length=1,
-    description="weights to start from: run:RUN, mlflow:ID, a .safetensors or .pt file, a folder of shards or a "
-    "DeepSpeed checkpoint; null: fresh ones",
+    description="initial weights: run:RUN, mlflow:ID, a .safetensors or .pt file, a folder of shards or a DeepSpeed "
+    "checkpoint; null: newly initialized",
 )
 
 
@@ -199,23 +198,26 @@ class PerWorker(Section):
     """What each worker reserves on the cluster, on all of its hosts together."""
 
     cpu: float = Field(default=1.0, gt=0, le=10000, description="CPU cores")
-    gpu: float = Field(default=0.0, ge=0, le=1024, description="GPUs: 0, a fraction below 1, or a whole number")
+    gpu: float = Field(default=0.0, ge=0, le=1024, description="GPUs: 0, a fraction below 1, or an integer")
     hosts: int = Field(
-        default=1, ge=1, le=1024, description="hosts that its cores, GPUs and processes lie on, the same part on each"
+        default=1,
+        ge=1,
+        le=1024,
+        description="number of hosts that one worker's cores and GPUs are split across equally",
     )
-    gpu_type: str | None = Field(default=None, description="their type, as Ray calls it: H100, A10G, …; null: any")
+    gpu_type: str | None = Field(default=None, description="GPU type as Ray names it: H100, A10G, …; null: any")
     labels: dict[str, str] = Field(
-        default={}, description="that its node must have: {zone: a}, after `ray start --labels zone=a`"
+        default={}, description="required node labels: {zone: a}, as set by `ray start --labels zone=a`"
     )
 
 
 class Resources(Section):
     """What a run reserves on the cluster."""
 
-    per_worker: PerWorker = Field(default=PerWorker(), description="what each worker reserves")
+    per_worker: PerWorker = Field(default=PerWorker(), description="resources that each worker reserves")
     placement: Literal["pack", "spread", "strict_pack"] = Field(
         default="pack",
-        description="how the first workers lie on nodes: on as few as have room, on as many, or all on one",
+        description="placement of the initial workers: on few nodes (pack), on many (spread) or on one (strict_pack)",
     )
 
 
@@ -223,22 +225,20 @@ class Schedule(Section):
     """What a controller goes by; `ripieno run` asks nobody."""
 
     priority: int = Field(
-        default=0, ge=-1000, le=1000, description="the higher the sooner; runs of lower priority make room"
+        default=0, ge=-1000, le=1000, description="queue priority; higher runs first and can preempt lower"
     )
     project: str | None = Field(
         default=None,
         min_length=1,
         max_length=200,
-        description="whose part of the cluster it has, and whose quota; null: that of who submits it",
+        description="project whose share and quota the run uses; null: the submitting user's",
     )
     preemptible: bool = Field(
-        default=True, description="may be stopped to make room for others, and goes on once there is room again"
+        default=True, description="allow the controller to stop the run for others and resume it later"
     )
-    retries: int = Field(
-        default=2, ge=0, le=1000, description="times in a row that it is started again after its engine died"
-    )
+    retries: int = Field(default=2, ge=0, le=1000, description="consecutive restarts after the engine dies")
     max_wait_h: float | None = Field(
-        default=None, gt=0, le=1e6, description="hours after which a run that never started fails; null: it waits on"
+        default=None, gt=0, le=1e6, description="hours after which a run that has not started fails; null: no limit"
     )
 
 
@@ -246,9 +246,9 @@ class Tracking(Section):
     """Where metrics, parameters and models are recorded."""
 
     enabled: bool = Field(default=True, description="record this run in MLflow")
-    experiment: str = Field(default="ripieno", min_length=1, description="experiment in MLflow")
+    experiment: str = Field(default="ripieno", min_length=1, description="MLflow experiment name")
     uri: str | None = Field(
-        default=None, min_length=1, description="MLflow's tracking URI; null: SQLite beside the state folder"
+        default=None, min_length=1, description="MLflow tracking URI; null: SQLite next to the state folder"
     )
 
 
@@ -259,7 +259,7 @@ class Times(Section):
         default=2.0,
         ge=0.1,
         le=1e6,
-        description="seconds between signs of life; a stopped or cut-off worker is lost after 1 to 1.5 of these",
+        description="seconds between heartbeats; a silent worker counts as lost after 1 to 1.5 intervals",
     )
     patience_s: float = Field(
         default=300.0, gt=0, le=1e9, description="seconds to wait with fewer than min_workers before the run fails"
@@ -268,7 +268,7 @@ class Times(Section):
         default=None,
         gt=0,
         le=1e9,
-        description="seconds after which a piece of work is given up; null: learnt from round trips",
+        description="timeout of one work item in seconds; null: derived from observed round trips",
     )
     snapshot_s: float | None = Field(
         default=None,
@@ -282,24 +282,22 @@ class Times(Section):
 class Slow(Section):
     """One worker made slow by sleeping."""
 
-    worker: int = Field(ge=0, le=10_000, description="which worker, counting from 0")
-    factor: float = Field(ge=1, le=1e6, description="how many times as long it takes")
+    worker: int = Field(ge=0, le=10_000, description="index of the worker, from 0")
+    factor: float = Field(ge=1, le=1e6, description="slowdown factor")
 
 
 class Delay(Section):
     """Every answer made late by sleeping, by chance with a heavy tail: P(T > t) = (t_min/t)^pareto."""
 
-    pareto: float = Field(gt=1, le=10_000, description="shape of the tail; 1.5 is heavy, 3 is mild")
-    mean_s: float = Field(gt=0, le=1e6, description="mean, seconds")
+    pareto: float = Field(gt=1, le=10_000, description="Pareto shape; 1.5 is heavy-tailed, 3 is mild")
+    mean_s: float = Field(gt=0, le=1e6, description="mean delay in seconds")
 
 
 class Inject(Section):
     """Faults made on purpose, for demonstrations."""
 
     slow: Slow | None = Field(default=None, description="a deliberately slow worker")
-    delay: Delay | None = Field(
-        default=None, description="a delay of chance length for each piece of work, whoever does it"
-    )
+    delay: Delay | None = Field(default=None, description="a random delay for every work item")
 
 
 class WorkerRange(Section):
@@ -308,11 +306,9 @@ class WorkerRange(Section):
     min: int = Field(
         ge=1,
         le=10_000,
-        description="the run begins as soon as so many are there; with fewer it pauses, at most times.patience_s",
+        description="workers needed to start; with fewer the run pauses for up to times.patience_s",
     )
-    max: int = Field(
-        ge=1, le=10_000, description="more join while it runs, as the cluster has room, until there are so many"
-    )
+    max: int = Field(ge=1, le=10_000, description="maximum number of workers; more join as capacity allows")
 
     def __str__(self) -> str:
         return f"{self.min} to {self.max}"
@@ -327,25 +323,24 @@ Workers: TypeAlias = Annotated[
 class VerbSection(Section):
     """What every verb's section has."""
 
-    workers: Workers = Field(description="processes that compute, or {min: …, max: …}")
+    workers: Workers = Field(description="number of worker processes, or {min: …, max: …}")
     min_workers: int | None = Field(
         default=None,
         ge=1,
         le=10_000,
-        description="with fewer present the run pauses, at most times.patience_s; from 1 to workers; null: 1, "
-        "or workers.min",
+        description="with fewer workers the run pauses for up to times.patience_s; null: 1, or workers.min",
     )
     model: dict[str, JsonValue] = Field(default={}, description="arguments of Task.model")
     frozen: list[Annotated[str, Field(min_length=1)]] = Field(
         default=[],
         max_length=1000,
-        description="parameters that do not learn, by patterns of their names: ['encoder.*']; they have no gradient",
+        description="name patterns of parameters to freeze: ['encoder.*']",
     )
     registered_as: str | None = Field(
         default=None,
         min_length=1,
         max_length=256,
-        description="enter the model into MLflow's registry under this name; NAME@ALIAS: with an alias, too",
+        description="name for the model in the MLflow registry, or NAME@ALIAS",
     )
 
     @property

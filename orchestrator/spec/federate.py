@@ -22,30 +22,35 @@ LEARNING = " and ".join(name for name, rule in RULES.items() if rule.uses_proxy)
 BUFFERED = " and ".join(name for name, rule in RULES.items() if rule.is_buffered)
 
 
-BY = Field(default="", max_length=1000, description="a column whose values take the place of the classes")
+BY = Field(default="", max_length=1000, description="column to partition by instead of the labels")
 
 
 class IidOptions(Section):
     """All clients have the same distribution, and as many samples as each other, or one more."""
 
-    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="samples of each client at least")
+    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="minimum samples per client")
 
 
 class DirichletOptions(Section):
     """Of each class the clients get shares drawn from a Dirichlet distribution."""
 
     alpha: float = Field(
-        default=0.5, gt=0, le=1e6, description="0.1: a client has one class or two; 100: all, in nearly equal shares"
+        default=0.5,
+        gt=0,
+        le=1e6,
+        description="Dirichlet concentration; 0.1 gives each client one or two classes, 100 is nearly IID",
     )
-    minimum: int = Field(default=10, ge=1, le=1_000_000_000, description="samples of each client at least")
+    minimum: int = Field(default=10, ge=1, le=1_000_000_000, description="minimum samples per client")
     by: str = BY
 
 
 class ShardsOptions(Section):
     """Samples in order of their classes, cut into equal pieces, of which every client gets a few."""
 
-    each: int = Field(default=2, ge=1, le=1_000_000, description="pieces of a client; 2: it has two classes or so")
-    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="samples of each client at least")
+    each: int = Field(
+        default=2, ge=1, le=1_000_000, description="label-sorted shards per client; 2 gives about two classes"
+    )
+    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="minimum samples per client")
     by: str = BY
 
 
@@ -53,17 +58,20 @@ class QuantityOptions(Section):
     """The same distribution, but some clients have much and others little."""
 
     alpha: float = Field(
-        default=0.5, gt=0, le=1e6, description="0.1: a few have nearly all samples; 100: nearly as many each"
+        default=0.5,
+        gt=0,
+        le=1e6,
+        description="Dirichlet concentration; 0.1 gives a few clients nearly all samples, 100 nearly equal amounts",
     )
-    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="samples of each client at least")
+    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="minimum samples per client")
 
 
 class DrawnOptions(Section):
     """Each client draws samples of its own, which others may have too: for any number of clients."""
 
-    samples: int = Field(default=100, ge=1, le=1_000_000_000, description="of each client")
+    samples: int = Field(default=100, ge=1, le=1_000_000_000, description="samples per client")
     alpha: float | None = Field(
-        default=None, gt=0, le=1e6, description="as of dirichlet, for each client's classes; null: as they are in all"
+        default=None, gt=0, le=1e6, description="Dirichlet concentration of each client's labels; null: IID"
     )
     by: str = BY
 
@@ -96,51 +104,46 @@ class Partition(OneOf):
 class Told(Section):
     """The noise in sums of what was made no longer than clip_norm, and how much it hides."""
 
-    delta: float = Field(default=1e-5, gt=0, lt=1, description="chance that more is told than epsilon says")
+    delta: float = Field(default=1e-5, gt=0, lt=1, description="delta of (epsilon, delta) differential privacy")
     noise_multiplier: float = Field(
-        default=1.0, ge=0, le=1e6, description="standard deviation of the noise in a sum, in clip_norms"
+        default=1.0, ge=0, le=1e6, description="standard deviation of the noise, as a multiple of clip_norm"
     )
-    epsilon: float | None = Field(
-        default=None, gt=0, le=1e6, description="what may be told at most; null: as much as the noise lets through"
-    )
+    epsilon: float | None = Field(default=None, gt=0, le=1e6, description="privacy budget; null: no limit")
 
 
 class Before(Section):
     """Steps that were taken with the same samples."""
 
-    part: float = Field(gt=0, le=1, description="chance of a sample to be in a step")
-    times: int = Field(ge=1, le=1_000_000_000_000, description="steps")
-    noise_multiplier: float = Field(ge=0, le=1e6, description="of each")
+    part: float = Field(gt=0, le=1, description="probability that a sample is in a step")
+    times: int = Field(ge=1, le=1_000_000_000_000, description="number of steps")
+    noise_multiplier: float = Field(ge=0, le=1e6, description="noise multiplier of each step")
 
 
 class SamplePrivacy(Told):
     """Differential privacy of single samples: a client's update tells nearly the same without any one of them."""
 
-    clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="largest norm of a sample's gradient")
+    clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="clipping norm for per-sample gradients")
     before: list[Before] = Field(
         default=[],
-        description="steps that have told of the same samples already; of the runs that `start` leads to, if you name "
-        "none",
+        description="earlier private training on the same samples; by default taken from the runs behind `start`",
     )
 
 
 class Local(Section):
     """What a client does with its own samples in a round."""
 
-    epochs: int = Field(default=1, ge=1, le=1_000_000_000, description="passes over its own samples")
-    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples of one step")
+    epochs: int = Field(default=1, ge=1, le=1_000_000_000, description="local epochs per round")
+    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples per step")
     drop_last: bool = DROP_LAST
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
-        description="an optimizer of torch.optim and its options; it starts anew in every round",
+        description="client optimizer and its options; its state is reset every round",
     )
-    proximal: float = Field(
-        default=0.0, ge=0, le=1e6, description="how much clients are held near the weights that they get: FedProx's mu"
-    )
-    decay: float = Field(default=1.0, gt=0, le=1, description="factor of the learning rate, from round to round")
+    proximal: float = Field(default=0.0, ge=0, le=1e6, description="weight of FedProx's proximal term (mu)")
+    decay: float = Field(default=1.0, gt=0, le=1, description="factor applied to the learning rate after each round")
     privacy: SamplePrivacy | None = Field(
         default=None,
-        description="clip each sample's gradient and add noise, so that an update tells little of it; null: do not",
+        description="sample-level differential privacy (DP-SGD); null: off",
     )
 
 
@@ -160,113 +163,118 @@ class Draw(Section):
     """Which of the simulated clients are asked in a round."""
 
     by: Literal["chance", "samples"] = Field(
-        default="chance", description="chance: all are as likely; samples: each as it has samples, and they count alike"
+        default="chance",
+        description="chance: sample clients uniformly; samples: in proportion to their data, with equally weighted "
+        "updates",
     )
     day: list[Annotated[float, Field(gt=0, le=1)]] = Field(
-        default=[], max_length=10_000, description="parts of the clients that are there, round by round, over and over"
+        default=[], max_length=10_000, description="fraction of clients available in each round, repeating"
     )
     trace: dict[str, list[Annotated[list[Round], Field(min_length=2, max_length=2)]]] = Field(
-        default={}, description="by client, the rounds from and to which it is there; others always are"
+        default={},
+        description="ranges of rounds in which a client is available, by client; unlisted clients always are",
     )
-    dropout: float = Field(default=0.0, ge=0, lt=1, description="chance that a client which was asked never answers")
+    dropout: float = Field(default=0.0, ge=0, lt=1, description="probability that a sampled client never answers")
     speeds: list[Annotated[float, Field(gt=0, le=1e6)]] = Field(
         default=[],
         max_length=10_000,
-        description="how fast one client after another is beside the others, over and over: of those that over_sample "
-        "asks, the slowest are left out",
+        description="relative client speeds, repeating; with over_sample the slowest are excluded",
     )
 
 
 class Privacy(Told):
     """Differential privacy of clients: the model tells nearly the same, whether any one of them took part or not."""
 
-    clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="largest norm of a client's update")
+    clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="clipping norm for client updates")
     quantile: float | None = Field(
-        default=None, gt=0, lt=1, description="part of the updates that clip_norm comes to spare; null: it stays"
+        default=None, gt=0, lt=1, description="adapt clip_norm to this quantile of the update norms; null: fixed"
     )
 
 
 class Proxy(Section):
     """A few labelled samples that the server holds itself, all classes alike."""
 
-    samples: int = Field(default=200, ge=1, le=1_000_000_000, description="how many at most; drawn from the seed")
+    samples: int = Field(default=200, ge=1, le=1_000_000_000, description="maximum size of the proxy set")
     split: Literal["train", "validation", "test"] = Field(
-        default="validation", description="where they come from: validation, for the others would leak"
+        default="validation",
+        description="split to sample from; only validation is allowed, because the others would leak",
     )
 
 
 class Federate(VerbSection):
     """Training over clients whose data stays where it is."""
 
-    workers: Workers = Field(description="processes that train clients one after another; of sites, how many there are")
+    workers: Workers = Field(
+        description="number of processes that train simulated clients, or number of expected sites"
+    )
     clients: Annotated[int, Field(ge=1, le=1_000_000)] | Sites = Field(
-        default=20, description="simulated ones; or sites: every worker that connects is a client with data of its own"
+        default=20, description="number of simulated clients, or sites for real ones"
     )
     clients_per_round: int | None = Field(
         default=None,
         ge=1,
         le=1_000_000,
-        description=f"clients that a round needs, drawn from the seed; null: all. With {BUFFERED}: out at a time; "
-        "null: as many as workers",
+        description=f"clients sampled per round; null: all. With {BUFFERED}: concurrent clients; null: one per worker",
     )
     over_sample: float = Field(
-        default=1.0, ge=1, le=10_000, description="asks so many times as many, and goes on with those that come first"
+        default=1.0, ge=1, le=10_000, description="sample this many times more clients and use the first to answer"
     )
     prefetch: int = Field(
         default=1,
         ge=1,
         le=64,
-        description="simulated clients that a worker is given at a time, to train one after the other; more than 1 "
-        "saves it the wait for the next, where a client takes milliseconds",
+        description="simulated clients queued per worker; raise it if a client takes only milliseconds",
     )
     together: int = Field(
         default=1,
         ge=1,
         le=100_000,
-        description="simulated clients that a worker is given at once, and trains in one computation if the model is "
-        "small; more than 1 is quicker",
+        description="simulated clients that a worker trains at once, vectorized for small models",
     )
-    rounds: int = Field(default=20, ge=1, le=1_000_000_000, description="new versions of the weights")
-    draw: Draw = Field(default=Draw(), description="which simulated clients are asked")
+    rounds: int = Field(default=20, ge=1, le=1_000_000_000, description="number of global model updates")
+    draw: Draw = Field(default=Draw(), description="sampling and availability of simulated clients")
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
-        description="how many clients' updates to wait for; full: clients_per_round",
+        description="how many client updates to wait for; full: clients_per_round",
     )
     deadline_s: float | None = Field(
-        default=None, gt=0, le=1e9, description="seconds after which a round goes on with what is there; null: never"
+        default=None,
+        gt=0,
+        le=1e9,
+        description="seconds after which a round closes with the updates it has; null: no deadline",
     )
-    at_least: int = Field(default=1, ge=1, le=1_000_000, description="updates without which no deadline closes a round")
+    at_least: int = Field(
+        default=1, ge=1, le=1_000_000, description="minimum number of updates for the deadline to close a round"
+    )
     partition: Partition = Field(
-        default=Partition.model_validate("iid"), description="how simulated clients divide the training data"
+        default=Partition.model_validate("iid"), description="how the training data is split among simulated clients"
     )
-    local: Local = Field(default=Local(), description="what a client does in a round")
+    local: Local = Field(default=Local(), description="local training of each client")
     aggregation: Aggregation = Field(
-        default=Aggregation.model_validate("fedlaw"), description="makes one model of the clients' models"
+        default=Aggregation.model_validate("fedlaw"), description="rule that combines the clients' models"
     )
     secure_aggregation: bool = Field(
-        default=False, description="sites hide their updates from the server, which sees the sum and no part of it"
+        default=False, description="mask site updates so that the server sees only their sum"
     )
     personal: list[Annotated[str, Field(min_length=1)]] = Field(
         default=[],
         max_length=1000,
-        description="parameters that stay with their client, by patterns of their names: ['head.*']",
+        description="name patterns of parameters that each client keeps for itself: ['head.*']",
     )
     privacy: Privacy | None = Field(
         default=None,
-        description="clip updates and add noise, so that the model tells little of any one client; null: do not",
+        description="client-level differential privacy; null: off",
     )
     server_optimizer: Optimizer | None = Field(
         default=None,
-        description="steps along the way that the rule went: sgd with momentum is FedAvgM, adam FedAdam; null: goes it",
+        description="optimizer applied to the aggregated update (FedAvgM, FedAdam); null: apply the update unchanged",
     )
-    compression: Compression | None = Field(
-        default=None, description="send clients' updates in fewer bytes, for slow networks; null: as they are"
-    )
-    proxy: Proxy = Field(default=Proxy(), description=f"the server's own samples, for {LEARNING}")
+    compression: Compression | None = Field(default=None, description="codec for client updates; null: uncompressed")
+    proxy: Proxy = Field(default=Proxy(), description=f"the server's own labeled samples, for {LEARNING}")
     start: str | None = START
     evaluate_every: EveryRounds = Field(
         default=EveryRounds(rounds=1),
-        description="between evaluations on validation data, {rounds: N}; the end is always evaluated",
+        description="validation interval, {rounds: N}; the final model is always evaluated",
     )
 
     @property

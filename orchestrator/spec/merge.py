@@ -19,11 +19,11 @@ class SourceFile(Section):
     """A model on disk, with what a file may not say about itself."""
 
     path: str = Field(min_length=1, description="a .safetensors file, or a folder of shards with their index")
-    name: str = Field(default="", description="what to call it; empty: its path")
+    name: str = Field(default="", description="display name; empty: the path")
     model: dict[str, JsonValue] | None = Field(
-        default=None, description="arguments of Task.model it was made with; null: as the file says, else merge.model"
+        default=None, description="arguments of Task.model for this file; null: from the file, else merge.model"
     )
-    run: str = Field(default="", description="the run that made it, for the record")
+    run: str = Field(default="", description="run that produced the model, for lineage")
 
 
 Source: TypeAlias = Annotated[
@@ -35,19 +35,17 @@ Source: TypeAlias = Annotated[
 class Parents(Section):
     """Models trained as part of the run, all from one start, each with an order of the data of its own."""
 
-    count: int = Field(default=4, ge=2, le=10_000, description="models")
-    start_epochs: float = Field(
-        default=1.0, ge=0, le=1e6, description="epochs of their common start, which is the base"
-    )
-    epochs: float = Field(default=1.0, gt=0, le=1e6, description="epochs of each, from the start on")
-    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples of one step")
+    count: int = Field(default=4, ge=2, le=10_000, description="number of models to train")
+    start_epochs: float = Field(default=1.0, ge=0, le=1e6, description="epochs of the common base")
+    epochs: float = Field(default=1.0, gt=0, le=1e6, description="epochs of fine-tuning for each model")
+    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples per step")
     drop_last: bool = DROP_LAST
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
-        description="an optimizer of torch.optim and its options",
+        description="optimizer class and its options",
     )
     clip_norm: float | None = Field(
-        default=None, gt=0, le=1e30, description="largest norm of a gradient; null: no clipping"
+        default=None, gt=0, le=1e30, description="gradient clipping norm; null: no clipping"
     )
 
 
@@ -69,36 +67,36 @@ class Merge(ByMetric, VerbSection):
     """One model from many."""
 
     workers: Workers = Field(
-        default=2, description="processes that make and evaluate candidates; without a task, tensors merged at a time"
+        default=2,
+        description="number of processes that build and evaluate candidates; without a task, tensors merged at once",
     )
     sources: list[Source] = Field(
         default=[],
         max_length=1000,
         description="models to merge: run:RUN, search:RUN/top:N, mlflow:RUN_ID, models:/NAME@ALIAS, hf:OWNER/NAME, a "
-        ".safetensors file, a folder of shards, or {path: …, model: {…}}; empty: parents, or what a chain made before",
+        ".safetensors file, a folder of shards, or {path: …, model: {…}}; empty: parents, or the previous stage's "
+        "models",
     )
     base: Source | None = Field(
         default=None,
-        description="the model that the sources were fine-tuned from, written as one of them, or start:RUN",
+        description="model that the sources were fine-tuned from, written like a source or as start:RUN",
     )
-    parents: Parents | None = Field(default=None, description="train the sources, and their base, in this run")
+    parents: Parents | None = Field(default=None, description="train the sources and their base in this run")
     method: Recipes = Field(
         default=[{"greedy_soup": {}}],
-        description="a name, {name: {option: value}}, or a list of these; a list of values tries each, and a range, "
-        "such as {float: [0.1, 0.9]}, is searched",
+        description="merge method: a name, {name: {option: value}}, or a list of these; a list of values tries each, "
+        "and a range such as {float: [0.1, 0.9]} is searched",
     )
-    trials: int = Field(
-        default=30, ge=1, le=1000, description="candidates at most of each method that has an option with a range"
-    )
+    trials: int = Field(default=30, ge=1, le=1000, description="maximum candidates for each method that has a range")
     negative_flips: float | None = Field(
         default=None,
         ge=0,
         lt=1,
-        description="at most such a share of the validation samples may the merge have wrong that the base has right; "
-        "null: any",
+        description="maximum fraction of validation samples that the base gets right and the merge gets wrong; null: "
+        "no limit",
     )
     allow_unrelated: bool = Field(
-        default=False, description="merge weights of models that do not seem to come from one start"
+        default=False, description="allow merging weights that seem to come from different initializations"
     )
 
     @field_validator("method", mode="before")

@@ -63,12 +63,10 @@ class OneVerb(Section):
         return next((section.trainer for verb in PARTED if (section := getattr(self, verb))), None)
 
 
-MERGE = Field(default=None, description="make one model of many, by weights or by predictions")
-SEARCH = Field(
-    default=None, description="search for hyperparameters and architecture, by trials that train in parallel"
-)
-FEDERATE = Field(default=None, description="train over clients whose data stays where it is")
-TRAIN = Field(default=None, description="train one model on many workers, without waiting for the slow ones")
+MERGE = Field(default=None, description="model merging and ensembles")
+SEARCH = Field(default=None, description="hyperparameter and architecture search")
+FEDERATE = Field(default=None, description="federated learning")
+TRAIN = Field(default=None, description="data-parallel training with backup workers")
 
 
 class Stage(OneVerb):
@@ -77,7 +75,7 @@ class Stage(OneVerb):
     task: str | None = Field(
         default=None,
         min_length=1,
-        description="another task that this stage works on, which says its model's arguments; null: the same",
+        description="task for this stage, which must then give its own model arguments; null: the chain's task",
     )
     train: Train | None = TRAIN
     federate: Federate | None = FEDERATE
@@ -97,50 +95,55 @@ class Spec(OneVerb):
     """A run, or a chain of them."""
 
     task: str = Field(
-        default="", description="what to work on: package.module:Class, a ripieno.Task; a merge of files needs none"
+        default="", description="the ripieno.Task subclass, as package.module:Class; not needed to merge files"
     )
     train: Train | None = TRAIN
     federate: Federate | None = FEDERATE
     search: Search | None = SEARCH
     merge: Merge | None = MERGE
     then: list[Stage] = Field(
-        default=[], max_length=20, description="what to do after it, one verb each, each from what came before"
+        default=[],
+        max_length=20,
+        description="further stages, one verb each; each starts from the previous one's output",
     )
-    serve: Serve | None = Field(default=None, description="real sites that dial in, for federate: {clients: sites}")
-    resources: Resources = Field(default=Resources(), description="what the run reserves on the cluster")
-    schedule: Schedule = Field(default=Schedule(), description="its place in a controller's queue")
-    tracking: Tracking = Field(default=Tracking(), description="where it is recorded")
-    state: str = Field(default="./runs", min_length=1, description="folder of runs: journals, snapshots, outcomes")
+    serve: Serve | None = Field(
+        default=None, description="server settings for real sites, with federate: {clients: sites}"
+    )
+    resources: Resources = Field(default=Resources(), description="cluster resources to reserve")
+    schedule: Schedule = Field(default=Schedule(), description="scheduling options for the controller's queue")
+    tracking: Tracking = Field(default=Tracking(), description="MLflow tracking")
+    state: str = Field(
+        default="./runs", min_length=1, description="folder that stores runs: journals, snapshots and models"
+    )
     storage: str | None = Field(
         default=None,
         min_length=1,
-        description="URI that journals and snapshots are copied to: a path, s3://, gs://; null: nowhere",
+        description="backup location for journals and snapshots: a path, s3:// or gs://; null: no backup",
     )
     keep_journal: Literal["all", "since_snapshot"] = Field(
-        default="all", description="since_snapshot saves disk; replay from the start needs all"
+        default="all",
+        description="how much of the journal to keep; since_snapshot saves disk space, but replay needs all",
     )
-    seed: int = Field(default=0, ge=0, lt=2**63, description="source of all of the run's randomness")
+    seed: int = Field(default=0, ge=0, lt=2**63, description="random seed of the run")
     threads: int = Field(
         default_factory=_usual_threads,
         ge=1,
         le=1_024,
-        description="of one operation inside a worker (torch.set_num_threads); as many as each of its processes has "
-        "whole cores of resources.per_worker",
+        description="torch.set_num_threads in each worker process; by default its whole cores from "
+        "resources.per_worker",
         json_schema_extra={"default": 1},
     )
     deterministic: Literal["strict", "warn", "off"] = Field(
         default="strict",
-        description="operations that give other bits each time, which some have on GPUs: strict refuses them, warn "
-        "names them; a replay then promises the decisions, not the bits",
+        description="handling of nondeterministic operations: strict rejects them, warn logs them; with warn or off, "
+        "replay compares only decisions",
     )
-    evaluation_batch_size: int = Field(
-        default=250, ge=1, le=1000, description="samples of one forward pass where a model is only judged"
-    )
+    evaluation_batch_size: int = Field(default=250, ge=1, le=1000, description="batch size for evaluation")
     evaluation_precision: Literal["float32", "bfloat16", "float16"] = Field(
-        default="float32", description="of such a forward pass (torch.autocast)"
+        default="float32", description="autocast precision for evaluation"
     )
-    times: Times = Field(default=Times(), description="the only times to set")
-    inject: Inject = Field(default=Inject(), description="faults made on purpose, for demonstrations")
+    times: Times = Field(default=Times(), description="intervals and timeouts")
+    inject: Inject = Field(default=Inject(), description="fault injection, for demonstrations")
     behavior: SkipJsonSchema[int] = Field(default=BEHAVIOR, ge=1, le=BEHAVIOR)  # recorded by Ripieno, not by users
 
     @property

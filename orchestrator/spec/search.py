@@ -25,129 +25,131 @@ class Method(OneOf):
 class Confirm(Section):
     """The best are trained once more from scratch, and the mean of several seeds decides."""
 
-    top: int = Field(default=3, ge=1, le=10_000, description="configurations, the best of the search")
-    seeds: int = Field(default=2, ge=2, le=10_000, description="runs of each, with the same seeds for all")
+    top: int = Field(default=3, ge=1, le=10_000, description="number of best configurations to retrain")
+    seeds: int = Field(default=2, ge=2, le=10_000, description="seeds per configuration, the same for all")
 
 
 class Residuals(Section):
     """Kept trials as what they differ from the best one, in fewer bytes."""
 
-    share: float = Field(default=0.0, ge=0, le=1, description="of a model's bytes, for each; 0: what every bit takes")
+    share: float = Field(
+        default=0.0, ge=0, le=1, description="size of each residual as a fraction of the model; 0: lossless"
+    )
 
 
 class Known(Section):
     """A trial of an earlier search."""
 
-    config: dict[str, JsonValue] = Field(description="name -> value, as in the space")
-    value: float = Field(ge=-1e300, le=1e300, description="of the metric")
+    config: dict[str, JsonValue] = Field(description="parameter values by name, as in the space")
+    value: float = Field(ge=-1e300, le=1e300, description="value of the metric")
 
 
 class Search(ByMetric, VerbSection):
     """A search for hyperparameters and architecture."""
 
-    workers: Workers = Field(description="processes that train trials, one each at a time")
+    workers: Workers = Field(description="number of processes, each training one trial at a time")
     space: dict[str, JsonValue] = Field(
-        description="what to search: name -> {float: [low, high]}, {log: [low, high]}, {int: [low, high]} or "
-        "{choice: [a, b, …]}; names are model.NAME, optimizer.NAME, batch_size and clip_norm"
+        description="search space: name -> {float: [low, high]}, {log: [low, high]}, {int: [low, high]} or {choice: "
+        "[a, b, …]}; names are model.NAME, optimizer.NAME, batch_size and clip_norm"
     )
     constraints: list[str] = Field(
         default=[],
         max_length=100,
-        description="what values have to fulfil together: model.width * model.depth <= 64",
+        description="conditions that every trial must satisfy: model.width * model.depth <= 64",
     )
-    method: Method = Field(default=Method.model_validate("asha"), description="how the search goes")
+    method: Method = Field(default=Method.model_validate("asha"), description="search method")
     objectives: dict[str, Mode] = Field(
         default={},
         max_length=5,
-        description="what trials are weighed by beside the metric: {parameters: min}; also seconds, of training, and "
-        "figures of Task.metrics",
+        description="further objectives, such as {parameters: min}: parameters, flops, latency_s, seconds or a metric "
+        "of the task",
     )
     trials: int = Field(
-        default=27, ge=1, le=100_000, description="configurations that are begun at most; of pbt, the population"
+        default=27, ge=1, le=100_000, description="maximum number of trials; for pbt, the population size"
     )
-    epochs: float = Field(
-        default=1.0, gt=0, le=1e6, description="passes over the training data that one trial gets at most"
-    )
+    epochs: float = Field(default=1.0, gt=0, le=1e6, description="maximum epochs per trial")
     budget_s: float | None = Field(
         default=None,
         gt=0,
         le=1e9,
-        description="seconds after which no trial trains on, though the best are confirmed; null: no limit",
+        description="time budget in seconds, not counting confirmation; null: no limit",
     )
     budget_steps: int | None = Field(
-        default=None, ge=1, le=10**15, description="the same in steps of all trials together, each of its batch size"
+        default=None, ge=1, le=10**15, description="budget in training steps of all trials; null: no limit"
     )
     budget_gpu_s: float | None = Field(
-        default=None, gt=0, le=1e12, description="the same in GPU-seconds: of training, times the GPUs of a worker"
+        default=None, gt=0, le=1e12, description="budget in GPU-seconds of training; null: no limit"
     )
     patience: int | None = Field(
         default=None,
         ge=1,
         le=100_000,
-        description="trials in a row without a better one, after which the search is over; null: no limit",
+        description="stop after this many consecutive trials without improvement; null: no limit",
     )
     max_failed_trials: int | None = Field(
         default=None,
         ge=0,
         le=100_000,
-        description="trials that may fail, of an error in the task's code, a lost process or want of memory; one more "
-        "ends the run as failed; null: it fails only if not one trial can be used",
+        description="number of trials that may raise, crash or run out of memory before the run fails; null: fail only "
+        "if no trial is usable",
     )
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
-        description="for what the space leaves open; its options but lr only where a trial has this optimizer's name",
+        description="default optimizer; trials with another optimizer inherit only lr",
     )
-    batch_size: int = Field(
-        default=64, ge=1, le=1_000_000_000, description="samples of one step, where the space leaves it open"
-    )
+    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples per step, unless searched")
     drop_last: bool = DROP_LAST
     clip_norm: float | None = Field(
         default=None,
         gt=0,
         le=1e30,
-        description="largest norm of a gradient, where the space leaves it open; null: no clipping",
+        description="gradient clipping norm, unless searched; null: no clipping",
     )
     trainer: Trainer | None = TRAINER
     validate_every: float = Field(
-        default=1.0, gt=0, le=1e6, description="epochs of a trial between validations; what a lost worker costs at most"
+        default=1.0,
+        gt=0,
+        le=1e6,
+        description="epochs between validations of a trial, and the most that a lost worker costs",
     )
     validation_samples: int | None = Field(
-        default=None, ge=1, le=1_000_000_000, description="validate on so many, the first of that split; null: on all"
+        default=None, ge=1, le=1_000_000_000, description="validate on only the first samples of the split; null: all"
     )
     confirm: Confirm | None = Field(
-        default=Confirm(), description="retrain the best from scratch; null: the best trial's weights are the model"
+        default=Confirm(),
+        description="retrain the best configurations from scratch; null: use the best trial's weights",
     )
     start: str | None = Field(
         default=None,
         min_length=1,
-        description="weights that every trial starts from: run:RUN, mlflow:ID, a .safetensors or .pt file, a folder of "
-        "shards or a DeepSpeed checkpoint; null: fresh ones",
+        description="initial weights of every trial: run:RUN, mlflow:ID, a .safetensors or .pt file, a folder of "
+        "shards or a DeepSpeed checkpoint; null: newly initialized",
     )
     start_from: str | None = Field(
         default=None,
         min_length=1,
-        description="an earlier search, RUN or mlflow:RUN_ID: its best are tried first, and draws that learn go by all",
+        description="earlier search to warm-start from: RUN or mlflow:RUN_ID",
     )
     known: list[Known] = Field(
         default=[],
         max_length=300,
-        description="the same, trial by trial: [{config: {optimizer.lr: 0.1}, value: 0.9}, …]; start_from fills it in",
+        description="known results to warm-start from: [{config: {optimizer.lr: 0.1}, value: 0.9}, …]; filled in by "
+        "start_from",
     )
     keep: int = Field(
         default=8,
         ge=1,
         le=100_000,
-        description="trials whose weights are kept, the best; each is a run of its own in MLflow",
+        description="number of best trials whose weights are kept, each as a nested MLflow run",
     )
     residuals: Residuals | None = Field(
-        default=None, description="keep all but the best of them as what they differ from it; null: each whole"
+        default=None, description="store kept trials as differences from the best one; null: store each whole"
     )
     prefetch: int = Field(
         default=1,
         ge=1,
         le=64,
-        description="trials that a worker is given at a time, to train one after the other; more than 1 saves it the "
-        "wait for the next, where a trial takes milliseconds",
+        description="trials queued per worker; raise it if a trial takes only milliseconds",
     )
 
     @property

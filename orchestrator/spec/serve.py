@@ -11,11 +11,9 @@ class Serve(Section):
     """Sites that dial in with data of their own, known by their certificates."""
 
     sites: list[str] = Field(
-        min_length=1, max_length=10_000, description="the sites that are let in, as their certificates call them"
+        min_length=1, max_length=10_000, description="names of the admitted sites, as in their certificates"
     )
-    address: str = Field(
-        default="", description="HOST:PORT that they dial; `ripieno run SPEC --serve HOST:PORT` sets it"
-    )
+    address: str = Field(default="", description="HOST:PORT to listen on; `ripieno run SPEC --serve HOST:PORT` sets it")
     certificates: str = Field(
-        default="certificates", min_length=1, description="folder of the authority, as `ripieno certs init` made it"
+        default="certificates", min_length=1, description="folder created by `ripieno certs init`"
     )

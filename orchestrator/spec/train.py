@@ -32,10 +32,10 @@ class Schedule(Section):
     __pydantic_extra__: dict[str, JsonValue]
 
     name: str = Field(
-        description="a class of torch.optim.lr_scheduler, in any case: CosineAnnealingLR, OneCycleLR, …; or another: "
+        description="class of torch.optim.lr_scheduler, case-insensitive (CosineAnnealingLR, OneCycleLR, …), or "
         "package.module:Class"
     )
-    per: Literal["round", "epoch"] = Field(default="round", description="how often it is stepped")
+    per: Literal["round", "epoch"] = Field(default="round", description="how often the scheduler steps")
 
     @property
     def options(self) -> dict[str, JsonValue]:
@@ -50,15 +50,17 @@ class EmaOptions(Section):
         default=0.999,
         gt=0,
         lt=1,
-        description="how much of it stays at each step; less at first: (1 + step) / (10 + step)",
+        description="decay per step, capped early on at (1 + step) / (10 + step)",
     )
 
 
 class LawaOptions(Section):
     """The mean of the latest versions of the weights."""
 
-    checkpoints: int = Field(default=5, ge=2, le=10_000, description="versions, the newest among them")
-    every: Every = Field(default=EveryEpochs(epochs=1.0), description="between them, {epochs: X} or {rounds: N}")
+    checkpoints: int = Field(default=5, ge=2, le=10_000, description="number of latest versions to average")
+    every: Every = Field(
+        default=EveryEpochs(epochs=1.0), description="interval between averaged versions, {epochs: X} or {rounds: N}"
+    )
 
 
 class Average(OneOf):
@@ -75,134 +77,137 @@ class Best(ByMetric):
 class EarlyStopping(Best):
     """The run ends when the metric no longer improves, and its model is the best version."""
 
-    patience: int = Field(default=3, ge=1, le=1_000_000_000, description="evaluations in a row without an improvement")
-    min_delta: float = Field(default=0.0, ge=0, le=1e30, description="improvements count once they add up to more")
+    patience: int = Field(
+        default=3, ge=1, le=1_000_000_000, description="consecutive evaluations without improvement before stopping"
+    )
+    min_delta: float = Field(
+        default=0.0, ge=0, le=1e30, description="minimum cumulative change that counts as an improvement"
+    )
 
 
 class Plateau(ByMetric):
     """Lower learning rates once a validation metric no longer improves: torch's ReduceLROnPlateau."""
 
-    factor: float = Field(default=0.1, gt=0, lt=1, description="what the learning rate is multiplied by")
-    patience: int = Field(
-        default=10, ge=0, le=1_000_000_000, description="evaluations in a row without a better metric that may pass"
-    )
+    factor: float = Field(default=0.1, gt=0, lt=1, description="factor applied to the learning rate")
+    patience: int = Field(default=10, ge=0, le=1_000_000_000, description="evaluations without improvement to tolerate")
     threshold: float = Field(
-        default=1e-4, ge=0, le=1e30, description="better is by more than that, relative to the best so far"
+        default=1e-4, ge=0, le=1e30, description="minimum relative change that counts as an improvement"
     )
-    cooldown: int = Field(default=0, ge=0, le=1_000_000_000, description="evaluations after it that do not count")
-    min_lr: float = Field(default=0.0, ge=0, le=1e6, description="it is never lower")
+    cooldown: int = Field(default=0, ge=0, le=1_000_000_000, description="evaluations to ignore after a reduction")
+    min_lr: float = Field(default=0.0, ge=0, le=1e6, description="lower bound of the learning rate")
 
 
 class Checkpoints(Section):
     """Versions of the weights that are written as safetensors while the run goes on."""
 
-    every: Every | None = Field(default=None, description="between them, {epochs: X} or {rounds: N}; null: none")
-    keep: int = Field(default=3, ge=1, le=100_000, description="of those at intervals the newest so many")
-    best: Best | None = Field(default=None, description="also the best version so far, by this; null: no such file")
+    every: Every | None = Field(
+        default=None,
+        description="interval between checkpoints, {epochs: X} or {rounds: N}; null: no periodic checkpoints",
+    )
+    keep: int = Field(default=3, ge=1, le=100_000, description="number of periodic checkpoints to keep")
+    best: Best | None = Field(default=None, description="also save the best checkpoint by this metric; null: off")
 
 
 class ElasticBatch(Section):
     """Steps of more gradients than were asked for, where there are workers for them."""
 
-    max: int = Field(ge=1, le=1_000_000_000, description="samples of a step at most")
+    max: int = Field(ge=1, le=1_000_000_000, description="maximum samples per step")
 
 
 class Train(VerbSection):
     """Synchronous data-parallel training that does not wait for stragglers."""
 
-    workers: Workers = Field(description="processes that compute gradients")
-    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples of one gradient")
+    workers: Workers = Field(description="number of processes that compute gradients, or {min: …, max: …}")
+    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples per gradient")
     gradients_per_round: int | None = Field(
         default=None,
         ge=1,
         le=100_000,
-        description="gradients of a step, shared out among however many workers there are, so that its batch stays; "
-        "null: one of each worker, as the quorum says",
+        description="gradients per step, divided among the workers to keep the global batch fixed; null: at most one "
+        "per worker",
     )
     elastic_batch: ElasticBatch | None = Field(
         default=None,
-        description="larger batches while there are workers for them, with the learning rate that they are worth; "
-        "null: none",
+        description="grow the batch with the number of workers and scale the learning rate (AdaScale); null: off",
     )
     drop_last: bool = DROP_LAST
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
-        description="an optimizer of torch.optim and its options",
+        description="optimizer class and its options",
     )
     clip_norm: float | None = Field(
         default=None,
         gt=0,
         le=1e30,
-        description="largest norm of a round's mean gradient, of each one where steps are local; null: no clipping",
+        description="clipping norm for a round's mean gradient, or for each local step; null: no clipping",
     )
     micro_batch_size: int | None = Field(
         default=None,
         ge=1,
         le=1_000_000_000,
-        description="samples of one forward and backward pass; null: the whole batch at once",
+        description="samples per forward and backward pass, for gradient accumulation; null: the whole batch",
     )
     precision: Literal["float32", "bfloat16", "float16"] = Field(
-        default="float32", description="of forward and backward passes, by torch.autocast; float16 scales the loss"
+        default="float32", description="autocast precision for training; float16 uses loss scaling"
     )
     late: Literal["drop", "interrupt"] = Field(
         default="drop",
-        description="gradients that come too late: drop them when they are done, or interrupt them at a micro-batch",
+        description="handling of late gradients: drop them when they finish, or interrupt them at the next micro-batch",
     )
-    learning_rate_schedule: Schedule | None = Field(
-        default=None, description="how the learning rate changes over the run; null: it stays"
-    )
+    learning_rate_schedule: Schedule | None = Field(default=None, description="learning rate schedule; null: constant")
     learning_rate_plateau: Plateau | None = Field(
         default=None,
-        description="lower it when a validation metric no longer improves; training waits for each evaluation; null: "
-        "evaluations change nothing",
+        description="reduce the learning rate when a validation metric stops improving; training then waits for each "
+        "evaluation; null: off",
     )
     learning_rate_rule: Literal["constant", "proportional", "knee"] = Field(
         default="constant",
-        description="how it follows k, the gradients of a step: not at all, as k / workers, or as range tests say",
+        description="how the learning rate depends on k, the gradients in a step: constant, proportional to k / "
+        "workers, or fitted by range tests (knee)",
     )
     local_steps: int = Field(
-        default=1, ge=1, le=1_000_000, description="steps of its own that a worker takes before it answers"
+        default=1, ge=1, le=1_000_000, description="optimizer steps that each worker takes between exchanges"
     )
     outer_optimizer: Optimizer | None = Field(
         default=None,
-        description="steps along the mean of what the workers' own steps changed; null: sgd, lr 0.7, momentum 0.9, "
-        "nesterov, with overlap lr 0.5; of one worker, or one step, or with top_k, sgd with lr 1: as they went",
+        description="optimizer for the mean pseudo-gradient of local steps; null: sgd with lr 0.7 (0.5 with overlap) "
+        "and Nesterov momentum 0.9, or plain sgd with lr 1 for one worker, one step or top_k",
     )
     overlap: bool = Field(
         default=False,
-        description="workers take their next local steps while the last ones are exchanged, for slow networks",
+        description="take the next local steps while the previous update is exchanged",
     )
     trainer: Trainer | None = TRAINER
     quorum: Quorum = Field(
         default_factory=lambda given: Quorum.model_validate(_usual_quorum(**given)),
-        description="how many gradients of a round to wait for; bell, where workers take steps of their own, and full, "
-        "where gradients are shared out",
+        description="how many gradients each round waits for; the default becomes bell with local steps, and full with "
+        "gradients_per_round",
         json_schema_extra={"default": "dynamic"},
     )
     compression: Compression | None = Field(
         default=None,
-        description="send gradients, or what local steps changed, in fewer bytes, for slow networks; null: as they are",
+        description="codec for gradients or pseudo-gradients; null: uncompressed",
     )
     average: Average | None = Field(
-        default=None, description="the model is an average of versions of the weights, ema or lawa; null: the last one"
+        default=None, description="use an average of the weights as the model, ema or lawa; null: the last weights"
     )
     early_stopping: EarlyStopping | None = Field(
-        default=None, description="end before the last epoch when nothing improves; null: train for all"
+        default=None, description="stop when the validation metric no longer improves; null: off"
     )
     checkpoints: Checkpoints = Field(
-        default=Checkpoints(), description="versions of the weights in files, in the run's folder or storage"
+        default=Checkpoints(), description="save checkpoints in the run's folder, or in storage"
     )
     start: str | None = START
     continues: str | None = Field(
         default=None,
         min_length=1,
-        description="a run of train that is done, by its id or `last`: goes on with its weights, its optimizer and its "
-        "place in the data, until there were `epochs` in all; null: begins anew",
+        description="finished train run to extend, by ID or `last`: keeps its weights, optimizer state and data "
+        "position, and trains to `epochs` in total; null: a new run",
     )
     epochs: float = Field(default=1.0, gt=0, le=1e6, description="passes over the training data; fractions are allowed")
     evaluate_every: Every = Field(
         default=EveryEpochs(epochs=1.0),
-        description="between evaluations on validation data, {epochs: X} or {rounds: N}; the end is always evaluated",
+        description="validation interval, {epochs: X} or {rounds: N}; the final model is always evaluated",
     )
 
     @property

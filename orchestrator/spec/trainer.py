@@ -21,11 +21,9 @@ class DeepspeedOptions(Section):
     """DeepSpeed's ZeRO."""
 
     stage: int = Field(
-        default=2, ge=1, le=3, description="what is parted: 1 the optimizer's memory, 2 gradients too, 3 weights too"
+        default=2, ge=1, le=3, description="ZeRO stage: 1 shards optimizer state, 2 also gradients, 3 also weights"
     )
-    config: dict[str, JsonValue] = Field(
-        default={}, description="more of a DeepSpeed config, what the spec does not say itself"
-    )
+    config: dict[str, JsonValue] = Field(default={}, description="additional DeepSpeed configuration")
 
 
 class Trainer(OneOf):
@@ -51,8 +49,8 @@ class Trainer(OneOf):
 
 TRAINER = Field(
     default=None,
-    description="what a worker of several processes trains with, one a GPU of resources.per_worker, or a core where "
-    "there are none: ddp, fsdp, deepspeed; null: each worker is one process",
+    description="backend for multi-process workers, with one process per GPU of resources.per_worker, or per core "
+    "without GPUs; null: one process per worker",
 )
 
 

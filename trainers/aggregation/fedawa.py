@@ -20,8 +20,8 @@ class FedAwa(Rule, frozen=True):
         of 0.001 each; ours begins anew, so that whoever is asked does not matter, and takes more of them.
     """
 
-    steps: Annotated[int, Meta(ge=1, le=1_000_000, description="of Adam, in each round")] = 10
-    lr: Annotated[float, Meta(gt=0, le=1e6, description="of Adam on the logarithms of the shares")] = 0.01
+    steps: Annotated[int, Meta(ge=1, le=1_000_000, description="Adam steps per round")] = 10
+    lr: Annotated[float, Meta(gt=0, le=1e6, description="Adam's learning rate for the log client weights")] = 0.01
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         from trainers.aggregation.values import mean_of

@@ -22,10 +22,10 @@ class FedBuff(Rule, frozen=True):
 
     is_buffered: ClassVar[bool] = True
 
-    buffer: Annotated[int, Meta(ge=1, le=1_000_000, description="updates that make new weights")] = 10
-    server_lr: Annotated[float, Meta(gt=0, le=1e6, description="factor of the step")] = 1.0
+    buffer: Annotated[int, Meta(ge=1, le=1_000_000, description="client updates per server step")] = 10
+    server_lr: Annotated[float, Meta(gt=0, le=1e6, description="server learning rate")] = 1.0
     max_staleness: Annotated[
-        int, Meta(ge=0, le=1_000_000_000, description="updates that are more versions old are left out")
+        int, Meta(ge=0, le=1_000_000_000, description="drop updates that are more than this many versions old")
     ] = 20
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:

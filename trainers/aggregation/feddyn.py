@@ -21,9 +21,9 @@ class FedDyn(Rule, frozen=True):
 
     control: ClassVar[Control] = "feddyn"
 
-    alpha: Annotated[float, Meta(gt=0, le=1e6, description="how much clients hold on to the weights that they get")] = (
-        0.1
-    )
+    alpha: Annotated[
+        float, Meta(gt=0, le=1e6, description="strength of the regularizer that keeps clients near the global model")
+    ] = 0.1
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         from trainers.aggregation.values import with_buffers

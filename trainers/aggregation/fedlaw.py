@@ -39,16 +39,20 @@ class FedLaw(Rule, frozen=True):
 
     uses_proxy: ClassVar[bool] = True
 
-    learn: Annotated[Learn, Meta(description="the shares (lambda), the factor (gamma), or both")] = "both"
-    lr: Annotated[float, Meta(gt=0, le=1e6, description="of Adam on the server; 0.005 is the paper's")] = 0.01
+    learn: Annotated[
+        Learn, Meta(description="what to learn: the client weights (lambda), the scale (gamma), or both")
+    ] = "both"
+    lr: Annotated[float, Meta(gt=0, le=1e6, description="Adam's learning rate on the server; the paper uses 0.005")] = (
+        0.01
+    )
     epochs: ProxyEpochs = 20
     batch_size: ProxyBatch = 128
-    limit: Annotated[float, Meta(ge=0, le=100, description="how far ln gamma may go from 0")] = 0.7
+    limit: Annotated[float, Meta(ge=0, le=100, description="upper bound on the absolute value of ln gamma")] = 0.7
     guard: Annotated[
-        bool, Meta(description="fine-tune where accuracy on the proxy set falls; false: as the paper has it")
+        bool, Meta(description="fall back to fine-tuning when proxy accuracy drops; false: the published rule")
     ] = True
     fine_tune: Annotated[
-        bool, Meta(description="fine-tune on the proxy set in every round; goes with learn: lambda")
+        bool, Meta(description="fine-tune on the proxy set in every round; use with learn: lambda")
     ] = False
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:

@@ -25,8 +25,8 @@ class FineTuning(Rule, frozen=True):
     of_mean: ClassVar[bool] = True
     uses_proxy: ClassVar[bool] = True
 
-    lr: Annotated[float, Meta(gt=0, le=1e6, description="of SGD on the server")] = 0.01
-    momentum: Annotated[float, Meta(ge=0, lt=1, description="of SGD on the server")] = 0.9
+    lr: Annotated[float, Meta(gt=0, le=1e6, description="learning rate of SGD on the server")] = 0.01
+    momentum: Annotated[float, Meta(ge=0, lt=1, description="momentum of SGD on the server")] = 0.9
     epochs: ProxyEpochs = 20
     batch_size: ProxyBatch = 128
 

@@ -33,7 +33,7 @@ class TrimmedMean(Rule, frozen=True):
     Source: Yin et al. 2018, arXiv:1803.01498, option II.
     """
 
-    part: Annotated[float, Meta(ge=0, lt=0.5, description="of the clients, left out at either end")] = 0.2
+    part: Annotated[float, Meta(ge=0, lt=0.5, description="fraction of clients trimmed at each end")] = 0.2
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         return _of_middle(cohort, floor(self.part * len(cohort.updates)))
@@ -50,9 +50,9 @@ class Krum(Rule, frozen=True):
 
     byzantine: Annotated[
         int,
-        Meta(ge=0, le=1_000_000, description="clients of a round, f, that may send anything; wants 2 f + 3 clients"),
+        Meta(ge=0, le=1_000_000, description="number of faulty clients per round, f; needs at least 2 f + 3 clients"),
     ] = 1
-    keep: Annotated[int, Meta(ge=1, le=1_000_000, description="clients that are averaged")] = 1
+    keep: Annotated[int, Meta(ge=1, le=1_000_000, description="number of selected clients to average")] = 1
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         from trainers.aggregation.fedavg import averaged
@@ -75,7 +75,7 @@ class GeometricMedian(Rule, frozen=True):
     Source: Pillutla et al. 2022, arXiv:1912.13445, algorithm 2.
     """
 
-    steps: Annotated[int, Meta(ge=1, le=10_000, description="of Weiszfeld's")] = 20
+    steps: Annotated[int, Meta(ge=1, le=10_000, description="Weiszfeld iterations")] = 20
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         import torch

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 NOTHING: Tensors = {}
 
 ProxyEpochs: TypeAlias = Annotated[
-    int, Meta(ge=0, le=1_000_000_000, description="passes over the proxy set; 0 is fedavg, bit for bit")
+    int, Meta(ge=0, le=1_000_000_000, description="epochs on the proxy set; 0 equals fedavg")
 ]
-ProxyBatch: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000_000, description="samples of the proxy set in one step")]
+ProxyBatch: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000_000, description="proxy samples per step")]
 
 
 Control: TypeAlias = Literal["", "scaffold", "feddyn"]

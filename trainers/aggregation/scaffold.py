@@ -22,9 +22,7 @@ class Scaffold(Rule, frozen=True):
 
     control: ClassVar[Control] = "scaffold"
 
-    server_lr: Annotated[float, Meta(gt=0, le=1e6, description="how far the weights go towards the clients' mean")] = (
-        1.0
-    )
+    server_lr: Annotated[float, Meta(gt=0, le=1e6, description="server learning rate for the mean update")] = 1.0
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         from trainers.aggregation.values import with_buffers

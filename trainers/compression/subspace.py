@@ -34,7 +34,7 @@ class Subspace(Codec, frozen=True):
     row: ClassVar[int] = sys.maxsize
     exact: ClassVar[bool] = False
 
-    fraction: Annotated[float, Meta(gt=0, le=1, description="so many numbers are sent, of two bytes each")] = 0.04
+    fraction: Annotated[float, Meta(gt=0, le=1, description="fraction of elements to send, at two bytes each")] = 0.04
     shapes: Shapes = ()
 
     def fitted(self, shapes: Callable[[], Shapes]) -> Subspace:

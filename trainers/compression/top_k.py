@@ -27,7 +27,7 @@ class TopK(Codec, frozen=True):
     row: ClassVar[int] = 4096
     delays: ClassVar[bool] = True
 
-    fraction: Annotated[float, Meta(gt=0, le=1, description="of the numbers, those that are sent")] = 0.01
+    fraction: Annotated[float, Meta(gt=0, le=1, description="fraction of elements to send")] = 0.01
 
     def encode(self, rows: Tensor) -> Mapping[str, Tensor]:
         import torch

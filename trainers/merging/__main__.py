@@ -208,25 +208,31 @@ def _is_taken(out: Path) -> bool:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m ripieno.merging", description="Merges models on disk, as a stream."
+        prog="python -m ripieno.merging", description="Merge model files tensor by tensor."
     )
     what = (
-        "or a configuration of mergekit, which says all; or what one MODEL changed of --base: residual, to be read as "
-        "the model, in few bytes, or signature, to be added to others"
+        "or a mergekit configuration file; or residual, to store one MODEL compactly as its difference from --base; "
+        "or signature, to extract that difference as a patch for other models"
     )
     parser.add_argument("method", help=f"one of {', '.join(METHODS)}; {what}")
     parser.add_argument(
         "models", nargs="*", metavar="MODEL", help="a .safetensors file, a folder with shards, or hf:OWNER/NAME"
     )
-    parser.add_argument("--out", type=Path, required=True, metavar="FOLDER", help="made if need be")
-    parser.add_argument("--base", metavar="MODEL", help="what the models were fine-tuned from")
-    parser.add_argument("--option", action="append", default=[], metavar="NAME=VALUE", help="of the method; repeatable")
-    parser.add_argument("--shard-bytes", type=_count, default=SHARD_BYTES, metavar="N", help="of one file, at most")
+    parser.add_argument("--out", type=Path, required=True, metavar="FOLDER", help="output folder, created if missing")
+    parser.add_argument("--base", metavar="MODEL", help="model that the sources were fine-tuned from")
     parser.add_argument(
-        "--threads", type=_count, default=_threads(), metavar="N", help="tensors merged at the same time"
+        "--option", action="append", default=[], metavar="NAME=VALUE", help="option of the method; repeatable"
     )
-    parser.add_argument("--keep-heads", action="store_true", help="what not all have alike is the first MODEL's own")
-    parser.add_argument("--allow-unrelated", action="store_true", help="also models of different starts")
+    parser.add_argument(
+        "--shard-bytes", type=_count, default=SHARD_BYTES, metavar="N", help="maximum size of one output file"
+    )
+    parser.add_argument(
+        "--threads", type=_count, default=_threads(), metavar="N", help="number of tensors to merge at once"
+    )
+    parser.add_argument(
+        "--keep-heads", action="store_true", help="copy tensors that the models do not share from the first MODEL"
+    )
+    parser.add_argument("--allow-unrelated", action="store_true", help="allow models with different initializations")
     return parser
 
 

@@ -27,7 +27,7 @@ class Asha(Brackets):
         eta: Eta = 3.0,
         first: Annotated[
             float | None,
-            Meta(gt=0, le=1e6, description="epochs of the lowest rung; null: epochs / eta², which makes three rungs"),
+            Meta(gt=0, le=1e6, description="epochs of the lowest rung; null: epochs / eta², which gives three rungs"),
         ] = None,
         propose: Propose = "evenly",
         startup: Startup = 10,

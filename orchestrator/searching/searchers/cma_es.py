@@ -22,7 +22,7 @@ class CmaEs(WholeBudget):
         scope: Scope,
         population: Annotated[
             int | None,
-            Meta(ge=4, le=10_000, description="trials of a generation; null: as many as suit the space, 4 to 15"),
+            Meta(ge=4, le=10_000, description="trials per generation; null: 4 to 15, depending on the space"),
         ] = None,
     ) -> None:
         super().__init__(scope, Evolution(population))

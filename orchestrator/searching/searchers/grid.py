@@ -30,7 +30,7 @@ class Grid(WholeBudget):
     def __init__(
         self,
         scope: Scope,
-        values: Annotated[int, Meta(ge=1, le=10_000, description="of each range, its ends among them")] = 3,
+        values: Annotated[int, Meta(ge=1, le=10_000, description="grid points per range, including the endpoints")] = 3,
     ) -> None:
         self._configs = list(islice(_spread(scope, values), scope.trials))
         super().__init__(replace(scope, trials=len(self._configs)), self._combination, learns=False)

@@ -29,7 +29,12 @@ class Hyperband(Brackets):
         eta: Eta = 3.0,
         brackets: Annotated[
             int,
-            Meta(ge=2, le=20, description="the first trains trials for epochs / eta^(brackets - 1), the last for all"),
+            Meta(
+                ge=2,
+                le=20,
+                description="number of brackets; the first starts trials at epochs / eta^(brackets - 1), the last at "
+                "all epochs",
+            ),
         ] = 3,
         propose: Propose = "evenly",
         startup: Startup = 10,

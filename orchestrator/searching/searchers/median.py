@@ -51,7 +51,8 @@ class Median:
             float | None, Meta(gt=0, le=1e6, description="epochs between comparisons; null: epochs / 10")
         ] = None,
         compared: Annotated[
-            int, Meta(ge=2, le=100_000, description="trials that must have come as far before one is stopped there")
+            int,
+            Meta(ge=2, le=100_000, description="number of trials that must reach a point before any is stopped there"),
         ] = 5,
         propose: Propose = "evenly",
         startup: Startup = 10,

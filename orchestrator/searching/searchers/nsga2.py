@@ -21,7 +21,7 @@ class Nsga2(WholeBudget):
         self,
         scope: Scope,
         population: Annotated[
-            int, Meta(ge=2, le=10_000, description="trials drawn evenly first; later so many, the best, are parents")
+            int, Meta(ge=2, le=10_000, description="population size, and number of initial random trials")
         ] = 20,
     ) -> None:
         super().__init__(scope, nsga2(population))

@@ -63,17 +63,20 @@ class Pbt:
         self,
         scope: Scope,
         interval: Annotated[
-            float | None, Meta(gt=0, le=1e6, description="epochs between the turns of a member; null: epochs / 5")
+            float | None, Meta(gt=0, le=1e6, description="epochs between exploit steps; null: epochs / 5")
         ] = None,
         quantile: Annotated[
-            float, Meta(ge=0, le=0.5, description="part that takes over, from the part as large on top")
+            float,
+            Meta(
+                ge=0, le=0.5, description="fraction of worst members that copy from the same fraction of best members"
+            ),
         ] = 0.25,
-        resample: Annotated[float, Meta(ge=0, le=1, description="probability that a parameter is drawn anew")] = 0.25,
+        resample: Annotated[
+            float, Meta(ge=0, le=1, description="probability of resampling a parameter instead of perturbing it")
+        ] = 0.25,
         explore: Annotated[
             Literal["perturb", "gp"],
-            Meta(
-                description="how settings that are taken over are varied: by chance, or by what was gained so far, PB2"
-            ),
+            Meta(description="how to vary copied settings: randomly (perturb) or with a Gaussian process (gp, PB2)"),
         ] = "perturb",
     ) -> None:
         self._scope, self._quantile, self._resample = scope, quantile, resample

@@ -40,7 +40,9 @@ class SuccessiveHalving:
         first: Annotated[
             float | None,
             Meta(
-                gt=0, le=1e6, description="epochs of the first rung; null: such that only the last trial trains for all"
+                gt=0,
+                le=1e6,
+                description="epochs of the first rung; null: chosen so that only the last trial trains for all epochs",
             ),
         ] = None,
     ) -> None:

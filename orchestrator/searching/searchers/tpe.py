@@ -23,7 +23,7 @@ class Tpe(WholeBudget):
         scope: Scope,
         startup: Startup = 10,
         candidates: Annotated[
-            int, Meta(ge=1, le=10_000, description="draws, of which the most promising is taken")
+            int, Meta(ge=1, le=10_000, description="number of candidates sampled for each suggestion")
         ] = CANDIDATES,
     ) -> None:
         super().__init__(scope, tpe(startup, candidates))

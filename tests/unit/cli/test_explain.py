@@ -16,7 +16,7 @@ from orchestrator.spec.source import Source, overridden
 @pytest.mark.parametrize(
     ("key", "said"),
     [
-        ("train.batch_size", ["samples of one gradient", "a whole number >= 1", "default         64"]),
+        ("train.batch_size", ["samples per gradient", "a whole number >= 1", "default         64"]),
         ("train.quorum", ['default         "dynamic"', "bell"]),
         ("train.workers", ["it must be given"]),
         ("train.start", ["default         null"]),

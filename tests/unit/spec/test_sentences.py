@@ -44,8 +44,8 @@ def sentences(*overrides: str) -> list[str]:
         ("train.workers={min: 0, max: 8}", "train.workers.min: 0 is not a whole number >= 1."),
         (
             "train.workers={min: 2}",
-            "train.workers.max: missing; give a whole number >= 1 (more join while it runs, as the cluster has room, "
-            "until there are so many).",
+            "train.workers.max: missing; give a whole number >= 1 (maximum number of workers; more join as "
+            "capacity allows).",
         ),
         ("train.workers={min: 2, max: 8, mean: 3}", "train.workers.mean: no such key. Allowed: min, max."),
         ("train.epochs=0", "train.epochs: 0 is not a number > 0."),
@@ -88,7 +88,7 @@ def sentences(*overrides: str) -> list[str]:
         ("keep_journal=al", "keep_journal: 'al' is not one of all, since_snapshot; did you mean 'all'?"),
         (
             "inject.slow={worker: 3}",
-            "inject.slow.factor: missing; give a number >= 1 (how many times as long it takes).",
+            "inject.slow.factor: missing; give a number >= 1 (slowdown factor).",
         ),
         (
             "times.patience=3",
@@ -106,14 +106,14 @@ def sentences(*overrides: str) -> list[str]:
         (
             "train.quorum=static",
             "train.quorum.static.k: missing; "
-            "give a whole number >= 1 (results a round waits for, from 1 to as many as are asked).",
+            "give a whole number >= 1 (number of results each round waits for, at most the number requested).",
         ),
         ("train.quorum.static=2", "train.quorum.static: 2 is not a mapping with the key k."),
         ("train.quorum.static.k=0", "train.quorum.static.k: 0 is not a whole number >= 1."),
         (
             "train.quorum.static.n=2",
             "train.quorum.static.k: missing; "
-            "give a whole number >= 1 (results a round waits for, from 1 to as many as are asked).",
+            "give a whole number >= 1 (number of results each round waits for, at most the number requested).",
         ),
         (
             "train.quorum.rate.k=3",
