@@ -25,6 +25,9 @@ TrainersError
 ├── KindUnknown           work that no function of `kinds` does
 ├── RuleUnknown           an aggregation that no rule of `aggregation` does
 ├── ScheduleInvalid       a name or an option that torch.optim.lr_scheduler does not have, or that cannot work here
+├── ExchangeAborted       an all-reduce or a transfer between workers that failed or was given up
+├── BackwardTimeout       a counted gradient whose backward pass does not end
+├── OverlapUnsafe         a gradient that changed after the exchange had read it
 ├── Interrupted           nobody waits for this work any more; not a failure
 └── NonFinite             a loss or a gradient is NaN or Inf
     ├── ClientDiverged    in a client's local training
@@ -329,6 +332,28 @@ class ScheduleInvalid(TrainersError):
 
     def __str__(self) -> str:
         return f"learning-rate schedule {self.name!r}: {self.problem}"
+
+
+class ExchangeAborted(TrainersError):
+    """An operation between workers failed or was given up. No weights have changed."""
+
+
+class BackwardTimeout(TrainersError):
+    """The exchange has waited too long for the backward pass of a gradient that was counted."""
+
+
+class OverlapUnsafe(TrainersError):
+    """The gradient of `parameter` changed after autograd had reported it as accumulated."""
+
+    def __init__(self, parameter: str) -> None:
+        super().__init__(parameter)
+        self.parameter = parameter
+
+    def __str__(self) -> str:
+        return (
+            f"the gradient of {self.parameter} is written more than once in a backward pass, so this worker now "
+            "exchanges gradients after backward. Activation checkpointing with use_reentrant=False avoids that."
+        )
 
 
 class Interrupted(TrainersError):

@@ -69,7 +69,8 @@ class WorkerSession:
         worker: its name.
         folder: where values are read and written: the engine's, or one of its own if that cannot be reached.
         foreign: messages of another epoch, ignored.
-        control: work items that `take` does not return, because another thread answers them.
+        on_control: called on the session's thread with control work, which `take` does not return; must not block.
+            Control work comes only after the worker's first answer.
         on_relay: called on the session's thread with what another worker passed to `relay`; must not block.
         ended: why the session has ended, "" while it goes on. replaced: because another process came in this name.
     """
@@ -107,7 +108,7 @@ class WorkerSession:
             host_token=token,
         )
         self.foreign = 0
-        self.control: SimpleQueue[Given] = SimpleQueue()
+        self.on_control: Callable[[Given], None] = lambda given: None
         self.on_relay: Callable[[str, bytes], None] = lambda key, value: None
         self._changed = Condition()  # guards all below
         self._ledger = Ledger()
@@ -152,6 +153,12 @@ class WorkerSession:
                 return None
             self._latest = self._ledger.take()
             return self._latest
+
+    @property
+    def current(self) -> Given:
+        """The work item that `take` returned last."""
+        assert self._latest is not None
+        return self._latest
 
     def interrupted(self) -> bool:
         """Whether the work that was taken last may be left undone: it was cancelled, or its engine is no more."""
@@ -352,7 +359,7 @@ class WorkerSession:
     def _obey(self, message: pb.ToWorker, body: str | None) -> None:
         if body == "assignments":
             for given in self._ledger.give(message.assignments.items):
-                self.control.put(given)
+                self.on_control(given)
         elif body == "relay":
             self.on_relay(message.relay.key, message.relay.value)
         elif body == "cancel":

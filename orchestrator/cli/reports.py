@@ -108,7 +108,7 @@ def replayed(result: Replayed) -> RenderableType:
         rows.append(("journalled", result.journalled_sha256))
     if not result.exact:
         rows.append(
-            ("compared", "the decisions alone: by `deterministic` of its spec the run did not promise its bits")
+            ("compared", "decisions only: with its `deterministic` or `train.exchange_dtype` the run promises no bits")
         )
     rows += [("was written by" if result.same else "needs", sentence) for sentence in result.needs]
     return Group(head, "", pairs(rows))

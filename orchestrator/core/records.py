@@ -41,8 +41,8 @@ RESIDENT = "resident"
 """Prefix of outputs that stay on workers: the engine never holds, sends or persists them. Also the parameter of a
 `gradient` or `local_steps` work item whose weights and outputs are resident."""
 
-JOIN = "join"
-"""The work item that asks a worker to become a member of the collective exchange."""
+JOIN, EXPORT = "join", "export"
+"""The work items that ask a worker to become a member of the collective exchange, and to upload resident values."""
 
 PREPARE = "prepare"
 """The kind of work that the core itself asks, of each worker once, before any other: ids of such work count down from
@@ -80,6 +80,11 @@ class Counts(StrEnum):
 
 CONTROL = (Counts.EXCHANGE, Counts.BACKGROUND)
 """Work that takes no slot: a second thread of its worker does it. It is told at once and never retried."""
+
+
+def resident(work_id: int, output: str) -> Ref:
+    """Return the reference of a work item's output that stays on its worker."""
+    return Ref(f"{work_id}.{RESIDENT}_{output}")
 
 
 def is_resident(ref: str) -> bool:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
 from math import isfinite
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from socket import gethostname
-from threading import Condition, Lock
+from threading import Condition, Lock, Thread
 from time import monotonic
 from typing import NamedTuple, TypeAlias
 
@@ -24,6 +24,7 @@ from cluster.sessions.sites import Sites
 from cluster.shared_memory import SharedFolder
 from orchestrator.core.records import (
     CONTROL,
+    EXPORT,
     HOST,
     JOIN,
     REMOTE,
@@ -36,11 +37,12 @@ from orchestrator.core.records import (
     Joined,
     Late,
     Left,
+    Ref,
     Result,
     Wake,
     Work,
 )
-from orchestrator.errors import NoRoom
+from orchestrator.errors import NoRoom, RipienoError
 from orchestrator.pools.silence import SilenceDetector, silence_limit_s
 from orchestrator.pools.stragglers import Stragglers
 from orchestrator.pools.wire import assignment_to_proto, result_from_proto
@@ -82,6 +84,7 @@ class Went(NamedTuple):
 class Answered(NamedTuple):
     peer: Peer
     result: Result
+    persisted: bool = False
 
 
 News: TypeAlias = Came | Went | Answered | None
@@ -114,6 +117,9 @@ class RemotePool:
         sites: who may dial in besides, unlaunched; None: nobody. inspect: looks at their answers before they count; on
             the driver's thread.
         launcher: of the workers that are to be started, this pool's to close; None: none are.
+    Attributes:
+        persist: stores the outputs of an export before its result is reported, on a thread of its own. The engine
+            needs them stored before it journals the result, and would otherwise hold up training to do it.
     Raises:
         OSError: it cannot listen.
     """
@@ -148,6 +154,7 @@ class RemotePool:
         self._silence = SilenceDetector(silence_limit_s(heartbeat_s), 5 * heartbeat_s)
         self._members: set[str] = set()  # of a collective exchange: they send heartbeats more often
         self._next_check_s = 0.0
+        self.persist: Callable[[Collection[Ref]], None] = lambda refs: None
         self._values = SharedFolder(folder, create=False)
         self._launcher, self._wanted = launcher, frozenset[str]()
         self._hiring, self._closed = Lock(), False  # whoever wants workers may do so while this is closed
@@ -283,6 +290,9 @@ class RemotePool:
         if key not in self._outstanding:
             return []  # it was given up before
         work = self._outstanding[key].work
+        if work.kind == EXPORT and not news.persisted:
+            Thread(target=self._persist_export, args=(news,), name="persist export", daemon=True).start()
+            return []
         if peer.site:
             result = self._inspected(work, result)
         if work.kind == JOIN:
@@ -295,6 +305,13 @@ class RemotePool:
         self._forget(key)
         self._longest_s[work.kind] = max(self._longest_s.get(work.kind, 0.0), took_s)
         return [result]
+
+    def _persist_export(self, news: Answered) -> None:
+        try:
+            with suppress(OSError, RipienoError):  # the engine tries again, and reports it
+                self.persist(list(news.result.outputs.values()))
+        finally:
+            self._news.put(news._replace(persisted=True))
 
     def _compare(self, worker: str, work: Work, took_s: float) -> None:
         """Has who is much slower than the others leave its node. Work of endless rounds, which keep what is late, says

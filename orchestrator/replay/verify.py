@@ -75,7 +75,7 @@ def replay(folder: Path) -> Replayed:
         journalled_sha256=ended.weights_sha256 if ended else "",
         ended=ended is not None,
         unmade=unmade,
-        exact=spec.deterministic == "strict",
+        exact=spec.exact,
         needs=tuple(_needs(comparison.codes, files_changed, splits)),
     )
 

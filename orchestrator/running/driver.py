@@ -16,7 +16,7 @@ from orchestrator.errors import RunFailed
 from orchestrator.journal.records import Kept, Snapshot
 from orchestrator.journal.snapshots import to_json
 from orchestrator.pools.turns import turns
-from orchestrator.values.needed import held, lasting, remembered, roots, unfinished
+from orchestrator.values.needed import exported, held, lasting, remembered, roots, unfinished
 from trainers.weights.elsewhere import is_elsewhere
 
 SNAPSHOTS_KEPT = 3
@@ -100,7 +100,7 @@ class Engine:
     def _handled(self, wake: Wake) -> Actions:
         if refs := lasting(self.core, wake):
             self.values.keep(refs)
-        elif refs := self._of_others(wake):
+        elif refs := [*self._of_others(wake), *exported(self.core, wake)]:
             self.values.persist(refs)
             if self._kept:
                 self._kept[-1].update(refs)

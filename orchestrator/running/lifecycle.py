@@ -19,6 +19,7 @@ from orchestrator.outcome.ended import models_of
 from orchestrator.outcome.outcome import Outcome
 from orchestrator.outcome.outcome_file import load_outcome
 from orchestrator.outcome.summary import Summary
+from orchestrator.pools.remote import RemotePool
 from orchestrator.replay.recorded_run import read_run, require_folders
 from orchestrator.replay.summarise import summarise
 from orchestrator.replay.time_saved import time_saved
@@ -42,6 +43,7 @@ from orchestrator.running.report import report
 from orchestrator.running.restore import restored
 from orchestrator.running.stop import Never, Stop
 from orchestrator.running.streamed import stream
+from orchestrator.running.warning_log import WarningLog
 from orchestrator.spec import Spec
 from orchestrator.spec.common import Resources
 from orchestrator.spec.stored import parse_stored
@@ -147,6 +149,7 @@ def _carried(run: OpenRun, core: Core | None, company: Company) -> Outcome:
         try:
             core = core or restored(run, tracker)
             watching = [*company.observers, seen_here, *recording, CheckpointFiles(run, core.strategy)]
+            watching.append(WarningLog(run.verb, core.strategy))
             if core.finished or _driven(run, core, company, watching, workers, resumed=resumed):
                 ending = Ending("done")
                 leave_model(run, ending, core.strategy)
@@ -191,6 +194,8 @@ def _driven(
     workers: they end with it.
     """
     pool = workers.enter_context(closing(company.open_pool(run.started, run.spec, run.shared)))
+    if isinstance(pool, RemotePool):
+        pool.persist = run.values.persist
     if resumed:
         sources = sources_of(run.spec.task)
         run.journal.append(Resumed(run.journal.fence, this_machine(), timestamp(), this_code(), sources))

@@ -147,6 +147,11 @@ class Spec(OneVerb):
     behavior: SkipJsonSchema[int] = Field(default=BEHAVIOR, ge=1, le=BEHAVIOR)  # recorded by Ripieno, not by users
 
     @property
+    def exact(self) -> bool:
+        """Whether a replay promises the run's weights bit for bit, and not only its decisions."""
+        return self.deterministic == "strict" and (self.train is None or self.train.exchange_dtype == "int32")
+
+    @property
     def of_files(self) -> bool:
         """Whether it merges models with no task to judge them by: as a stream from files into files, by no worker."""
         return not self.task and self.merge is not None

@@ -177,6 +177,17 @@ class Train(VerbSection):
         default=False,
         description="take the next local steps while the previous update is exchanged",
     )
+    exchange: Literal["auto", "collective", "central"] = Field(
+        default="auto",
+        description="how gradients travel. collective: an unencrypted all-reduce between the workers; central: "
+        "through the engine to one aggregator; auto: collective when workers have GPUs or are on other hosts than the "
+        "engine",
+    )
+    exchange_dtype: Literal["int32", "bfloat16"] = Field(
+        default="int32",
+        description="gradients on the wire in the collective exchange; bfloat16 halves the bytes, and a replay no "
+        "longer gives the same weights",
+    )
     trainer: Trainer | None = TRAINER
     quorum: Quorum = Field(
         default_factory=lambda given: Quorum.model_validate(_usual_quorum(**given)),

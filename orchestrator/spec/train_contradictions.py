@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from orchestrator.quorum import Need
 from orchestrator.searching.direction import direction_of
+from orchestrator.spec.exchange import find_central_option
 from orchestrator.spec.models import Spec
 from orchestrator.spec.problems import Complaint, Keys, complaint, dotted
 from orchestrator.spec.quorum import without
@@ -35,6 +36,7 @@ def train_contradictions(spec: Spec) -> Iterator[Complaint]:
     yield from _local_steps(train)
     yield from _overlap(train)
     yield from _compression(train)
+    yield from _check_exchange(spec, train)
     yield from trainer_contradictions(spec, train)
     stopping, best = train.early_stopping, train.checkpoints.best
     if stopping is not None and best is not None and _by(stopping) != _by(best):
@@ -125,6 +127,17 @@ def _compression(train: Train) -> Iterator[Complaint]:
         )
         remedy = "." if train.steps_itself else f", or local_steps > 1 with any optimizer, or another than {name}."
         yield complaint(("train", keys), why + remedy, ("train", "compression"))
+
+
+def _check_exchange(spec: Spec, train: Train) -> Iterator[Complaint]:
+    option, dtype = find_central_option(spec), train.exchange_dtype
+    if option and train.exchange == "collective":
+        why = f"is collective, but {dotted(option[0])} needs the central exchange: {option[1]}. Use auto or central."
+        yield complaint(("train", "exchange"), why, option[0])
+    elif dtype != "int32" and (option or train.exchange == "central"):
+        other = option[0] if option else ("train", "exchange")
+        why = f"is {dtype}, which only the collective exchange uses, but {dotted(other)} selects the central one."
+        yield complaint(("train", "exchange_dtype"), f"{why} Remove one of the two.", other)
 
 
 def _overlap(train: Train) -> Iterator[Complaint]:

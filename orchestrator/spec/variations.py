@@ -14,4 +14,5 @@ def changed(spec: Spec, **train: object) -> Spec:
 
 def without_judgement(spec: Spec) -> Spec:
     """The same, but nothing depends on how good a version of the weights is: nobody knows its accuracy."""
-    return changed(spec, early_stopping=None, learning_rate_plateau=None, checkpoints=Checkpoints(), average=None)
+    unjudged = changed(spec, early_stopping=None, learning_rate_plateau=None, checkpoints=Checkpoints(), average=None)
+    return changed(unjudged, exchange="central")  # a simulated exchange is one work item that takes its time

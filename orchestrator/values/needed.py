@@ -7,6 +7,7 @@ from itertools import chain
 
 from orchestrator.core import Core
 from orchestrator.core.records import (
+    EXPORT,
     LACKED,
     LEAST,
     RESIDUAL,
@@ -65,6 +66,11 @@ def held(core: Core) -> set[Ref]:
 def lasting(core: Core, wake: Wake) -> list[Ref]:
     """Of the values that a wake brings, before it is handled, those that could not be made again."""
     return [ref for work, result in _awaited(core, wake) if work.lasting for ref in result.outputs.values()]
+
+
+def exported(core: Core, wake: Wake) -> list[Ref]:
+    """Return the values of a wake that were made of resident ones, which no snapshot of the engine has."""
+    return [ref for work, result in _awaited(core, wake) if work.kind == EXPORT for ref in result.outputs.values()]
 
 
 def remembered(core: Core, wake: Wake) -> list[tuple[Result, Ref]]:

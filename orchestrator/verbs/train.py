@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import ceil, nan
 from pathlib import Path
@@ -14,11 +14,14 @@ from orchestrator.live.goal import Goal
 from orchestrator.quorum import Need
 from orchestrator.results.finished import Finished, Pairs, Results
 from orchestrator.spec import Spec, Train
+from orchestrator.spec.exchange import choose_exchange
 from orchestrator.spec.trainer import ranks_of
 from orchestrator.strategies import SyncTraining, SyncTrainingSettings
 from orchestrator.strategies.blocks import blocks_per_epoch
 from orchestrator.strategies.training import (
     Checkpoints,
+    Collective,
+    CollectiveTraining,
     EarlyStopping,
     Lawa,
     LearningRate,
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
     from trainers import Tensors
 
 LATE = {"drop": "dropped", "interrupt": "interrupted"}
+SHOWN_WARNINGS = 3
 
 
 def _section(spec: Spec) -> Train:
@@ -45,6 +49,21 @@ def _section(spec: Spec) -> Train:
 
 
 def _strategy(spec: Spec) -> SyncTraining:
+    train, settings, path = _section(spec), _settings(spec), choose_exchange(spec).path
+    if path == "central":
+        return (OverlappedTraining if train.overlap else SyncTraining)(settings)
+    collective = Collective(
+        always=path == "collective",
+        required=train.exchange == "collective",
+        dtype=train.exchange_dtype,
+        exact=spec.exact,
+        snapshot_s=spec.times.snapshot_s,
+        min_workers=train.least_workers,
+    )
+    return CollectiveTraining(settings, collective)
+
+
+def _settings(spec: Spec) -> SyncTrainingSettings:
     train = _section(spec)
     local = None
     if train.steps_itself:
@@ -53,37 +72,35 @@ def _strategy(spec: Spec) -> SyncTraining:
     stopping, checkpoints = train.early_stopping, train.checkpoints
     best = stopping or checkpoints.best
     average = train.average
-    return (OverlappedTraining if train.overlap else SyncTraining)(
-        SyncTrainingSettings(
-            batch_size=train.batch_size,
-            drop_last=train.drop_last,
-            epochs=train.epochs,
-            optimizer=train.optimizer.settings,
-            workers=train.shared_out or train.most_workers,
-            shared=Shared(train.shared_out, train.most_results) if train.shared_out else None,
-            clip_norm=train.clip_norm,
-            model=train.built,
-            evaluate_every=train.evaluate_every.model_dump(),
-            gradient_statistics=Need.GRADIENTS in train.quorum.needs,
-            backward={"micro_batch_size": train.micro_batch_size, "precision": train.precision},
-            late=Late(train.late),
-            learning_rate=LearningRate(
-                train.learning_rate_rule,
-                None if schedule is None else {"name": schedule.name, **schedule.options},
-                "round" if schedule is None else schedule.per,
-                _on_plateau(train),
-            ),
-            local=local,
-            ema=average.ema.decay if average and average.ema else None,
-            lawa=Lawa(average.lawa.checkpoints, average.lawa.every.model_dump()) if average and average.lawa else None,
-            best=(best.metric, best.direction) if best else None,
-            stopping=EarlyStopping(stopping.patience, stopping.min_delta) if stopping else None,
-            started=train.start is not None,
-            continues=train.continues is not None,
-            trainer=_trainer(spec),
-            compression=train.compression.settings if train.compression else None,
-            checkpoints=Checkpoints(checkpoints.every.model_dump() if checkpoints.every else None, checkpoints.keep),
-        )
+    return SyncTrainingSettings(
+        batch_size=train.batch_size,
+        drop_last=train.drop_last,
+        epochs=train.epochs,
+        optimizer=train.optimizer.settings,
+        workers=train.shared_out or train.most_workers,
+        shared=Shared(train.shared_out, train.most_results) if train.shared_out else None,
+        clip_norm=train.clip_norm,
+        model=train.built,
+        evaluate_every=train.evaluate_every.model_dump(),
+        gradient_statistics=Need.GRADIENTS in train.quorum.needs,
+        backward={"micro_batch_size": train.micro_batch_size, "precision": train.precision},
+        late=Late(train.late),
+        learning_rate=LearningRate(
+            train.learning_rate_rule,
+            None if schedule is None else {"name": schedule.name, **schedule.options},
+            "round" if schedule is None else schedule.per,
+            _on_plateau(train),
+        ),
+        local=local,
+        ema=average.ema.decay if average and average.ema else None,
+        lawa=Lawa(average.lawa.checkpoints, average.lawa.every.model_dump()) if average and average.lawa else None,
+        best=(best.metric, best.direction) if best else None,
+        stopping=EarlyStopping(stopping.patience, stopping.min_delta) if stopping else None,
+        started=train.start is not None,
+        continues=train.continues is not None,
+        trainer=_trainer(spec),
+        compression=train.compression.settings if train.compression else None,
+        checkpoints=Checkpoints(checkpoints.every.model_dump() if checkpoints.every else None, checkpoints.keep),
     )
 
 
@@ -114,11 +131,14 @@ def _goal(spec: Spec) -> Goal:
 
 
 def _plan(spec: Spec, local: Local) -> Pairs:
-    samples, train = local.samples(Split.TRAIN), _section(spec)
+    samples, train, exchange = local.samples(Split.TRAIN), _section(spec), choose_exchange(spec)
     most = ceil(blocks_per_epoch(samples, train.batch_size, train.drop_last) / train.local_steps)
     fewest, slowest = ceil(most / train.most_results), ceil(most / (train.shared_out or 1))
     rounds = f"{'' if fewest == slowest else f'{fewest:,} to '}{counted(slowest, 'rounds')}"
-    return [("data", f"{counted(samples, 'samples')}: {counted(most, 'gradients')}, {rounds} an epoch")]
+    return [
+        ("data", f"{counted(samples, 'samples')}: {counted(most, 'gradients')}, {rounds} an epoch"),
+        ("exchange", f"{exchange.path}: {exchange.why}"),
+    ]
 
 
 def _describe(spec: Spec) -> Pairs:
@@ -188,6 +208,23 @@ def _checkpoints(strategy: Strategy) -> Mapping[str, Model]:
     return strategy.checkpoints
 
 
+def _warnings(strategy: Strategy) -> Sequence[str]:
+    assert isinstance(strategy, SyncTraining)
+    return strategy.state.exchange.warnings
+
+
+def _exchange(train: Train, strategy: SyncTraining) -> Pairs:
+    """Summarize a collective exchange, and its latest warnings."""
+    exchange = strategy.state.exchange
+    warnings = [("warning", warning) for warning in exchange.warnings[-SHOWN_WARNINGS:]]
+    if exchange.path != "collective":
+        return warnings
+    members = exchange.members.hosts
+    where = f"{counted(len(members), 'workers')} on {counted(len(set(members.values())), 'hosts')}"
+    took = f"all-reduce and step take {exchange.exchange_s:.3g} s"
+    return [("exchange", f"collective in {train.exchange_dtype}, at the end between {where}; {took}"), *warnings]
+
+
 def _results(finished: Finished) -> Results:
     """Which batches an elastic one had; whether it stopped early, and which version is the model, where it might; and
     whose weights it began with."""
@@ -199,7 +236,7 @@ def _results(finished: Finished) -> Results:
         _stopped(strategy),
         lineage_of_start(finished, f"run:{train.continues}" if train.continues else train.start),
     )
-    rows = [*_steps(train, strategy), *stopped.rows]
+    rows = [*_steps(train, strategy), *stopped.rows, *_exchange(train, strategy)]
     return replace(stopped, rows=rows, tags={**stopped.tags, **from_where.tags}, parents=from_where.parents)
 
 
@@ -244,4 +281,5 @@ TRAIN = Verb(
     checkpoints=_checkpoints,
     timed=True,
     resolved=start_by_id,
+    warnings=_warnings,
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -40,6 +40,10 @@ def _no_checkpoints(strategy: Strategy) -> Mapping[str, Model]:
     return {}
 
 
+def _no_warnings(strategy: Strategy) -> Sequence[str]:
+    return ()
+
+
 def _none_given(spec: Spec) -> Mapping[str, Path | Tensors]:
     return {}
 
@@ -56,6 +60,7 @@ class Verb:
     timed: whether it has rounds of one kind of work, so that its timings say who was late and what not waiting saved.
     tables: those of its results that say something before the run is done, as they would be now, by name of the file.
     resolved: the spec with what it names outside looked up, as it goes into the run's record; raises BadInput.
+    warnings: the strategy's latest warnings, oldest first.
     """
 
     strategy: Callable[[Spec], Strategy]
@@ -70,3 +75,4 @@ class Verb:
     timed: bool = False
     tables: Callable[[Spec, Strategy], Mapping[str, pa.Table]] = _no_tables
     resolved: Callable[[Spec], Spec] = _as_it_is
+    warnings: Callable[[Strategy], Sequence[str]] = _no_warnings

@@ -11,6 +11,7 @@ import torch
 from safetensors import safe_open
 
 from orchestrator.core.protocols import Values
+from orchestrator.core.records import RESIDENT, Ref, Work, resident
 from orchestrator.pools.execute import Execute
 from orchestrator.spec import Spec
 from orchestrator.spec.trainer import ranks_of
@@ -49,7 +50,7 @@ class Local:
         """Does work here, with inputs from and outputs to `values`."""
         alone = executor(values, self._context)
         if self._spec.trainer is None:
-            return as_guest()(alone)
+            return as_guest()(_with_resident_outputs(alone, values))
         spec = self._spec
         training = Training(
             spec.task,
@@ -63,7 +64,7 @@ class Local:
             spec.deterministic,
             spec.evaluation_precision,
         )
-        return as_guest()(or_gang(alone, apart(training, values)))
+        return as_guest()(_with_resident_outputs(or_gang(alone, apart(training, values)), values))
 
     @as_guest()
     def save_model(self, weights: Tensors, arguments: Mapping[str, Any], file: Path) -> None:
@@ -103,6 +104,22 @@ class Local:
     def parameters(self) -> int:
         """Of the model, as a number."""
         return self._context.model(self._spec.section.some_model()).layout.parameters
+
+
+def _with_resident_outputs(execute: Execute, values: Values) -> Execute:
+    """Store the outputs that would stay on a worker under the references that the strategy knows them by."""
+
+    def renaming(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+        outputs, metrics = execute(work)
+        if RESIDENT not in work.params:
+            return outputs, metrics
+        renamed = {name: resident(work.id, name) for name in outputs}
+        for name, ref in outputs.items():
+            values.put(renamed[name], values.get(ref))
+        values.release(outputs.values())
+        return renamed, metrics
+
+    return renaming
 
 
 def arguments_of(model: Path) -> dict[str, Any]:

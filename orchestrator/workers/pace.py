@@ -31,6 +31,10 @@ class Pace:
         self._factor, self._interrupted = factor, interrupted
         self._since_s: float | None = None  # it computes; None: no such work is under way
 
+    def start(self) -> None:
+        """Slow down what is computed from now on."""
+        self._since_s = time.perf_counter()
+
     def look(self) -> bool:
         """In place of `interrupted`."""
         if self._since_s is not None and self._factor > 1:

@@ -11,6 +11,7 @@ from socket import gethostname
 from typing import Self, TypeAlias
 
 from cluster.sessions import Door, WorkerSession
+from cluster.sessions.ledger import Given
 from cluster.shared_memory import SharedMemoryFull
 from orchestrator.core.records import (
     HOST,
@@ -96,7 +97,8 @@ def serve(argument: str) -> None:
     settings = WorkerSettings.from_json(argument)
     assert settings.training is not None, "a training worker needs to know what to train"
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the engine's to hear
-    work_for_engine(settings, prepare(settings.training, settings.role, settings.slow_factor, settings.door.secret))
+    make_execute = prepare(settings.training, settings.role, settings.slow_factor, settings.door.secret, settings)
+    work_for_engine(settings, make_execute)
 
 
 def work_for_engine(settings: WorkerSettings, make_execute: MakeExecute) -> None:
@@ -177,14 +179,18 @@ def _failed(assignment: Assignment, failure: Failure, computed_s: float = 0.0) -
     return Result(work.id, attempt, worker, {}, {}, computed_s, NOT_YET_S, failure)
 
 
-def prepare(training: Training, role: str, slow_factor: float = 1.0, secret: str = "") -> MakeExecute:
+def prepare(
+    training: Training, role: str, slow_factor: float = 1.0, secret: str = "", launched: WorkerSettings | None = None
+) -> MakeExecute:
     """All that takes long, torch's import first of all, so that a worker that joins is ready.
 
-    slow_factor: of work that is done in steps. secret: of the run, for its further hosts.
+    slow_factor: of work that is done in steps. secret: of the run, for its further hosts. launched: of a worker
+    that may become a member of the collective exchange.
     """
     from orchestrator.values.shared import SharedValues
     from orchestrator.workers.compute import executor, failure_of
     from orchestrator.workers.gang import Gang, or_gang
+    from orchestrator.workers.member import Member
     from trainers.exits import asked_to_end
 
     try:
@@ -193,18 +199,31 @@ def prepare(training: Training, role: str, slow_factor: float = 1.0, secret: str
         if asked_to_end(error):
             raise
         failure = failure_of(error)
-        return lambda session: _always(failure)
+        return lambda session: _always(failure, session)
 
     def make(session: WorkerSession) -> Execute:
         pace = Pace(slow_factor, session.interrupted)
-        alone = pace.paced(executor(SharedValues(session.folder), replace(context, interrupted=pace.look)))
+        values = SharedValues(session.folder)
+        alone = pace.paced(executor(values, replace(context, interrupted=pace.look)))
         gang = Gang(training, session.folder.path, slow_factor, session.interrupted, secret=secret)
-        return or_gang(alone, gang.execute)
+        execute = or_gang(alone, gang.execute)
+        if launched is None:
+            return execute
+        return Member(session, launched.door, context, values, execute, slow_factor, launched.extra_s).execute
 
     return make
 
 
-def _always(failure: Failure) -> Execute:
+def _always(failure: Failure, session: WorkerSession) -> Execute:
+    """Fail every work item, control work included."""
+
+    def fail_control_work(given: Given) -> None:
+        session.answer(
+            given, result_to_proto(_failed(assignment_from_proto(given.assignment, session.worker), failure))
+        )
+
+    session.on_control = fail_control_work
+
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         raise WorkFailed(failure)
 

@@ -63,6 +63,7 @@ TRAIN: Options = {
     "learning_rate_rule": ["proportional", "knee"],
     "local_steps": [2, 5],
     "outer_optimizer": [{"name": "sgd", "lr": 0.7, "momentum": 0.9, "nesterov": True}],
+    "exchange": ["collective", "central"],
     "quorum": QUORUMS,
     "compression": COMPRESSIONS,
     "average": ["ema", {"lawa": {"checkpoints": 2, "every": {"rounds": 5}}}],
@@ -196,6 +197,7 @@ ELSEWHERE = {
     *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # said of every spec here
     *("start_from", "continues", "registered_as", "sources", "base"),  # other runs, and MLflow
     *("trainer", "budget_gpu_s"),  # the caller's, and GPUs
+    "exchange_dtype",  # promises no bits
     *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP, `_started`
 }
 """Keys that have no place here."""

@@ -33,7 +33,7 @@ from trainers.kinds.prepare import Prepare
 from trainers.numbers.tensors import Tensors
 from trainers.optimizing.optimizers import set_options
 from trainers.training.backward import scales
-from trainers.training.blocks import block_of, kept
+from trainers.training.blocks import block_of
 from trainers.training.context import Context, own_room
 from trainers.training.effort import effort, operations_of
 from trainers.weights.elsewhere import here
@@ -53,8 +53,7 @@ def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     asked, training = msgspec.convert(params, Gradient), training_of(params)
     ranks = gang.ranks
     model = gang.model(asked.model, training, context, inputs["weights"])
-    order = kept(context.order(asked.epoch), asked.batch_size, asked.drop_last)
-    batch = block_of(order, asked.block, asked.batch_size)
+    batch = asked.indices(context)
     for scale in scales(asked):
         model.load(inputs["weights"])
         with chance(asked.drawing(context), ranks):
@@ -90,7 +89,7 @@ def local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
     for scale in scales(asked):
         model.load(weights)
         shards.read_memory(inputs.get("inner", {}))
-        metrics = _steps(model, asked, scale, context, ranks)
+        metrics = _steps(model, asked, scale, asked.drawing(context), ranks)
         way = room_for(model, moving(weights), context, ranks)
         shards.write(way[PARAMETERS])
         ranks.meet()

@@ -28,6 +28,7 @@ from trainers.kinds.predict import predict
 from trainers.kinds.prepare import prepare
 from trainers.kinds.range_test import range_test
 from trainers.kinds.regmean import regmean, regmean_plusplus
+from trainers.kinds.replica import do_nothing, export_replica, load_replica, step_replica
 from trainers.kinds.secure import secure_keys, secure_opening, secure_shares, secure_sum, secure_update
 from trainers.kinds.share import share
 from trainers.kinds.shared_updates import joining, parting
@@ -71,6 +72,11 @@ KINDS: Mapping[str, Kind] = {
     "share": share,
     "summarise": summarise,
     "trial": trial,
+    # The collective exchange, as one process replays it.
+    "export": export_replica,
+    "load": load_replica,
+    "step": step_replica,
+    **dict.fromkeys(("abort", "connect", "join", "measure_link", "reduce", "transfer"), do_nothing),
 }
 
 

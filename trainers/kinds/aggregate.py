@@ -14,6 +14,7 @@ from trainers.kinds.kind import Json, Outputs
 from trainers.numbers.mean import squared_distance, squared_norm, step_statistics, weighted_mean
 from trainers.numbers.tensors import Tensors
 from trainers.optimizing.schedules import Scheduled
+from trainers.optimizing.stepper import Stepper
 from trainers.training.context import Context
 from trainers.weights.averaging import moved_towards, uniform_mean
 from trainers.weights.layout import BUFFER, PARAMETERS, UNUSED, standing
@@ -41,6 +42,11 @@ class Aggregate(msgspec.Struct, frozen=True, kw_only=True):
     lawa: list[str] | None = None
     coast: bool = False
 
+    @property
+    def loss_weights(self) -> list[float]:
+        """How much each gradient counts; its samples if no gradient has any weight."""
+        return self.weights if self.weights and any(self.weights) else self.samples
+
 
 def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Inputs "weights", "optimizer", "gradient.<work id>"s; outputs the new "weights" and "optimizer".
@@ -62,8 +68,7 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     """
     asked = msgspec.convert(params, Aggregate)
     layout = context.model(asked.model).layout
-    weights_of = asked.weights if asked.weights and any(asked.weights) else asked.samples
-    counted = sorted(zip(asked.gradients, asked.samples, weights_of, strict=True))
+    counted = sorted(zip(asked.gradients, asked.samples, asked.loss_weights, strict=True))
     values = {f"gradient.{work_id}": inputs[f"gradient.{work_id}"] for work_id, _, _ in counted}
     weights = inputs["weights"]
     for what, value in {"weights": weights, **values}.items():
@@ -83,7 +88,7 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     for name in names:
         mean_of_buffer(name, [value[name] for value in gradients], samples, new[name])
     stepper = context.stepper(asked.model, asked.optimizer)
-    options = {**stepper.options, **_changed(asked, context, stepper.options["lr"])}
+    options = step_options(asked, stepper, context)
     state = stepper.step(
         new[PARAMETERS],
         mean.clone() if kept and asked.clip_norm is not None else mean,
@@ -99,12 +104,12 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     if asked.coast:
         kept["coasted"] = {**new, PARAMETERS: new[PARAMETERS].clone()}
         stepper.step(kept["coasted"][PARAMETERS], torch.zeros_like(mean), state, None, options)
-    return {"weights": new, "optimizer": state, **kept, **_average(asked, inputs, new)}, metrics
+    return {"weights": new, "optimizer": state, **kept, **average_weights(asked, inputs, new)}, metrics
 
 
-def _changed(asked: Aggregate, context: Context, lr: float) -> Mapping[str, Any]:
-    """The optimizer's options that are others in this step."""
-    changed: dict[str, Any] = {"lr": lr}
+def step_options(asked: Aggregate, stepper: Stepper, context: Context) -> Mapping[str, Any]:
+    """Return the optimizer's options for this step, after the schedule and `lr_factor`."""
+    changed = dict(stepper.options)
     if asked.scheduled is not None:
         changed.update(context.scheduled(asked.scheduled, asked.optimizer))
     if asked.lr_factor != 1:
@@ -112,7 +117,8 @@ def _changed(asked: Aggregate, context: Context, lr: float) -> Mapping[str, Any]
     return changed
 
 
-def _average(asked: Aggregate, inputs: Mapping[str, Tensors], new: Tensors) -> Mapping[str, Tensors]:
+def average_weights(asked: Aggregate, inputs: Mapping[str, Tensors], new: Tensors) -> Mapping[str, Tensors]:
+    """Return the output "average", if this step makes one."""
     if asked.lawa is not None:
         return {"average": uniform_mean([*(inputs[name] for name in asked.lawa), new])}
     if asked.ema is not None:

@@ -7,6 +7,7 @@ from math import isfinite
 from typing import Any
 
 import msgspec
+from torch import Tensor
 
 from trainers.errors import NonFinite
 from trainers.kinds.kind import Json, Outputs
@@ -33,6 +34,10 @@ class Gradient(Backward, frozen=True, kw_only=True):
         """In which this work draws."""
         return context if self.chance is None else context.for_work(self.chance)
 
+    def indices(self, context: Context) -> Tensor:
+        """Return the indices of the block's samples. Raises BlockMissing."""
+        return block_of(kept(context.order(self.epoch), self.batch_size, self.drop_last), self.block, self.batch_size)
+
 
 def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Input "weights"; output "gradient": the gradient of the mean loss, and the buffers after the forward pass.
@@ -46,9 +51,7 @@ def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     Cost: forward and backward, 0.3 ms, and 0.5 ms a million parameters.
     """
     asked = msgspec.convert(params, Gradient)
-    model = context.model(asked.model)
-    order = kept(context.order(asked.epoch), asked.batch_size, asked.drop_last)
-    indices = block_of(order, asked.block, asked.batch_size)
+    model, indices = context.model(asked.model), asked.indices(context)
     room: Tensors | None = None  # taken late: what is let go meanwhile is free by then
     for scale in scales(asked):
         model.load(inputs["weights"])

@@ -37,7 +37,7 @@ class LocalSteps(Backward, frozen=True, kw_only=True):
     """A step with each of the first `stop_after` >= 1 of these blocks of `batch_size` >= 1 samples.
 
     optimizer: the inner one. clip_norm: > 0, of each step's gradient. drop_last: see `kept`. scheduled, model: see
-    Aggregate, Init.
+    Aggregate, Init. chance: see Gradient.
     """
 
     blocks: tuple[Part, ...]
@@ -48,6 +48,11 @@ class LocalSteps(Backward, frozen=True, kw_only=True):
     clip_norm: float | None = None
     scheduled: Scheduled | None = None
     drop_last: bool = False
+    chance: int | None = None
+
+    def drawing(self, context: Context) -> Context:
+        """Return the context whose work id seeds this work's random numbers."""
+        return context if self.chance is None else context.for_work(self.chance)
 
     def batches(self, context: Context) -> Iterator[Tensor]:
         """The indices of each step's samples. Raises BlockMissing."""
@@ -128,7 +133,7 @@ def _taken(model: FlatModel, live: optim.Optimizer, asked: LocalSteps, scale: fl
     steps = samples = 0
     total = weight = 0.0
     used: set[int] = set()
-    with context.randomness():
+    with asked.drawing(context).randomness():
         for indices in asked.batches(context):
             live.zero_grad()
             try:

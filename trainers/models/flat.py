@@ -144,7 +144,10 @@ class FlatModel:
         Cost: 0.1 ms a million numbers, and 1 µs a parameter.
         """
         self._require_own()
-        differing = first_differing((row.cpu() for row in self._present()), weights[PARAMETERS])
+        rows, flat = self._present(), weights[PARAMETERS]
+        if not flat.is_cpu and torch.equal(torch.cat(rows), flat):
+            return
+        differing = first_differing((row.cpu() for row in rows), flat.cpu())
         if differing is not None:
             name = self.layout.pieces[differing].name
             raise ModelChanged(name, "was changed in the forward pass, and not by the optimizer", MAKE_A_BUFFER)
@@ -166,14 +169,10 @@ class FlatModel:
         room = room or {name: torch.empty(like.shape, dtype=like.dtype) for name, like in self.like().items()}
         if UNUSED in room:
             room[UNUSED].copy_(self._unused())
-        parts = []
-        for parameter, piece in zip(self._trained, self.layout.pieces, strict=True):
-            gradient, parameter.grad = parameter.grad, None
-            if gradient is None:
-                gradient = torch.zeros_like(parameter, requires_grad=False)
-            elif gradient.layout is not torch.strided:
-                raise ModelUnsupported(f"{piece.name} gets a sparse gradient; make its layer with sparse=False")
-            parts.append(gradient.reshape(-1))
+        parts = [
+            home.new_zeros(home.numel()) if gradient is None else gradient.reshape(-1)
+            for home, gradient in zip(self._homes, self.take_gradients(), strict=True)
+        ]
         if self._device.type == "cpu":
             torch.cat(parts, out=room[PARAMETERS])
         else:
@@ -181,6 +180,15 @@ class FlatModel:
         for name, buffer in self.buffers():
             room[name].copy_(buffer)
         return room
+
+    def take_gradients(self) -> list[Tensor | None]:
+        """Remove and return each trained parameter's `grad`. Raises ModelUnsupported: one is sparse."""
+        gradients = [parameter.grad for parameter in self._trained]
+        for parameter, gradient, piece in zip(self._trained, gradients, self.layout.pieces, strict=True):
+            parameter.grad = None
+            if gradient is not None and gradient.layout is not torch.strided:
+                raise ModelUnsupported(f"{piece.name} gets a sparse gradient; make its layer with sparse=False")
+        return gradients
 
     def buffers(self) -> Iterator[tuple[str, Tensor]]:
         """The present buffers by their names in a value, not copied.

@@ -153,7 +153,7 @@ class Stepper:
             return room
         return new_state
 
-    def effective_learning_rate(self, gradient: Tensor, memory: Tensors) -> float:
+    def effective_learning_rate(self, gradient: Tensor, memory: Tensors, start: int = 0) -> float:
         """How far the weights move along a gradient that stays the same, in units of it, per step in the long run.
 
         SGD: lr·(1 - dampening)/(1 - momentum). Optimizers that divide by the root of a mean of squared gradients (Adam
@@ -162,7 +162,7 @@ class Stepper:
         the squared gradient.
 
         Args:
-            gradient: ḡ [P], of the newest step. memory: what that returned.
+            gradient: ḡ [P] of the newest step, or its slice from `start` on. memory: what that step returned.
         Cost: 3 ms a million parameters, unless all move alike.
         """
         groups = {
@@ -177,14 +177,18 @@ class Stepper:
             return plain[0]
         pushed = total = 0.0
         for number, span in self._spans.items():
-            numbers = gradient[span.start : span.start + span.size]
+            first, last = max(span.start, start), min(span.start + span.size, start + len(gradient))
+            if first >= last:
+                continue
+            numbers = gradient[first - start : last - start]
             if number not in adaptive:
                 squared = float(numbers.double().square().sum())
                 total, pushed = total + squared, pushed + plain[number] * squared
                 continue
             lr, (_, beta), eps = (options[number][name] for name in ("lr", "betas", "eps"))
             steps, second = (memory[f"{STATE}{number}.{key}"] for key in ("step", "exp_avg_sq"))
-            for part, mean in zip(torch.split(numbers, CHUNK), torch.split(second.reshape(-1), CHUNK), strict=True):
+            second = second.reshape(-1)[first - span.start : last - span.start]
+            for part, mean in zip(torch.split(numbers, CHUNK), torch.split(second, CHUNK), strict=True):
                 root = (mean / (1 - beta ** float(steps))).sqrt_().add_(eps)
                 squares = part.double().square()
                 total += float(squares.sum())

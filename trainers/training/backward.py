@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import msgspec
@@ -47,10 +47,18 @@ def scales(how: Backward) -> Iterator[float]:
     yield 1.0
 
 
-def backward(model: FlatModel, indices: Tensor, how: Backward, scale: float, context: Context) -> Passed:
+def backward(
+    model: FlatModel,
+    indices: Tensor,
+    how: Backward,
+    scale: float,
+    context: Context,
+    before_last: Callable[[Passed, float], None] | None = None,
+) -> Passed:
     """Leaves the gradient of the mean loss over these training samples with the model's parameters.
 
-    scale: of the loss, for this time.
+    scale: of the loss, for this time. before_last: called before the last micro-batch's backward pass, if it has one,
+    with what will be returned and what the gradients will be divided by afterwards.
 
     The model is in the mode that it is in, its parameters have no gradient before, and none after if nothing in the
     samples counts. Micro-batches weigh what their losses do, so that their number changes nothing but rounding, for
@@ -61,6 +69,7 @@ def backward(model: FlatModel, indices: Tensor, how: Backward, scale: float, con
     """
     parts = split(indices, how.micro_batch_size or len(indices))
     total = weight = 0.0
+    whole = 1.0  # sum of the shares
     usual = 0.0  # weight of a sample in the first micro-batch: one for all keeps the factors near 1
     for number, part in enumerate(parts):
         if context.interrupted():
@@ -73,9 +82,10 @@ def backward(model: FlatModel, indices: Tensor, how: Backward, scale: float, con
         usual = usual or lost.weight / len(part)
         share = len(part) / len(indices) * (lost.weight / len(part) / usual)
         factor = share * scale
+        total, whole = total + lost.mean.item() * share, weight / usual / len(indices)
+        if before_last is not None and number == len(parts) - 1:
+            before_last(Passed(total / whole, weight), scale * whole)
         run_backward(lost.mean if factor == 1 else lost.mean * factor)
-        total += lost.mean.item() * share
-    whole = weight / usual / len(indices) if weight else 1.0  # sum of the shares
     if scale * whole != 1:
         for parameter in model.module.parameters():
             if parameter.grad is not None:

@@ -1,9 +1,11 @@
 """Synchronous training: the strategy, and what it is made of."""
 
+from orchestrator.strategies.training.collective import CollectiveTraining
 from orchestrator.strategies.training.overlapped import OverlappedTraining
 from orchestrator.strategies.training.plateau import OnPlateau
 from orchestrator.strategies.training.settings import (
     Checkpoints,
+    Collective,
     EarlyStopping,
     Lawa,
     LearningRate,
@@ -15,6 +17,8 @@ from orchestrator.strategies.training.sync_training import SyncTraining
 
 __all__ = [
     "Checkpoints",
+    "Collective",
+    "CollectiveTraining",
     "EarlyStopping",
     "Lawa",
     "LearningRate",

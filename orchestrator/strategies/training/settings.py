@@ -87,6 +87,27 @@ class Checkpoints:
 
 
 @dataclass(frozen=True, slots=True)
+class Collective:
+    """Settings of the collective exchange.
+
+    Attributes:
+        always: Use it from the start. Otherwise only once a worker is on another host than the engine.
+        required: End the run where it cannot work. Otherwise fall back to the central exchange.
+        dtype: Of gradients on the wire.
+        exact: Computing a step again must give the same bits.
+        snapshot_s: Between snapshots of the replica; None: chosen by their cost.
+        min_workers: Fewest members that excluding a slow host may leave.
+    """
+
+    always: bool = True
+    required: bool = True
+    dtype: Literal["int32", "bfloat16"] = "int32"
+    exact: bool = True
+    snapshot_s: float | None = None
+    min_workers: int = 1
+
+
+@dataclass(frozen=True, slots=True)
 class SyncTrainingSettings:
     """All of it.
 

@@ -14,6 +14,7 @@ from orchestrator.strategies.final_figures import FinalFigures
 from orchestrator.strategies.traffic import Traffic
 from orchestrator.strategies.training.batches import Batches
 from orchestrator.strategies.training.best import Best
+from orchestrator.strategies.training.exchange_state import Exchange
 from orchestrator.strategies.training.loss_scale import LossScale
 from orchestrator.strategies.training.plateau import Plateau
 from orchestrator.strategies.training.settings import Every, SyncTrainingSettings
@@ -25,6 +26,7 @@ class Phase(StrEnum):
     GRADIENTS = "gradients"  # workers compute gradients of the newest weights
     SENDING = "sending"  # where exchanges overlap with steps: the ways that the quorum counted travel
     AGGREGATE = "aggregate"  # the quorum is there, the optimizer steps
+    EXPORT = "export"  # collective exchange: a member uploads the newest version, which the engine needs
     JUDGEMENT = "judgement"  # the newest version is evaluated, for the next learning rate depends on it
     CHOICE = "choice"  # all is trained; the last version is evaluated, for it may be the best
     TEST = "test"  # the model is evaluated
@@ -116,6 +118,7 @@ class State(Struct):
     final: FinalFigures | None = None
     checkpoints: dict[int, Ref] = {}  # step -> weights, oldest first
     checkpointed: int = 0  # so far
+    exchange: Exchange = field(default_factory=Exchange)
 
     @property
     def current(self) -> Ref:

@@ -27,8 +27,8 @@ WORKERS_FAILED = 3  # at one block of data, then the run ends: no worker can do 
 FAILURES = 8  # of one block of data, whoever failed, then the run ends
 LOSSES = 8  # of workers that were at one block of data, then the run ends: the block may be what ends them
 LOST = (Cause.LOST_WORKER, Cause.LOST_NODE)
-NOBODYS = (Cause.PREEMPTED, Cause.CANCELLED)  # fault
-TRIES_AGAIN = (*LOST, Cause.PREEMPTED, Cause.TIMEOUT, Cause.BAD_REPLY)
+NOBODYS = (Cause.PREEMPTED, Cause.CANCELLED, Cause.SILENT)  # fault
+TRIES_AGAIN = (*LOST, Cause.PREEMPTED, Cause.TIMEOUT, Cause.BAD_REPLY, Cause.SILENT)
 
 
 class SyncTraining:
@@ -70,7 +70,8 @@ class SyncTraining:
                 case "evaluate" | "summarise":
                     rows.extend(self._evaluated(told))
                 case "aggregate":
-                    rows.extend(self._stepped(told))
+                    rows.append(self._advance(told.result.outputs, told.result.metrics))
+                    rows.extend(self._after_step())
                 case "range_test":
                     self._tested(told)
                 case _:
@@ -312,9 +313,9 @@ class SyncTraining:
             self.state.residuals[told.work.place.worker] = told.result.outputs["residual"]
             self.state.traffic.add([told.result.metrics])
 
-    def _stepped(self, told: Told) -> Sequence[Row]:
+    def _advance(self, outputs: Mapping[str, Ref], metrics: Mapping[str, float]) -> Row:
+        """Take over the result of an optimizer step."""
         state, settings = self.state, self.settings
-        outputs, metrics = told.result.outputs, told.result.metrics
         state.signals = signals_of(state, settings, metrics)
         sum_norm2 = sum(gradient.norm2 for gradient in state.gradients)
         worth = state.batches.stepped(settings.shared, len(state.gradients), sum_norm2, metrics["norm2"])
@@ -328,9 +329,12 @@ class SyncTraining:
             self._averaged(outputs["average"])
         row = Row(state.step, {**self._figures(metrics), **worth})
         state.gradients = []
+        return row
+
+    def _after_step(self) -> Sequence[Row]:
         self._publish()
         self._checkpoint()
-        return [row, *self._evaluate_or_end()]
+        return self._evaluate_or_end()
 
     def _averaged(self, average: Ref) -> None:
         state, lawa = self.state, self.settings.lawa
@@ -353,11 +357,14 @@ class SyncTraining:
             **state.traffic.figures,
         }
 
+    @property
+    def _checkpoint_due(self) -> bool:
+        state, every = self.state, self.settings.checkpoints and self.settings.checkpoints.every
+        return bool(every and state.due(every, state.checkpointed, state.step))
+
     def _checkpoint(self) -> None:
         state, checkpoints = self.state, self.settings.checkpoints
-        if checkpoints is None or checkpoints.every is None:
-            return
-        if state.due(checkpoints.every, state.checkpointed, state.step):
+        if checkpoints is not None and self._checkpoint_due:
             state.checkpointed += 1
             state.checkpoints[state.step] = state.current
             for step in list(state.checkpoints)[: -checkpoints.keep]:
@@ -368,7 +375,7 @@ class SyncTraining:
     def _evaluate_or_end(self) -> Sequence[Row]:
         """Some versions are evaluated on validation data, and the model in the end on these and on test data."""
         state, settings = self.state, self.settings
-        if self.stopped_early or state.blocks.all_used(below=state.last_block(settings.epochs)):
+        if self._training_ends:
             if settings.best is not None and not self.stopped_early and not self._known:
                 state.phase, state.asked_aside = Phase.CHOICE, True
                 self._evaluate(together=True)  # the last version may be the best
@@ -382,6 +389,17 @@ class SyncTraining:
                 if waits:
                     state.phase, state.asked_aside = Phase.JUDGEMENT, True
         return ()
+
+    @property
+    def _training_ends(self) -> bool:
+        return self.stopped_early or self.state.blocks.all_used(below=self.state.last_block(self.settings.epochs))
+
+    @property
+    def _evaluation_begins(self) -> bool:
+        """Whether `_evaluate_or_end` would start one now."""
+        state = self.state
+        due = state.due(self.settings.evaluate_every, state.evaluations, state.step)
+        return due and state.evaluation is None and state.samples["validation"] > 0
 
     @property
     def _known(self) -> bool:

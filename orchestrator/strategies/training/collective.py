@@ -1,0 +1,606 @@
+"""Synchronous training in which workers hold replicas and exchange gradients by an all-reduce.
+
+The engine sends only control work, one batch at a time, and each batch ends before the next begins:
+
+    gradient ... quorum | reduce (all members) | commit | step (all members) | gradient ...
+
+Nobody steps before every member has the mean, so a failure during `reduce` costs that attempt and nothing else. Steps
+since the last snapshot are logged. When no replica is left, as after a resume, the workers compute them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from orchestrator.core.records import (
+    CONTROL,
+    EXPORT,
+    JOIN,
+    REMOTE,
+    RESIDENT,
+    STEPS,
+    STOP_AFTER,
+    Cause,
+    Counts,
+    Failure,
+    Idle,
+    Json,
+    Place,
+    Ref,
+    Row,
+    Told,
+    Work,
+    is_resident,
+    resident,
+)
+from orchestrator.errors import RunFailed
+from orchestrator.strategies.question import Question
+from orchestrator.strategies.training import works
+from orchestrator.strategies.training.exchange_state import (
+    Answer,
+    Batch,
+    Contribution,
+    Exchange,
+    Inner,
+    LoggedStep,
+    Snapshot,
+)
+from orchestrator.strategies.training.membership import ABSENT, Membership, Requests
+from orchestrator.strategies.training.settings import Collective, Shared, SyncTrainingSettings
+from orchestrator.strategies.training.state import Phase
+from orchestrator.strategies.training.sync_training import SyncTraining
+
+TRAINING = (Phase.GRADIENTS, Phase.AGGREGATE, Phase.EXPORT, Phase.JUDGEMENT)
+BLOCKING = ("connect", "transfer", "measure_link", "reduce")
+"""Batches whose members wait for each other."""
+
+OF_BACKWARD = (Cause.USER_ERROR, Cause.NON_FINITE, Cause.OUT_OF_MEMORY, Cause.UNFIT, Cause.TIMEOUT)
+"""How `reduce` fails when the member's own backward pass did, after its gradient was counted."""
+
+FAILURES = 6
+"""Failed batches without a step between them, after which the run ends."""
+
+FIRST_TIMEOUT_S, LEAST_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
+OVERLAP_BYTES = 1 << 21  # smaller gradients are a single bucket or two
+SNAPSHOT_S, SNAPSHOT_SHARE, SNAPSHOT_STEPS = 30.0, 0.03, 2000
+SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
+
+
+class CollectiveTraining(SyncTraining):
+    """`SyncTraining` with the collective exchange. It is its base class until there is a reason to switch.
+
+    Holds: blocks of data count as used only at the commit.
+    Exact: with int32 on the wire, the bits depend on which gradients each step counts, not on who computed them.
+    """
+
+    def __init__(self, settings: SyncTrainingSettings, collective: Collective) -> None:
+        super().__init__(settings)
+        self.collective = collective
+
+    @property
+    def _exchange(self) -> Exchange:
+        return self.state.exchange
+
+    @property
+    def _membership(self) -> Membership:
+        return Membership(self._exchange, self.collective.min_workers, self._refuse)
+
+    @property
+    def _active(self) -> bool:
+        return self.state.exchange.path == "collective"
+
+    def ask(self, idle: Idle) -> Sequence[Work]:
+        state = self.state
+        if not state.exchange.path and state.phase is Phase.GRADIENTS and not state.blocks.out:
+            self._switch_if_useful(idle)
+        if not self._active or state.phase not in TRAINING:
+            return super().ask(idle)
+        self._membership.drop_absent(idle)
+        asked = [self._control(JOIN, worker, Counts.BACKGROUND) for worker in self._membership.invite(idle)]
+        asked += self._abort() if state.exchange.batch else self._next_batch()
+        return [*asked, *super().ask(idle)]
+
+    def tell(self, results: Sequence[Told]) -> Sequence[Row]:
+        exchange = self._exchange
+        if not exchange.path:
+            exchange.now_s = results[-1].result.received_s
+            return super().tell(results)
+        rows: list[Row] = []
+        others: list[Told] = []
+        for told in results:
+            work, result, _ = told
+            exchange.now_s = max(exchange.now_s, result.received_s)
+            if exchange.batch is not None and work.id in exchange.batch.out:
+                rows += self._take_answer(exchange.batch, told)
+            elif exchange.next_snapshot is not None and work.id in exchange.next_snapshot.out:
+                self._take_shard(exchange.next_snapshot, told)
+            elif work.kind == JOIN and self._active:
+                self._membership.take_join(told)
+            elif work.counts not in CONTROL:
+                others.append(_with_resident_outputs(told))
+        return [*rows, *super().tell(others)]
+
+    def may_ask(self, worker: str) -> bool:
+        return super().may_ask(worker) and (not self._active or self._membership.holds_replica(worker))
+
+    def held(self) -> Iterable[Ref]:
+        return {*super().held(), *(filter(None, self._exchange.refs()) if self.state.phase in TRAINING else ())}
+
+    # -- choosing the path ------------------------------------------------------------------------------------------
+
+    def _switch_if_useful(self, idle: Idle) -> None:
+        """Called between two rounds, when the engine has the whole training state."""
+        state, exchange = self.state, self._exchange
+        if not self.collective.always and not any(REMOTE in idle.joined[worker].labels for worker in idle.free):
+            return
+        parts = {"weights": state.weights, "optimizer": state.optimizer, "average": state.average}
+        parts |= {f"kept.{number}": ref for number, ref in enumerate(state.kept)}
+        exchange.path, exchange.snapshot = "collective", Snapshot({name: ref for name, ref in parts.items() if ref})
+        exchange.snapshot_due_s = exchange.now_s + (self.collective.snapshot_s or SNAPSHOT_S)
+        state.inner.clear()
+
+    def _refuse(self, problem: str, fix: str) -> bool:
+        """Before the first step, fall back to the central exchange or end the run. Afterwards, return False."""
+        exchange = self._exchange
+        if exchange.log or is_resident(self.state.weights) or exchange.longest_s:
+            return False
+        if self.collective.required:
+            raise RunFailed(f"train.exchange is collective, but {problem}. {fix}, or use train.exchange: central.")
+        self._membership.warn(f"using the central exchange, which is slower between hosts: {problem}. {fix}.")
+        self.state.exchange = Exchange("central", warnings=exchange.warnings)
+        self._publish()
+        return True
+
+    # -- gradients --------------------------------------------------------------------------------------------------
+
+    @property
+    def _replicas_are_current(self) -> bool:
+        exchange = self._exchange
+        return exchange.applied == len(exchange.log) and not exchange.distributing
+
+    def _now_asked(self, worker: str) -> bool:
+        if self._active and not (self._replicas_are_current and self._membership.holds_replica(worker)):
+            return False
+        return super()._now_asked(worker)
+
+    def _share_out(self, shared: Shared, free: int) -> list[Work]:
+        """Gradients stay where they are computed, so each is given to the member that will finish it first."""
+        state, exchange = self.state, self._exchange
+        if not self._active:
+            return super()._share_out(shared, free)
+        if state.blocks.out or not self._replicas_are_current or not (holders := self._membership.list_holders()):
+            return []
+        state.batches.shared_by = len(holders)
+        usual_s = min(exchange.gradient_s.values(), default=1.0)
+        each_s = {worker: max(exchange.gradient_s.get(worker, usual_s), 1e-6) for worker in holders}
+        counts, chosen = dict.fromkeys(holders, 0), list[str]()
+        for _ in range(shared.among(len(holders))):
+            chosen.append(min(holders, key=lambda worker: (counts[worker] + 1) * each_s[worker]))
+            counts[chosen[-1]] += 1
+        for worker in holders:
+            if not counts[worker]:
+                exchange.gradient_s[worker] = 0.9 * each_s[worker]  # so that it is timed again some day
+        return [self._gradient(worker, last=worker not in chosen[at + 1 :]) for at, worker in enumerate(chosen)]
+
+    def _gradient(self, worker: str, last: bool = True) -> Work:
+        state, exchange = self.state, self._exchange
+        if not self._active:
+            return super()._gradient(worker)
+        if not state.blocks.out:
+            exchange.round_started_s = exchange.now_s
+        question = self._on_next_blocks(worker)
+        params = {**question.params, "chance": state.blocks.out[state.next_id][0].first}
+        inner = exchange.inner.get(worker)
+        worthwhile = exchange.gradient_bytes >= OVERLAP_BYTES and len(exchange.members.hosts) > 1
+        overlap = worthwhile and last and worker not in state.suspects  # a suspect's failure must come before its count
+        return self._work(self._on_replica(question._replace(params=params), inner, overlap))
+
+    def _on_replica(self, question: Question, inner: Inner | None, overlap: bool = False) -> Question:
+        """Make a gradient or local steps use the worker's replica, and leave their outputs there."""
+        inputs, options = {"weights": self._exchange.weights}, {"version": self._version, "overlap": overlap}
+        if inner is not None and inner.worker in ("", question.place.worker):
+            inputs["inner"] = inner.ref
+        resident_inner = {"inner": inputs["inner"]} if is_resident(inputs.get("inner", "")) else {}
+        return question._replace(inputs=inputs, params={**question.params, RESIDENT: {**options, **resident_inner}})
+
+    @property
+    def _version(self) -> int:
+        """How many steps the current replica has taken. A worker refuses work for another version."""
+        exchange = self._exchange
+        return self.state.step - (len(exchange.log) - exchange.applied) + (self.state.phase is Phase.AGGREGATE)
+
+    def _gradient_failed(self, told: Told, failure: Failure) -> None:
+        state, exchange, worker = self.state, self._exchange, told.result.worker
+        if RESIDENT not in told.work.params or failure.cause not in (*ABSENT, Cause.BAD_REPLY):
+            super()._gradient_failed(told, failure)
+            return
+        self._membership.drop(worker, keeps_replica=failure.cause is Cause.SILENT)
+        if self.settings.shared is None or told.work.id not in state.blocks.out:
+            super()._gradient_failed(told, failure)
+            return
+        self._blame(state.blocks.out[told.work.id][0].first, told)
+        exchange.lost.append(_make_contribution(told))  # computed again, so that the step's batch stays the same
+        if len(exchange.lost) == len(state.blocks.out):
+            self._abandon_round()
+
+    def _quorum_met(self, counted: Sequence[Told]) -> None:
+        state, exchange = self.state, self._exchange
+        if not self._active:
+            super()._quorum_met(counted)
+            return
+        state.gradients = self._gradients_of(counted)
+        contributions, exchange.lost = exchange.lost, []
+        for told in counted:
+            contributions.append(_make_contribution(told))
+            self._locate(contributions[-1], told)
+        exchange.log.append(LoggedStep(sorted(contributions, key=lambda contribution: contribution.id)))
+        state.phase, state.asked_aside, exchange.quorum_met_s = Phase.AGGREGATE, True, exchange.now_s
+
+    def _locate(self, contribution: Contribution, told: Told) -> None:
+        """Note where a gradient is, unless its worker has been dropped since."""
+        exchange, (work, result, dispatched_s) = self._exchange, told
+        contribution.samples = result.metrics["samples"]
+        contribution.weight = result.metrics.get("weight", contribution.samples)
+        contribution.computed_s = result.computed_s
+        exchange.longest_s = max(exchange.longest_s, result.received_s - dispatched_s)
+        if self._membership.holds_replica(result.worker) and work.inputs["weights"] == exchange.weights:
+            contribution.worker, contribution.work_id = result.worker, work.id
+            exchange.gradient_s[result.worker] = result.computed_s
+
+    def _abandon_round(self) -> None:
+        """No gradient is left: all blocks of data go out again."""
+        for work_id in list(self.state.blocks.out):
+            self.state.blocks.give_back(work_id)
+        self.state.gradients, self._exchange.lost = [], []
+        self._publish()
+
+    # -- batches ----------------------------------------------------------------------------------------------------
+
+    def _next_batch(self) -> list[Work]:
+        """Ask for the first thing that is missing on the way to the next version of the weights."""
+        state, exchange, membership = self.state, self._exchange, self._membership
+        members = exchange.members
+        if exchange.reduced and members.hosts:
+            return self._step(exchange.log[exchange.applied])
+        exchange.reduced = False
+        self._forget_lost_gradients()
+        if not membership.list_holders():
+            if members.joining:  # they start together, and one of them may still have the replica
+                return []
+            membership.admit()
+        elif state.phase is Phase.EXPORT and self._replicas_are_current:
+            return self._export_model()
+        elif state.phase is not Phase.AGGREGATE:
+            membership.admit()
+        if not members.hosts:
+            return []
+        if not members.connected:
+            return self._start("connect", membership.request_connect())
+        if not membership.list_holders():
+            return self._load()
+        if requests := membership.request_transfer():
+            return self._start("transfer", requests)
+        if exchange.distributing:
+            exchange.distributing, state.published = False, True
+            return self._next_batch()
+        if exchange.applied < len(exchange.log):
+            step = exchange.log[exchange.applied]
+            return self._recompute(step) if not all(one.worker for one in step.contributions) else self._reduce(step)
+        shards = self._take_snapshot() if self._snapshot_is_due() else []
+        return shards + (
+            self._start("measure_link", membership.request_measurement()) if members.measurements_due else []
+        )
+
+    def _control(
+        self, kind: str, worker: str, counts: Counts, params: Mapping[str, Json] = {}, inputs: Mapping[str, Ref] = {}
+    ) -> Work:
+        exchange = self._exchange
+        timeout_s = max(LEAST_TIMEOUT_S, TIMEOUT_FACTOR * exchange.longest_s)
+        if not exchange.exchange_s or kind not in BLOCKING:
+            timeout_s = max(timeout_s, FIRST_TIMEOUT_S if kind != "connect" else FIRST_TIMEOUT_S / 10)
+        params = {**params, "version": self._version, "timeout_s": timeout_s}
+        # The member gives up first; the pool's timeout ends a process that cannot even do that.
+        return self._work(Question(kind, inputs, params, Place(worker), counts))._replace(timeout_s=2 * timeout_s)
+
+    def _start(self, kind: str, requests: Requests, inputs: Mapping[str, Ref] = {}) -> list[Work]:
+        counts = Counts.EXCHANGE if self.state.phase is Phase.AGGREGATE else Counts.BACKGROUND
+        return self._open(
+            kind, [self._control(kind, worker, counts, params, inputs) for worker, params in requests.items()]
+        )
+
+    def _open(self, kind: str, asked: list[Work]) -> list[Work]:
+        self._exchange.batch = Batch(kind, self._exchange.now_s, {work.id: work.place.worker for work in asked})
+        return asked
+
+    def _abort(self) -> list[Work]:
+        """Release the members that wait for one that has failed; gloo does not tell all of them."""
+        batch = self._exchange.batch
+        if batch is None or not batch.failed or batch.aborted or batch.kind not in BLOCKING:
+            return []
+        batch.aborted = True
+        return [self._control("abort", worker, Counts.BACKGROUND) for worker in batch.out.values()]
+
+    def _take_answer(self, batch: Batch, told: Told) -> Sequence[Row]:
+        exchange, (work, result, _) = self._exchange, told
+        del batch.out[work.id]
+        if result.failure is not None:
+            self._take_failure(batch, told, result.failure)
+        else:
+            batch.answers.append(Answer(work.id, result.worker, dict(result.metrics)))
+            self._take_success(told)
+        if batch.out or not self._active:
+            return ()
+        exchange.batch = None
+        answers = sorted(batch.answers, key=lambda answer: answer.work_id)
+        if exchange.longest_s:
+            exchange.longest_s = max(exchange.longest_s, exchange.now_s - batch.started_s)
+        if batch.kind == "step":
+            return self._take_step(answers)
+        if batch.kind == EXPORT and not batch.failed:
+            return self._after_step()
+        if batch.failed:
+            exchange.members.connected &= batch.kind not in BLOCKING
+        elif batch.kind == "connect":
+            self._membership.take_connect(answers)
+        elif batch.kind == "measure_link":
+            self._membership.take_measurement(answers)
+        elif batch.kind == "reduce":
+            self._take_mean(answers, exchange.now_s - batch.started_s)
+        return ()
+
+    def _take_success(self, told: Told) -> None:
+        state, exchange, (work, result, _) = self.state, self._exchange, told
+        if work.kind == "load":
+            exchange.weights, exchange.rest = resident(work.id, "weights"), resident(work.id, "state")
+        if work.kind == "load" or (work.kind == "transfer" and "from" in work.params):
+            exchange.members.holders[result.worker] = None
+            state.asked.pop(result.worker, None)
+            state.published = True
+        elif work.kind == EXPORT:
+            for part, ref in result.outputs.items():
+                setattr(state, part, ref)
+        elif RESIDENT in work.params:
+            step = exchange.log[exchange.applied]
+            contribution = next(one for one in step.contributions if one.work_id == work.id)
+            self._locate(contribution, told)
+            if step.params is None and all(gradient.work_id != contribution.id for gradient in state.gradients):
+                (gradient,) = self._gradients_of([_with_resident_outputs(told)])
+                state.gradients.append(replace(gradient, work_id=contribution.id))
+
+    def _take_failure(self, batch: Batch, told: Told, failure: Failure) -> None:
+        exchange, worker, first = self._exchange, told.result.worker, not batch.failed
+        batch.failed = True
+        step = exchange.log[exchange.applied] if batch.kind == "reduce" else None
+        own = [one for one in step.contributions if one.worker == worker] if step and step.params is None else []
+        if step and own and failure.cause in OF_BACKWARD:
+            step.contributions.remove(own[-1])  # only a member's last gradient is counted before it is finished
+            self._blame(self.state.blocks.give_back(own[-1].id), told)
+            if failure.cause is Cause.UNFIT:
+                self._membership.warn(f"{worker}: {failure.message}")
+            return
+        if failure.cause not in (Cause.CANCELLED, Cause.NETWORK):
+            self._membership.drop(worker, keeps_replica=failure.cause is Cause.SILENT and batch.kind != "step")
+        if failure.cause in ABSENT:
+            exchange.failures = 0
+        elif first:
+            exchange.failures += 1
+            problem = f"{batch.kind} failed {exchange.failures} times, last on {worker}: {failure.message}"
+            if exchange.failures >= FAILURES and not self._refuse(problem, "Check the network between the workers"):
+                raise RunFailed(f"the collective exchange cannot go on: {problem}", traceback=failure.traceback)
+
+    # -- one step ---------------------------------------------------------------------------------------------------
+
+    def _forget_lost_gradients(self) -> None:
+        """Leave the uncommitted step's lost gradients out, unless its batch has to stay the same."""
+        log = self._exchange.log
+        if not log or log[-1].params is not None:
+            return
+        if self.settings.shared is None:
+            log[-1].contributions = [one for one in log[-1].contributions if one.worker]
+        if not log[-1].contributions:
+            log.pop()
+            self._abandon_round()
+
+    def _recompute(self, step: LoggedStep) -> list[Work]:
+        """Give the gradients that nobody holds to members, each to its first worker where possible."""
+        exchange, members = self._exchange, list(self._exchange.members.hosts)
+        missing = [one for one in step.contributions if not one.worker]
+        if any(one.has_inner and one.owner not in exchange.inner for one in missing):
+            return self._load()  # an inner optimizer's state was lost on the way: begin again
+        asked: list[Work] = []
+        load = dict.fromkeys(members, 0)
+        for one in sorted(missing, key=lambda one: one.owner not in load):
+            inner = exchange.inner[one.owner] if one.has_inner else None
+            own = one.owner if one.owner in load and self.settings.shared is None else ""
+            worker = (inner.worker if inner else "") or own or min(load, key=load.__getitem__)
+            load[worker] += 1
+            question = Question(one.kind, {}, one.params, Place(worker), Counts.ASIDE)
+            asked.append(self._work(self._on_replica(question, inner)))
+            one.work_id = asked[-1].id
+        return self._open("recompute", asked)
+
+    def _reduce(self, step: LoggedStep) -> list[Work]:
+        common = {
+            "samples": [one.samples for one in step.contributions],
+            "weights": [one.weight for one in step.contributions],
+            "dtype": self.collective.dtype,
+        }
+        own: dict[str, list[Json]] = {worker: [] for worker in self._exchange.members.hosts}
+        for position, one in enumerate(step.contributions):
+            own[one.worker].append([position, one.work_id])
+        return self._start("reduce", {worker: {**common, "own": gradients} for worker, gradients in own.items()})
+
+    def _take_mean(self, answers: Sequence[Answer], took_s: float) -> None:
+        """Every member has the mean: commit the step, unless it is one that is being computed again."""
+        state, exchange, settings = self.state, self._exchange, self.settings
+        step, exchange.reduced = exchange.log[exchange.applied], True
+        if step.params is not None:
+            return
+        metrics = {name: value for answer in answers for name, value in answer.metrics.items()}
+        gradients = {gradient.work_id: gradient for gradient in state.gradients}
+        state.gradients = [gradients[one.id] for one in step.contributions]
+        for position, gradient in enumerate(state.gradients):
+            gradient.norm2 = metrics.get(f"norm2.{position}", gradient.norm2)
+        state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
+        step.params = dict(works.aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params)
+        step.params["keep"] = settings.lawa.checkpoints - 1 if settings.lawa else 0
+        exchange.gradient_bytes = metrics.get("gradient_bytes", 0.0)
+        exchange.backward_s = [value for name, value in metrics.items() if name.startswith("backward_s.")]
+        self._membership.watch_links(took_s)
+
+    def _step(self, step: LoggedStep) -> list[Work]:
+        exchange, members = self._exchange, self._exchange.members.hosts
+        assert step.params is not None
+        exchange.reduced = False
+        inputs = {"weights": exchange.weights, "state": exchange.rest}
+        inputs |= {f"gradient.{at}": resident(one.work_id, "gradient") for at, one in enumerate(step.contributions)}
+        keep: dict[str, list[Ref]] = {worker: [] for worker in members}
+        for inner in self._inner_after(step).values():
+            keep.get(inner.worker, []).append(inner.ref)
+        requests = {
+            worker: {**step.params, "rank": rank, "size": len(members), "inner": keep[worker]}
+            for rank, worker in enumerate(members)
+        }
+        return self._start("step", requests, inputs)
+
+    def _inner_after(self, step: LoggedStep) -> dict[str, Inner]:
+        inner = dict(self._exchange.inner)
+        for one in step.contributions if self.settings.local else ():
+            inner[one.owner] = Inner(resident(one.work_id, "inner"), one.worker)
+            if not one.worker:
+                del inner[one.owner]
+        return inner
+
+    def _take_step(self, answers: Sequence[Answer]) -> Sequence[Row]:
+        state, exchange = self.state, self._exchange
+        step = exchange.log[exchange.applied]
+        if not answers:
+            exchange.members.holders.clear()
+            return ()
+        first = self._membership.check_replicas(answers)
+        exchange.weights, exchange.rest = resident(first.work_id, "weights"), resident(first.work_id, "state")
+        exchange.inner, exchange.applied, exchange.failures = self._inner_after(step), exchange.applied + 1, 0
+        for one in step.contributions:
+            one.worker = ""
+        earlier, step.checksum = step.checksum, first.metrics["checksum"]
+        if earlier is not None:
+            if earlier != step.checksum and self.collective.exact:
+                self._membership.warn("steps that were computed again gave other weights than the first time")
+            state.published = True
+            return ()
+        outputs = dict.fromkeys(("weights", "optimizer", "mean"), exchange.weights)
+        if step.params and {"ema", "lawa"} & step.params.keys():
+            outputs["average"] = exchange.weights
+        row = self._advance(outputs, _combine_statistics(first, answers))
+        self._time_round(step)
+        return [row, *self._after_step()]
+
+    def _time_round(self, step: LoggedStep) -> None:
+        """Tell the quorum what follows an answer that is given when backward begins."""
+        exchange = self._exchange
+        tail_s, exchange.round_s = exchange.now_s - exchange.quorum_met_s, exchange.now_s - exchange.round_started_s
+        held_up = exchange.exchange_s and tail_s < 1.5 * max(exchange.backward_s, default=0.0)
+        exchange.exchange_s = min(exchange.exchange_s, tail_s) if held_up else tail_s
+        if exchange.backward_s:
+            forward_s = sum(one.computed_s for one in step.contributions) / len(step.contributions)
+            ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)
+            self.state.signals |= {"remaining_ratio": ratio, "exchange_s": exchange.exchange_s}
+
+    # -- values for the engine --------------------------------------------------------------------------------------
+
+    def _after_step(self) -> Sequence[Row]:
+        if self._active and self._parts_to_export():
+            self.state.phase = Phase.EXPORT
+            return ()
+        return super()._after_step()
+
+    def _parts_to_export(self) -> list[str]:
+        """Return the resident parts that a checkpoint, an evaluation or the end of training needs now."""
+        state = self.state
+        model = ["average" if state.average else "weights"] if self._checkpoint_due or self._evaluation_begins else []
+        parts = ["weights", "optimizer", "average"] if self._training_ends else model
+        return [part for part in parts if is_resident(getattr(state, part))]
+
+    def _export_model(self) -> list[Work]:
+        exchange = self._exchange
+        worker = self._membership.list_holders()[0]
+        inputs = {"weights": exchange.weights, "state": exchange.rest}
+        return self._start(EXPORT, {worker: {"parts": self._parts_to_export()}}, inputs)
+
+    def _load(self) -> list[Work]:
+        """Send the snapshot to one member, from which the others get it, and go through the log from its start."""
+        exchange = self._exchange
+        exchange.members.holders.clear()
+        exchange.applied, exchange.distributing, exchange.next_snapshot = 0, True, None
+        exchange.inner = {owner: Inner(ref) for owner, ref in exchange.snapshot.inner.items()}
+        for step in exchange.log:
+            for one in step.contributions:
+                one.worker = ""
+        return self._start("load", {next(iter(exchange.members.hosts)): {}}, exchange.snapshot.inputs)
+
+    def _snapshot_is_due(self) -> bool:
+        exchange = self._exchange
+        long_log = self.collective.snapshot_s is None and len(exchange.log) >= SNAPSHOT_STEPS
+        due = bool(exchange.log) and (long_log or exchange.now_s >= exchange.snapshot_due_s)
+        return due and exchange.next_snapshot is None
+
+    def _take_snapshot(self) -> list[Work]:
+        """Each member copies its shard and uploads it while training goes on."""
+        exchange, members = self._exchange, self._exchange.members.hosts
+        frozen = {"weights": exchange.snapshot.inputs["weights"]} if self.settings.started else {}
+        stored = {owner: inner.ref for owner, inner in exchange.inner.items() if not inner.worker}
+        snapshot = exchange.next_snapshot = Snapshot(frozen, stored, steps=len(exchange.log), started_s=exchange.now_s)
+        asked = []
+        for rank, worker in enumerate(members):
+            inner = {f"inner.{owner}": one.ref for owner, one in exchange.inner.items() if one.worker == worker}
+            inputs = {"weights": exchange.weights, "state": exchange.rest, **inner}
+            params: dict[str, Any] = {"shard": [rank, len(members)], "inner": inner}
+            asked.append(self._control(EXPORT, worker, Counts.BACKGROUND, params, inputs))
+            snapshot.out[asked[-1].id] = rank
+        return asked
+
+    def _take_shard(self, snapshot: Snapshot, told: Told) -> None:
+        exchange, outputs = self._exchange, dict(told.result.outputs)
+        rank = snapshot.out.pop(told.work.id)
+        if told.result.failure is None:
+            snapshot.inputs[f"shard.{rank}"] = outputs.pop("shard")
+            snapshot.inner |= {name.removeprefix("inner."): ref for name, ref in outputs.items()}
+            if snapshot.out:
+                return
+            exchange.snapshot, exchange.applied = snapshot, exchange.applied - snapshot.steps
+            del exchange.log[: snapshot.steps]
+        took_s, exchange.next_snapshot = exchange.now_s - snapshot.started_s, None
+        interval_s = self.collective.snapshot_s or max(SNAPSHOT_S, took_s / SNAPSHOT_SHARE)
+        exchange.snapshot_due_s = exchange.now_s + (interval_s if told.result.failure is None else took_s)
+
+
+def _make_contribution(told: Told) -> Contribution:
+    work, result, _ = told
+    params = {name: value for name, value in work.params.items() if name != RESIDENT}
+    if STOP_AFTER in params and STEPS in result.metrics:
+        params[STOP_AFTER] = int(result.metrics[STEPS])
+    return Contribution(work.id, result.worker, work.kind, params, "inner" in work.inputs)
+
+
+def _with_resident_outputs(told: Told) -> Told:
+    """Name the outputs that stayed on the worker, which its result does not list."""
+    work, result, _ = told
+    if RESIDENT not in work.params or result.failure is not None:
+        return told
+    names = ("gradient", "inner") if STOP_AFTER in work.params else ("gradient",)
+    return told._replace(result=result._replace(outputs={name: resident(work.id, name) for name in names}))
+
+
+def _combine_statistics(first: Answer, answers: Sequence[Answer]) -> dict[str, float]:
+    """Return the metrics of a step, of which each member has computed the quorum's statistics on one slice."""
+    metrics = {name: value for name, value in first.metrics.items() if name not in SUMMED}
+    slices = [answer.metrics for answer in answers]
+    if (total := sum(part.get("slice_norm2", 0.0) for part in slices)) > 0:
+        pushed = sum(part["slice_norm2"] * part["effective_learning_rate"] for part in slices)
+        metrics["effective_learning_rate"] = pushed / total
+    if len(slices) == first.metrics["members"] and all(SUMMED[0] in part for part in slices):
+        metrics |= {name: sum(part[name] for part in slices) for name in SUMMED}
+    return metrics

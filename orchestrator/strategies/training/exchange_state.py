@@ -1,0 +1,132 @@
+"""The state of the collective exchange between two wakes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import Struct, field
+
+from orchestrator.core.records import NONE, Ref, resident
+
+
+class Answer(Struct):
+    """A successful result within a batch."""
+
+    work_id: int
+    worker: str
+    metrics: dict[str, float]
+
+
+class Batch(Struct):
+    """Work items of one kind that were given out together. The next batch waits until all of them have ended."""
+
+    kind: str
+    started_s: float
+    out: dict[int, str] = {}  # work id -> worker
+    answers: list[Answer] = []
+    failed: bool = False
+    aborted: bool = False  # those who are still at it were told to stop
+
+
+class Members(Struct):
+    """Who takes part in the exchange."""
+
+    hosts: dict[str, str] = {}  # member -> its host, in order of rank
+    holders: dict[str, None] = {}  # workers whose replica is current; one that fell silent may still be among them
+    joining: dict[str, str] = {}  # worker -> host; asked to join, not answered yet
+    waiting: dict[str, str] = {}  # worker -> host; answered, to be admitted
+    excluded: dict[str, float] = {}  # worker -> when it may try again
+    machine: dict[str, float] = {}  # the first member's; later ones must be alike
+    machine_of: str = ""
+    mismatches: dict[str, int] = {}  # worker -> steps in a row after which its checksum was wrong
+    generation: int = 0  # of the process group
+    connected: bool = False
+    measurements_due: int = 0  # of the links between hosts
+    link_rates: dict[str, float] = {}  # host -> best bytes per second from the host before it in the ring
+
+
+class Contribution(Struct):
+    """A counted gradient and how to compute it again.
+
+    Attributes:
+        id: Of the work item that was counted; orders the gradients of a step.
+        owner: The worker that computed it first. With local steps, whose inner optimizer it used.
+        worker: Who holds it now, as the output of `work_id`; "" if nobody does.
+    """
+
+    id: int
+    owner: str
+    kind: str
+    params: dict[str, Any]
+    has_inner: bool
+    samples: float = 0.0
+    weight: float = 0.0
+    computed_s: float = 0.0
+    worker: str = ""
+    work_id: int = 0
+
+
+class LoggedStep(Struct):
+    """A step since the last snapshot. `params` are those of the optimizer step; None until it is committed."""
+
+    contributions: list[Contribution]
+    params: dict[str, Any] | None = None
+    checksum: float | None = None
+
+
+class Inner(Struct):
+    """An inner optimizer's state, and the worker it is resident on; "" if the engine has it."""
+
+    ref: Ref
+    worker: str = ""
+
+
+class Snapshot(Struct):
+    """What a replica can be loaded from. While it is being taken, `steps` says how much of the log it replaces."""
+
+    inputs: dict[str, Ref] = {}
+    inner: dict[str, Ref] = {}  # by owner
+    out: dict[int, int] = {}  # work id -> number of its shard
+    steps: int = 0
+    started_s: float = 0.0
+
+
+class Exchange(Struct):
+    """The current replica is `snapshot` plus the first `applied` steps of `log`."""
+
+    path: str = ""  # "collective", "central" after a fallback, or "" while `auto` has had no reason to switch
+    members: Members = field(default_factory=Members)
+    batch: Batch | None = None
+    snapshot: Snapshot = field(default_factory=Snapshot)
+    next_snapshot: Snapshot | None = None
+    snapshot_due_s: float = 0.0
+    log: list[LoggedStep] = []
+    applied: int = 0
+    weights: Ref = NONE  # the two resident values that stand for the replica
+    rest: Ref = NONE
+    inner: dict[str, Inner] = {}  # by owner
+    distributing: bool = False  # the replica was loaded, and not all members have it yet
+    reduced: bool = False  # all members hold the mean of the next step
+    lost: list[Contribution] = []  # shared-out gradients of the open round whose workers were lost
+    failures: int = 0  # failed batches since the last step, lost workers apart
+    now_s: float = 0.0
+    longest_s: float = 0.0  # of any batch or gradient
+    gradient_s: dict[str, float] = {}  # by member, of its latest gradient
+    gradient_bytes: float = 0.0
+    reduce_s: list[float] = []  # of the latest steps
+    round_started_s: float = 0.0
+    quorum_met_s: float = 0.0
+    round_s: float = 0.0
+    exchange_s: float = 0.0  # from the quorum to the new weights, when no backward pass holds it up
+    backward_s: list[float] = []  # what the counted workers of this step still computed after they had answered
+    warnings: list[str] = []
+
+    def refs(self) -> Iterator[Ref]:
+        """All values that may still be used."""
+        yield from (self.weights, self.rest, *(inner.ref for inner in self.inner.values()))
+        for snapshot in filter(None, (self.snapshot, self.next_snapshot)):
+            yield from (*snapshot.inputs.values(), *snapshot.inner.values())
+        for contribution in self.log[self.applied].contributions if self.applied < len(self.log) else ():
+            if contribution.worker:
+                yield from (resident(contribution.work_id, "gradient"), resident(contribution.work_id, "inner"))

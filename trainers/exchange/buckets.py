@@ -1,0 +1,69 @@
+"""Buckets: the parts in which a gradient is exchanged, in the order in which backward produces them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from trainers.exchange.fixed_point import BLOCK
+
+SMALLEST, LARGEST = 1 << 18, 1 << 23
+"""Elements of a full bucket."""
+
+BUCKETS = 16
+"""Between those limits a model is cut into about this many."""
+
+
+class Segment(NamedTuple):
+    """`size` elements of one parameter, and their offsets in the parameter, the flat vector and the bucket."""
+
+    parameter: int
+    size: int
+    in_parameter: int
+    in_flat: int
+    in_bucket: int
+
+
+class Bucket(NamedTuple):
+    """Segments, each padded with zeros to whole blocks."""
+
+    segments: Sequence[Segment]
+    blocks: int
+
+    def pack(self, gradients: Sequence[Tensor | None], dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Copy its part of the one-dimensional gradients into a new tensor [blocks, BLOCK]. None counts as zeros."""
+        packed = torch.zeros(self.blocks * BLOCK, dtype=dtype, device=device)
+        for parameter, size, in_parameter, _, in_bucket in self.segments:
+            if (gradient := gradients[parameter]) is not None:
+                packed[in_bucket : in_bucket + size] = gradient[in_parameter : in_parameter + size]
+        return packed.view(-1, BLOCK)
+
+    def unpack(self, packed: Tensor, flat: Tensor) -> None:
+        """Copy a packed tensor to its places in the flat vector."""
+        for _, size, _, in_flat, in_bucket in self.segments:
+            flat[in_flat : in_flat + size] = packed.view(-1)[in_bucket : in_bucket + size]
+
+
+@lru_cache(maxsize=1)
+def plan_buckets(sizes: tuple[int, ...]) -> Sequence[Bucket]:
+    """Divide parameters of these sizes into buckets, the last parameter first."""
+    start = sum(sizes)
+    capacity = min(max(start // BUCKETS, SMALLEST), LARGEST) // BLOCK * BLOCK
+    buckets: list[Bucket] = []
+    segments: list[Segment] = []
+    filled = 0
+    for parameter, size in reversed(list(enumerate(sizes))):
+        start -= size
+        pieces = -(-size // capacity)
+        length = -(-size // max(pieces, 1) // BLOCK) * BLOCK or BLOCK
+        for offset in range(0, size, length):
+            segments.append(Segment(parameter, min(length, size - offset), offset, start + offset, filled))
+            filled += -(-segments[-1].size // BLOCK) * BLOCK
+            if 2 * filled >= capacity:
+                buckets.append(Bucket(segments, filled // BLOCK))
+                segments, filled = [], 0
+    return [*buckets, Bucket(segments, filled // BLOCK)] if segments else buckets

@@ -1,0 +1,52 @@
+"""Gradients as block-scaled integers, whose sum does not depend on the order of addition.
+
+For each block of 256 elements, with 2^e above the largest magnitude in any gradient and shares that add up to 1:
+
+    q_i  = round(g_i * share_i * 2^(30 - e))    as int32, so the sum cannot overflow
+    mean = sum(q_i) / 2^(30 - e)
+
+Blocks restart with each parameter. Float64 models use int64 and 2^62. Ring, tree, bucket size and membership change no
+bit, so one process can replay the sum.
+
+Source: Sapio et al. 2021, SwitchML, arXiv:1903.06701, sums gradients as integers under shared exponents.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+BLOCK = 256
+
+
+class Format(NamedTuple):
+    """A floating-point dtype and the integers it is summed in. `exponent` is the dtype of biased exponents."""
+
+    floating: torch.dtype
+    integer: torch.dtype
+    exponent: torch.dtype
+    mantissa_bits: int
+    bias: int
+
+    def find_exponents(self, blocks: Tensor) -> Tensor:
+        """Return the biased exponent of the largest magnitude in each block: [blocks, BLOCK] -> [blocks]."""
+        return (blocks.abs().amax(1).view(self.integer) >> self.mantissa_bits).to(self.exponent)
+
+    def make_scales(self, exponents: Tensor) -> Tensor:
+        """Return 2^(30 - e) for each block, [blocks, 1]. Built from bits, because `pow` need not be exact."""
+        magnitude_bits = 8 * self.integer.itemsize - 2
+        biased = 2 * self.bias - 1 + magnitude_bits - exponents.to(self.integer).clamp(min=magnitude_bits)
+        return (biased << self.mantissa_bits).view(self.floating)[:, None]
+
+    def quantize(self, blocks: Tensor, scales: Tensor, share: float) -> Tensor:
+        """Return one gradient's term of the sum. Overwrites `blocks`."""
+        return blocks.mul_(scales * share).round_().to(self.integer)
+
+
+def choose_format(dtype: torch.dtype) -> Format:
+    """Return the format for parameters of this dtype. 16-bit ones are summed as float32."""
+    if dtype is torch.float64:
+        return Format(torch.float64, torch.int64, torch.int32, 52, 1023)
+    return Format(torch.float32, torch.int32, torch.uint8, 23, 127)

@@ -1,0 +1,104 @@
+"""How the members of a group find each other, through the engine, and check that they can reach each other."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from threading import Condition
+
+from torch._C._distributed_c10d import Store  # as in torch.distributed, which hides it from mypy
+
+from trainers.errors import ExchangeAborted
+
+CONNECT_S = 3.0
+"""A peer that accepts no TCP connection within this time is unreachable."""
+
+
+class Mailbox:
+    """The keys that members have set, by generation. Opening a generation ends all waits of earlier ones."""
+
+    def __init__(self) -> None:
+        self._values: dict[tuple[int, str], bytes] = {}
+        self._oldest = 0
+        self._changed = Condition()
+
+    def deliver(self, key: str, value: bytes) -> None:
+        """Store a value. `key` is "<generation>/<name>"."""
+        generation, _, name = key.partition("/")
+        with self._changed:
+            self._values[int(generation), name] = value
+            self._changed.notify_all()
+
+    def discard_before(self, generation: int) -> None:
+        with self._changed:
+            self._oldest = max(self._oldest, generation)
+            self._values = {key: value for key, value in self._values.items() if key[0] >= self._oldest}
+            self._changed.notify_all()
+
+    def has(self, generation: int, name: str) -> bool:
+        return (generation, name) in self._values
+
+    def get(self, generation: int, name: str) -> bytes:
+        """Wait for a value. Raises ExchangeAborted when its generation is discarded."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.has(generation, name) or generation < self._oldest)
+            if not self.has(generation, name):
+                raise ExchangeAborted("the rendezvous was given up")
+            return self._values[generation, name]
+
+
+class RelayedStore(Store):
+    """A store without a server: each key is sent to all members. Unlike TCPStore it opens no port.
+
+    Args:
+        mailbox: Where this member's keys arrive.
+        generation: Of the group.
+        broadcast: Sends a key and its value to the mailboxes of all members, this one included.
+    """
+
+    def __init__(self, mailbox: Mailbox, generation: int, broadcast: Callable[[str, bytes], None]) -> None:
+        super().__init__()
+        self._mailbox, self._generation, self._broadcast = mailbox, generation, broadcast
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._broadcast(f"{self._generation}/{key}", value.encode() if isinstance(value, str) else bytes(value))
+
+    def get(self, key: str) -> bytes:
+        return self._mailbox.get(self._generation, key)
+
+    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
+        for key in keys:
+            self.get(key)
+
+    def check(self, keys: Sequence[str]) -> bool:
+        return all(self._mailbox.has(self._generation, key) for key in keys)
+
+
+def find_unreachable(store: RelayedStore, rank: int, size: int, address: str) -> list[tuple[int, int]]:
+    """Try a TCP connection from every member to every other. All members call this and get the same answer.
+
+    Gloo and NCCL would only time out, without saying who is cut off.
+
+    Returns:
+        (from rank, to rank) of each connection that failed.
+    Raises:
+        ExchangeAborted: The rendezvous was given up.
+    """
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.create_server((address, 0), family=family, backlog=size) as listener, ThreadPoolExecutor(32) as pool:
+        store.set(f"port/{rank}", f"{address} {listener.getsockname()[1]}")
+        peers = [store.get(f"port/{peer}").decode() for peer in range(size)]
+        failed = [peer for peer, accepted in enumerate(pool.map(_accepts, peers)) if not accepted]
+        store.set(f"unreachable/{rank}", " ".join(map(str, failed)))
+        return [(peer, int(other)) for peer in range(size) for other in store.get(f"unreachable/{peer}").split()]
+
+
+def _accepts(listener: str) -> bool:
+    address, port = listener.split()
+    try:
+        socket.create_connection((address, int(port)), CONNECT_S).close()
+    except OSError:
+        return False
+    return True

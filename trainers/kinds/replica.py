@@ -1,0 +1,205 @@
+"""A replica of the weights and the optimizer state, and the operations of the collective exchange on it.
+
+A worker steps its replica in place. The kinds at the end do the same work as pure functions of values, for replay and
+for pools that compute in one process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Self
+
+import msgspec
+import torch
+from torch import Tensor
+
+from trainers.exchange.gradient import LocalGradient
+from trainers.exchange.group import Group
+from trainers.exchange.mean import Mean, average
+from trainers.kinds.aggregate import Aggregate, average_weights, step_options
+from trainers.kinds.kind import Json, Outputs
+from trainers.numbers.mean import CHUNK
+from trainers.numbers.tensors import Tensors
+from trainers.training.context import Context
+from trainers.weights.layout import PARAMETERS, moving, others_frozen
+
+WEIGHTS, STATE = "resident_weights", "resident_state"
+"""The outputs that stand for a replica: its weights, and its other parts."""
+
+SHARD = "shard."
+CHECKSUM_BITS = 52  # a metric is a float64
+
+
+class Step(Aggregate, frozen=True, kw_only=True):
+    """The parameters of `Aggregate`, and for the member of rank `rank` of `size`.
+
+    keep: how many versions of the weights the next LAWA average needs, if this step makes one.
+    """
+
+    rank: int = 0
+    size: int = 1
+    keep: int = 0
+
+
+class Replica:
+    """The training state that every member holds.
+
+    Attributes:
+        parts: "weights", "optimizer" and, with weight averaging, "average" and "kept.<n>".
+    """
+
+    def __init__(self, parts: Mapping[str, Tensors]) -> None:
+        self.parts = {"optimizer": {}, **parts}
+        self._previous: dict[str, Tensor] = {}  # this member's slice of the last mean gradient and the last update
+        self._previous_slice = slice(0)
+
+    @classmethod
+    def load(cls, inputs: Mapping[str, Tensors], device: torch.device) -> Self:
+        """Copy a replica to a device: from its parts, or from the inputs "shard.<n>" and, for frozen parameters
+        that are not those of `Task.model`, any "weights"."""
+        shards = [inputs[f"{SHARD}{number}"] for number in range(sum(name.startswith(SHARD) for name in inputs))]
+        tensors = _join_names({"weights": others_frozen(inputs.get("weights", {}))} if shards else inputs)
+        for name in shards[0] if shards else ():
+            pieces = [shard[name] for shard in shards if name in shard]
+            tensors[name] = torch.cat(pieces) if len(pieces) > 1 else pieces[0]
+        return cls.from_tensors({name: _copy_to(device, name, tensor) for name, tensor in tensors.items()})
+
+    @classmethod
+    def from_tensors(cls, tensors: Tensors) -> Self:
+        """The inverse of `tensors`; takes them over without a copy."""
+        parts: dict[str, dict[str, Tensor]] = {}
+        for key, tensor in tensors.items():
+            part, _, name = key.partition("/")
+            parts.setdefault(part, {})[name] = tensor
+        return cls(parts)
+
+    @property
+    def weights(self) -> Tensors:
+        return self.parts["weights"]
+
+    def tensors(self) -> Tensors:
+        """Return all parts as one value, not copied."""
+        return _join_names(self.parts)
+
+    def shard(self, number: int, count: int) -> Tensors:
+        """Return one of `count` shards of a snapshot, not copied. Frozen parameters are left out."""
+        whole = {key: tensor for key, tensor in self.tensors().items() if not key.startswith("weights/frozen.")}
+        return {
+            key: tensor.tensor_split(count)[number] if tensor.dim() else tensor
+            for key, tensor in whole.items()
+            if tensor.dim() or number == 0
+        }
+
+    def checksum(self) -> float:
+        """Return the sum of the weights' bit patterns, which a flipped bit changes. Cost: 0.4 ms a million."""
+        total = 0
+        for tensor in moving(self.weights).values():
+            data = tensor.reshape(-1).view(torch.uint8)
+            aligned = 0 if data.storage_offset() % 8 else len(data) // 8 * 8
+            total += int(data[:aligned].view(torch.int64).sum()) if aligned else 0
+            total += int.from_bytes(data[aligned:].cpu().numpy().tobytes(), "little")
+        return float(total % 2**64 % (2**CHECKSUM_BITS - 1))
+
+    def step(self, mean: Mean, asked: Step, context: Context) -> dict[str, float]:
+        """Clip the mean gradient and take one optimizer step, in place. Overwrites `mean`.
+
+        Returns:
+            The metrics of the kind "aggregate", and `checksum`. With `keep_mean`, each member computes the quorum's
+            statistics on its own slice: the sums add up over the members, and `slice_norm2` weighs
+            `effective_learning_rate`.
+        Exact: The same update as the kind "aggregate" takes along the same mean.
+        """
+        flat, stepper = self.weights[PARAMETERS], context.stepper(asked.model, asked.optimizer)
+        metrics = {"norm2": _dot(mean.gradient, mean.gradient)}
+        mine = slice(len(flat) * asked.rank // asked.size, len(flat) * (asked.rank + 1) // asked.size)
+        if asked.keep_mean:
+            metrics |= self._compare_with_previous(mean.gradient[mine], mine)
+            self._previous, self._previous_slice = (
+                {"mean": mean.gradient[mine].clone(), "update": flat[mine].clone()},
+                mine,
+            )
+        options, state = step_options(asked, stepper, context), self.parts["optimizer"]
+        in_place = {name: tensor if tensor.dim() else tensor.clone() for name, tensor in state.items()}
+        state = stepper.step(flat, mean.gradient, state, asked.clip_norm, options, in_place, mean.unused)
+        weights = {**self.weights, **{name: buffer.to(flat.device) for name, buffer in mean.buffers.items()}}
+        self.parts |= {"weights": weights, "optimizer": state, **average_weights(asked, self.parts, weights)}
+        if asked.lawa is not None:
+            versions = [*map(self.parts.pop, asked.lawa), {name: tensor.clone() for name, tensor in weights.items()}]
+            self.parts |= {f"kept.{number}": kept for number, kept in enumerate(versions[-asked.keep :])}
+        if asked.keep_mean:
+            torch.sub(flat[mine], self._previous["update"], out=self._previous["update"])
+            rate = stepper.effective_learning_rate(self._previous["mean"], state, mine.start)
+            metrics["effective_learning_rate"] = rate
+        return metrics | {"learning_rate": float(options["lr"]), "checksum": self.checksum(), "members": asked.size}
+
+    def _compare_with_previous(self, mean: Tensor, mine: slice) -> dict[str, float]:
+        metrics = {"slice_norm2": _dot(mean, mean)}
+        if self._previous and mine == self._previous_slice:
+            change, update = self._previous["mean"].sub_(mean), self._previous["update"]
+            metrics["change_norm2"] = _dot(change, change)
+            metrics |= {"step_norm2": _dot(update, update), "step_dot_gradient": _dot(update, mean)}
+        self._previous = {}
+        return metrics
+
+
+def _join_names(parts: Mapping[str, Tensors]) -> dict[str, Tensor]:
+    return {f"{part}/{name}": tensor for part, tensors in parts.items() for name, tensor in tensors.items()}
+
+
+def _copy_to(device: torch.device, key: str, tensor: Tensor) -> Tensor:
+    """Optimizers keep their step counts on the CPU, and the model has its own copy of frozen parameters."""
+    on_cpu = key.partition("/")[2].startswith("frozen") or (key.startswith("optimizer/") and not tensor.dim())
+    return tensor.to("cpu" if on_cpu else device, copy=True)
+
+
+def _dot(one: Tensor, other: Tensor) -> float:
+    """On the tensors' device, with one synchronization. Partial sums are at least float32."""
+    dtype = torch.promote_types(one.dtype, torch.float32)
+    chunk = CHUNK if one.is_cpu else CHUNK << 7
+    pairs = zip(one.split(chunk), other.split(chunk), strict=True)
+    return float(torch.stack([torch.dot(left.to(dtype), right.to(dtype)) for left, right in pairs]).double().sum())
+
+
+def export(replica: Replica, params: Mapping[str, Json]) -> dict[str, Tensors]:
+    """Return the outputs that `params` ask for, not copied: "parts" by name, or a "shard" [number, count]."""
+    if "shard" in params:
+        return {"shard": replica.shard(*msgspec.convert(params["shard"], tuple[int, int]))}
+    return {name: replica.parts[name] for name in msgspec.convert(params["parts"], list[str])}
+
+
+def _as_outputs(replica: Replica) -> Mapping[str, Tensors]:
+    others = {name: part for name, part in replica.parts.items() if name != "weights"}
+    return {WEIGHTS: replica.weights, STATE: _join_names(others)}
+
+
+def _from_inputs(inputs: Mapping[str, Tensors]) -> Replica:
+    tensors = {**_join_names({"weights": inputs["weights"]}), **inputs["state"]}
+    return Replica.from_tensors({name: tensor.clone() for name, tensor in tensors.items()})
+
+
+def load_replica(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Make a replica; see `Replica.load`."""
+    return _as_outputs(Replica.load(inputs, torch.device("cpu"))), {}
+
+
+def step_replica(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Average the inputs "gradient.<position>" as an all-reduce does, and step the replica "weights" and "state"."""
+    asked, replica = msgspec.convert(params, Step), _from_inputs(inputs)
+    layout = context.model(asked.model).layout
+    own = {position: LocalGradient(len(layout.pieces)) for position in range(len(asked.samples))}
+    for position, gradient in own.items():
+        gradient.finish_from(layout, inputs[f"gradient.{position}"])
+    mean = average(layout, replica.weights, own, asked.loss_weights, asked.samples, Group(torch.device("cpu")))
+    metrics = replica.step(mean, asked, context)
+    return _as_outputs(replica), metrics
+
+
+def export_replica(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Turn parts of the replica "weights" and "state" into ordinary values, and the inputs "inner.<n>" too."""
+    inner = {name: value for name, value in inputs.items() if name.startswith("inner.")}
+    return {**export(_from_inputs(inputs), params), **inner}, {}
+
+
+def do_nothing(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Stand in for the work by which members connect and move tensors: in one process there is none to do."""
+    return {}, {}

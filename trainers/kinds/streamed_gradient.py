@@ -1,0 +1,95 @@
+"""The kind "gradient" for the collective exchange: it stays on the device and is handed over during backward."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from time import perf_counter
+
+import torch
+from torch import Tensor
+
+from trainers.errors import Interrupted, ModelChanged, OverlapUnsafe
+from trainers.exchange.gradient import LocalGradient
+from trainers.kinds.gradient import Gradient, fits, require_finite, scaled, weighed
+from trainers.numbers.mean import squared_norm
+from trainers.numbers.tensors import Tensors
+from trainers.training.backward import Passed, backward, scales
+from trainers.training.context import Context
+
+
+def stream_gradient(
+    asked: Gradient,
+    weights: Tensors,
+    context: Context,
+    gradient: LocalGradient,
+    announce: Callable[[Mapping[str, float]], None] | None = None,
+    between_parameters: Callable[[], object] = lambda: None,
+) -> dict[str, float]:
+    """Compute the gradient of one block of data into `gradient`.
+
+    Args:
+        asked: The parameters of the kind "gradient".
+        weights: The replica's weights. They are stepped in place only after `gradient.dropped` is set.
+        context: The work item's context.
+        gradient: Receives the result.
+        announce: Called with the loss and the sample count when the last backward pass begins. From then on each
+            parameter's gradient is published as soon as it is final. None, or float16, whose pass may have to be
+            repeated at a smaller loss scale: everything is published at the end.
+        between_parameters: Called before each such publication.
+    Returns:
+        The metrics of the kind "gradient".
+    Raises:
+        OverlapUnsafe: A published gradient changed afterwards. Otherwise as the kind "gradient".
+    Exact: The same bits as the kind "gradient".
+    """
+    model, indices = context.model(asked.model), asked.indices(context)
+    published: dict[int, tuple[Tensor, int]] = {}  # each tensor, and the version that it will have in the end
+    announced_s = 0.0
+
+    def publish(number: int, divisor: float, parameter: Tensor) -> None:
+        between_parameters()
+        if gradient.dropped:
+            raise Interrupted(0, 1)
+        if number not in published and (tensor := parameter.grad) is not None:
+            published[number] = tensor, tensor._version + (divisor != 1)
+            gradient.publish(number, tensor if divisor == 1 else tensor / divisor)
+
+    def before_last(passed: Passed, divisor: float) -> None:
+        nonlocal announced_s
+        metrics = {"loss": passed.loss, "norm2": 0.0, **weighed(len(indices), passed.weight)}
+        if announce is None or asked.precision == "float16" or not torch.tensor(passed.loss).isfinite():
+            return
+        for number, parameter in model.trained.items():
+            hooks.callback(parameter.register_post_accumulate_grad_hook(partial(publish, number, divisor)).remove)
+        announce(metrics)
+        announced_s = perf_counter()
+
+    for scale in scales(asked):
+        model.load(weights)
+        with asked.drawing(context).randomness(), ExitStack() as hooks:
+            passed = backward(model, indices, asked, scale, context, before_last)
+        try:
+            model.require_unchanged(weights)
+        except ModelChanged:
+            if not gradient.dropped:
+                raise
+        buffers, tensors = {name: buffer.clone() for name, buffer in model.buffers()}, model.take_gradients()
+        norm2 = _squared_norm([tensor for tensor in tensors if tensor is not None])
+        metrics = {"loss": passed.loss, "norm2": norm2, **weighed(len(indices), passed.weight)}
+        if fits(metrics):
+            break
+    require_finite(metrics, asked.epoch, asked.block)
+    for number, (tensor, version) in published.items():
+        if tensors[number] is not tensor or tensor._version != version:
+            raise OverlapUnsafe(model.layout.pieces[number].name)
+    gradient.metrics = {"norm2": norm2, **({"backward_s": perf_counter() - announced_s} if announced_s else {})}
+    gradient.finish(tensors, buffers)
+    return metrics | scaled(asked, scale)
+
+
+def _squared_norm(tensors: list[Tensor]) -> float:
+    if not tensors or tensors[0].is_cpu:
+        return sum(squared_norm(tensor.reshape(-1)) for tensor in tensors)
+    return float(torch.stack(torch._foreach_norm(tensors, 2, dtype=torch.float64)).square().sum())
