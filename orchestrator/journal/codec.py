@@ -27,9 +27,17 @@ _EVENTS: tuple[tuple[type[Event], msgspec.msgpack.Decoder[Any]], ...] = (
     (Joined, msgspec.msgpack.Decoder(Joined)),
     (Left, msgspec.msgpack.Decoder(Left)),
 )
+
+
+class _StoredWake(msgspec.Struct, array_like=True, gc=False):
+    now_s: _Number
+    events: list[tuple[int, msgspec.Raw]]
+    decisions: str = ""  # which the first release did not record
+
+
 _WAKE_TAG = 0
 _RECORDS: tuple[tuple[type[Record], msgspec.msgpack.Decoder[Any]], ...] = (
-    (Wake, msgspec.msgpack.Decoder(tuple[_Number, list[tuple[int, msgspec.Raw]], str])),
+    (Wake, msgspec.msgpack.Decoder(_StoredWake)),
     (Started, msgspec.msgpack.Decoder(Started)),
     (Snapshot, msgspec.msgpack.Decoder(Snapshot)),
     (Resumed, msgspec.msgpack.Decoder(Resumed)),
@@ -67,8 +75,7 @@ def decode(data: bytes | memoryview) -> Record:
     kind, decoder = _member(_RECORDS, tag)
     fields = decoder.decode(body)
     if tag == _WAKE_TAG:
-        now_s, events, decisions = fields
-        return Wake(now_s, tuple([_decode_event(*event) for event in events]), decisions)
+        return Wake(fields.now_s, tuple([_decode_event(*event) for event in fields.events]), fields.decisions)
     return kind._make(fields)
 
 

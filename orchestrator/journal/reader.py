@@ -13,7 +13,7 @@ import msgspec
 from orchestrator.errors import JournalDamaged
 from orchestrator.journal.codec import decode
 from orchestrator.journal.records import Record, Started
-from orchestrator.journal.segment import LONGEST_HEADER_BYTES, Header, SegmentReader, decode_header
+from orchestrator.journal.segment import FIRST_RELEASE, LONGEST_HEADER_BYTES, Header, SegmentReader, decode_header
 from orchestrator.storage.durable import open_file, read_file
 
 _SEGMENT = re.compile(r"segment-(\d{6,})\.log(?:\.gz)?")
@@ -95,6 +95,10 @@ class JournalReader:
         """Of the journal, as in `Header`; b"": nothing was written yet."""
         numbers = segment_numbers(self._folder)
         return self.header(numbers[0]).birth if numbers else b""
+
+    def is_of_first_release(self) -> bool:
+        """Return whether release 06598dc wrote the journal. Its records can be read, but not fed to this core."""
+        return self.birth() == FIRST_RELEASE
 
     def segment(self, number: int) -> SegmentReader:
         """One segment, compressed or not: its header is checked, its frames are when they are iterated."""

@@ -23,9 +23,13 @@ from orchestrator.errors import JournalDamaged
 _MAGIC = b"ripieno\0"
 _FORMAT = 2
 _HEAD = struct.Struct("<8sH8sQQH")
+_HEAD_1 = struct.Struct("<8sHQQH")
 _CRC = struct.Struct("<I")
 _SEALED = struct.Struct("<II")
 _FRAME = struct.Struct("<III")
+
+FIRST_RELEASE = b"format 1"
+"""Stands for the birth in format 1, which has none. Only the first release (06598dc) wrote that format."""
 
 LONGEST_HEADER_BYTES = _HEAD.size + 0xFFFF + _CRC.size
 
@@ -64,18 +68,23 @@ def decode_header(file: Path, data: bytes) -> tuple[Header, int, int]:
     Raises:
         JournalDamaged: not a segment, one of a newer format, or a bad checksum.
     """
-    if data[: len(_MAGIC)] != _MAGIC[: len(data)] or len(data) < _HEAD.size + _CRC.size:
+    head = _HEAD_1 if data.startswith(_MAGIC + b"\1\0") else _HEAD
+    if data[: len(_MAGIC)] != _MAGIC[: len(data)] or len(data) < head.size + _CRC.size:
         raise JournalDamaged(str(file), 0, "this is not a segment of a Ripieno journal")
-    _, version, birth, fence, position, run_bytes = _HEAD.unpack_from(data)
-    if version != _FORMAT:
+    _, version, *born, fence, position, run_bytes = head.unpack_from(data)
+    if version not in (1, _FORMAT):
         raise JournalDamaged(
             str(file), len(_MAGIC), f"the segment has format {version}, this version of Ripieno reads {_FORMAT}"
         )
-    end = _HEAD.size + run_bytes
+    end = head.size + run_bytes
     seal = crc32(data[:end])
     if data[end : end + _CRC.size] != _CRC.pack(seal):
         raise JournalDamaged(str(file), 0, "the segment's header fails its checksum")
-    return Header(data[_HEAD.size : end].decode(), birth, fence, position), end + _CRC.size, seal
+    return (
+        Header(data[head.size : end].decode(), born[0] if born else FIRST_RELEASE, fence, position),
+        end + _CRC.size,
+        seal,
+    )
 
 
 class SegmentReader:

@@ -110,6 +110,16 @@ class Snapshots:
         A snapshot that is not as it was written is reported as a warning and passed over. The beginning always comes;
         whether the journal still reaches back to it shows when it is read (JournalDamaged).
         """
+        for since, record, content in self.read(journal):
+            if content["format"] == _FORMAT:
+                yield Point(since, record.wakes, content["state"], record.code, content["checksums"])
+            else:
+                file = self._folder / record.file
+                _log.warning("snapshot_passed_over", file=str(file), reason=f"it has format {content['format']}")
+        yield BEGINNING
+
+    def read(self, journal: Journal | JournalReader) -> Iterator[tuple[int, Snapshot, Any]]:
+        """Yield each intact snapshot of any format, newest first: where the journal goes on, its record, its JSON."""
         for wakes, file in reversed(self._files()):
             recorded = _recorded(journal, wakes, file.name)
             if not recorded:
@@ -123,13 +133,7 @@ class Snapshots:
             if found is None:
                 _log.warning("snapshot_passed_over", file=str(file), reason="it fails its checksum")
                 continue
-            content = json.loads(data)
-            if content["format"] != _FORMAT:
-                _log.warning("snapshot_passed_over", file=str(file), reason=f"it has format {content['format']}")
-                continue
-            since, record = found
-            yield Point(since, wakes, content["state"], record.code, content["checksums"])
-        yield BEGINNING
+            yield *found, json.loads(data)
 
     def needed_since(self) -> int:
         """The journal's records before this position may be forgotten: every snapshot that is kept comes after them."""

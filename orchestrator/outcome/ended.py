@@ -55,7 +55,8 @@ def require_as_left(files: RunFolder, file: Path) -> None:
         raise NotAsLeft(files.run, str(file), f"cannot be held against the run's journal ({damaged.reason})") from None
     if ended is None:
         raise NotAsLeft(files.run, str(file), "cannot be relied on: the run's journal has no end")
-    if not _is(file, ended.models.get(name, "")):
+    unrecorded = JournalReader(files.journal, files.run).is_of_first_release()
+    if not unrecorded and not _is(file, ended.models.get(name, "")):
         raise NotAsLeft(files.run, str(file), "is not the file that the run left, by its SHA-256")
 
 

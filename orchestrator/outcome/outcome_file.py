@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from hashlib import sha256
-from math import isfinite
+from math import isfinite, nan
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from orchestrator.errors import JournalDamaged
+from orchestrator.journal.reader import JournalReader
 from orchestrator.journal.records import Ended
 from orchestrator.outcome.ended import end_of, mark_of
 from orchestrator.outcome.outcome import Outcome
@@ -50,6 +51,8 @@ def outcome_at(folder: Path, ended: Ended | None) -> Outcome | None:
     files = RunFolder(folder)
     try:
         content = json.loads(read_file(files.outcome))
+        if SEAL not in content and JournalReader(files.journal, files.run).is_of_first_release():
+            return _read_unsealed(content, folder, ended)
         seal = content.pop(SEAL)
         figures = {name: float(figure) for name, figure in content["metrics"].items()}
         outcome = msgspec.convert(content | {"metrics": figures}, Outcome, dec_hook=_path)
@@ -60,10 +63,27 @@ def outcome_at(folder: Path, ended: Ended | None) -> Outcome | None:
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
     if seal == _seal(content, mark_of(files, ended)):
-        return replace(outcome, folder=folder)
+        return _relocate(outcome, folder)
     if isinstance(seal, dict) and seal.get("content") == _seal(content, "")["content"]:
         _require_end(files, outcome)
     return None
+
+
+def _read_unsealed(content: dict[str, Any], folder: Path, ended: Ended | None) -> Outcome | None:
+    """Read an outcome of the first release, which wrote no seal, and null for a number that is not finite."""
+    metrics = {name: nan if value is None else value for name, value in content["metrics"].items()}
+    saved = content["time_saved"] and {"workers": len(content["workers"]), "unfinished": 0, **content["time_saved"]}
+    outcome = msgspec.convert(content | {"metrics": metrics, "time_saved": saved}, Outcome, dec_hook=_path)
+    is_current = outcome.outcome == (ended.outcome if ended else "interrupted")
+    return _relocate(outcome, folder) if is_current else None
+
+
+def _relocate(outcome: Outcome, folder: Path) -> Outcome:
+    """Point the outcome's paths to where its state folder is now. The model of a chain is in a stage's folder."""
+    model, state = outcome.model_file, outcome.folder.parent
+    if model is not None and model.is_relative_to(state):
+        model = folder.absolute().parent / model.relative_to(state)
+    return replace(outcome, folder=folder, model_file=model)
 
 
 def _require_end(files: RunFolder, outcome: Outcome) -> None:

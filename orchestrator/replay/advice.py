@@ -10,7 +10,7 @@ from orchestrator.errors import RunFailed
 from orchestrator.outcome.advice import advice
 from orchestrator.outcome.spent import Spent, Use
 from orchestrator.outcome.summary import Summary
-from orchestrator.replay.recorded_run import read_run
+from orchestrator.replay.recorded_run import read_replayable
 from orchestrator.replay.replay import actions_of
 from orchestrator.storage.folder import RunFolder
 from orchestrator.verbs.core_of import core_of
@@ -26,7 +26,7 @@ class Advised(NamedTuple):
 
 def advised(folder: Path) -> Advised:
     """Of a run as far as it is. Raises as `explain.decisions`, and costs the same."""
-    run, spent, summary = read_run(folder), Spent(), Summary()
+    run, spent, summary = read_replayable(folder), Spent(), Summary()
     try:
         for wake, actions in actions_of(core_of(run.spec), run.journal.records(), run.started.code):
             spent.seen(wake, actions)

@@ -15,7 +15,7 @@ from orchestrator.errors import BadInput
 from orchestrator.journal.file import FileJournal
 from orchestrator.journal.records import Ended, Record, Started
 from orchestrator.outcome.outcome_file import load_outcome, save_outcome
-from orchestrator.replay.recorded_run import RecordedRun, read_run
+from orchestrator.replay.recorded_run import RecordedRun, read_replayable
 from orchestrator.replay.stages import runs_of
 from orchestrator.storage.folder import RunFolder
 from orchestrator.storage.uris import printable, printable_spec
@@ -52,7 +52,7 @@ def write_bundle(folder: Path, to: Path, logs: Iterable[Path] = ()) -> Sequence[
     with TemporaryDirectory() as aside:
         top = Path(aside)
         for part in dict.fromkeys([folder, *runs_of(folder)]):
-            run = read_run(part)
+            run = read_replayable(part)
             _copy_run(run, RunFolder(top / part.name))
             _copy_code(run.started, top / CODE)
         for log in logs:

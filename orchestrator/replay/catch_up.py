@@ -50,7 +50,7 @@ def catch_up(folder: Path) -> TrackingReport:
 
 def _sent(run: RecordedRun) -> TrackingReport:
     files, journal, started, spec = run
-    faithful = _faithful(spec, journal.records())
+    faithful = not journal.is_of_first_release() and _faithful(spec, journal.records())
     tracker = Tracker.catch_up(started, files.path, destination_of(spec, files, started), WRITER_PATIENCE_S)
     if faithful:
         Comparison(core_of(spec), [tracker]).run(journal.records())

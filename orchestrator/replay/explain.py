@@ -7,7 +7,7 @@ from pathlib import Path
 
 from orchestrator.core.records import Closed, Decided
 from orchestrator.errors import RunFailed
-from orchestrator.replay.recorded_run import read_run
+from orchestrator.replay.recorded_run import read_replayable
 from orchestrator.replay.replay import actions_of
 from orchestrator.verbs.core_of import core_of
 
@@ -17,7 +17,7 @@ def decisions(folder: Path) -> Iterator[Decided | Closed]:
 
     Raises JournalDamaged, DecidesOtherwise. Cost: 30 µs a result, and each decision over again.
     """
-    run = read_run(folder)
+    run = read_replayable(folder)
     try:
         for _, actions in actions_of(core_of(run.spec), run.journal.records(), run.started.code):
             yield from actions.decided

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from orchestrator.core.protocols import Observer
-from orchestrator.core.records import Wake
+from orchestrator.core.records import Actions, Result, Row, Wake
 from orchestrator.errors import RunFailed
 from orchestrator.journal.records import Ended, Record, Resumed
 from orchestrator.replay.recorded_run import RecordedRun
@@ -28,6 +28,7 @@ class Follower(Generic[T]):
 
     A wake at which the run failed does not last once somebody goes on with it, see `replay.lasting`: then all is read
     anew without it, and `observer` is another one.
+    The journal of the first release cannot be fed to this core: `observer` sees its wakes and their training losses.
     Raises JournalDamaged; DecidesOtherwise, from `read_on`.
     """
 
@@ -36,6 +37,7 @@ class Follower(Generic[T]):
 
     def __init__(self, run: RecordedRun, observe: Callable[[], T]) -> None:
         self._run, self._observe = run, observe
+        self._replays = not run.journal.is_of_first_release()
         self._undone = set[int]()  # positions of wakes
         self._begin()
 
@@ -60,7 +62,7 @@ class Follower(Generic[T]):
 
     def tables(self) -> Mapping[str, pa.Table]:
         """What its results say so far; see `Verb`."""
-        return verb_of(self._run.spec).tables(self._run.spec, self._core.strategy)
+        return verb_of(self._run.spec).tables(self._run.spec, self._core.strategy) if self._replays else {}
 
     def _begin(self) -> None:
         self._core, self.observer = core_of(self._run.spec), self._observe()
@@ -81,4 +83,12 @@ class Follower(Generic[T]):
 
     def _see(self, wake: Wake) -> None:
         with suppress(RunFailed):  # as the run did; whoever goes on with it does without this wake
-            self.observer.seen(wake, handled(self._core, wake, self._code))
+            actions = handled(self._core, wake, self._code) if self._replays else _read_losses(wake)
+            self.observer.seen(wake, actions)
+
+
+def _read_losses(wake: Wake) -> Actions:
+    """Return a row for the loss of each gradient or client update that arrived, whether or not it was counted."""
+    results = (event for event in wake.events if isinstance(event, Result))
+    trained = (result for result in results if not {"gradient", "update"}.isdisjoint(result.outputs))
+    return Actions(rows=[Row(0, {"loss": result.metrics["loss"]}) for result in trained])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +13,8 @@ from orchestrator.journal.records import Started
 from orchestrator.spec import Spec
 from orchestrator.spec.stored import NewerBehavior, parse_stored
 from orchestrator.storage.folder import RunFolder
+
+LIBRARIES = re.compile(r"/lib(64)?/python3[.\d]*(\.zip|/lib-dynload)?$|/(site|dist)-packages(/|$)")
 
 
 class RecordedRun(NamedTuple):
@@ -44,8 +47,27 @@ def read_run(folder: Path) -> RecordedRun:
     except ValueError as error:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"its spec is not one that this version reads: {reason}") from None
+    if journal.is_of_first_release():  # which recorded no working directory, and all of its environment's sys.path
+        own = tuple(path for path in started.paths if not LIBRARIES.search(path))
+        started = started._replace(folder=str(Path.cwd()), paths=own)
     began, *paths = (str(files.path / path) for path in (started.folder, *started.paths))
     return RecordedRun(files, journal, started._replace(folder=began, paths=tuple(paths)), spec)
+
+
+def read_replayable(folder: Path) -> RecordedRun:
+    """Open a run whose journal is to be fed to the core.
+
+    Raises:
+        OtherRelease: The first release wrote it. See also `read_run`.
+    """
+    run = read_run(folder)
+    if run.journal.is_of_first_release():
+        raise OtherRelease(
+            run.files.run,
+            "it was written by release 06598dc, whose decisions this release cannot replay. Use that release for "
+            "this command; list, show, report, export, resume and `start: run:NAME` work here",
+        )
+    return run
 
 
 def require_folders(files: RunFolder) -> None:

@@ -14,7 +14,7 @@ from orchestrator.models.streamed import digest_of, plan_of
 from orchestrator.outcome.outcome import Replayed
 from orchestrator.outcome.outcome_file import load_outcome
 from orchestrator.replay.other_data import changed_splits
-from orchestrator.replay.recorded_run import read_run, require_folders
+from orchestrator.replay.recorded_run import read_replayable, require_folders
 from orchestrator.replay.replay import Comparison, vouched
 from orchestrator.replay.stages import runs_of
 from orchestrator.spec import Spec
@@ -41,7 +41,7 @@ def replay(folder: Path) -> Replayed:
     Raises JournalDamaged; its start may have been forgotten (`keep_journal: since_snapshot`), or its end lost.
     Cost: the counted gradients and the steps, one after another.
     """
-    files, journal, started, spec = read_run(folder)
+    files, journal, started, spec = read_replayable(folder)
     hash_as(started.hash_seed)
     require_folders(files)
     load_outcome(files.path)  # which knows of an end that the journal has lost

@@ -9,13 +9,15 @@ from pathlib import Path
 from typing import Protocol, TypeAlias
 
 from orchestrator.core.protocols import Observer
-from orchestrator.gate.room import room_for
+from orchestrator.gate import check
+from orchestrator.gate.room import no_room, room_for
 from orchestrator.outcome.outcome import Outcome
 from orchestrator.outcome.outcome_file import load_outcome
-from orchestrator.replay.recorded_run import RecordedRun
+from orchestrator.replay.recorded_run import RecordedRun, read_run
 from orchestrator.running import lifecycle
 from orchestrator.running.begun import has_begun
 from orchestrator.running.chain import resume_chain, run_chain
+from orchestrator.running.first_release import name_successor, plan_remainder
 from orchestrator.running.heart import beating
 from orchestrator.running.stop import Never, Stop
 from orchestrator.spec import Spec
@@ -54,6 +56,8 @@ def go_on(run: RecordedRun, ahead: HeadStart, *, watch: Watch = unwatched) -> Ou
     Room for it is looked for once more, since the cluster may be another. May begin this process's command anew; see
     `hash_as`. Raises as `lifecycle.resume`; NoPlace.
     """
+    if run.journal.is_of_first_release():
+        return _continue_first_release(run, ahead, watch)
     hash_as(run.started.hash_seed)
     folder, before = run.files.path, load_outcome(run.files.path)
     if before is None or before.outcome != "done":
@@ -63,6 +67,19 @@ def go_on(run: RecordedRun, ahead: HeadStart, *, watch: Watch = unwatched) -> Ou
     if run.spec.then:
         return resume_chain(folder, run.spec.resources, do=engine.do, zygote=ahead.zygote)
     return engine.resume(run.spec, folder)
+
+
+def _continue_first_release(run: RecordedRun, ahead: HeadStart, watch: Watch) -> Outcome:
+    """Do what is left of a run of release 06598dc as a new run, or resume that new run if it has begun."""
+    outcome = load_outcome(run.files.path)
+    if outcome is not None and outcome.outcome == "done":
+        return outcome
+    successor = RunFolder(run.files.path.with_name(name_successor(run.files.run)))
+    if has_begun(successor):
+        begun = read_run(successor.path)
+        spec = begun.spec.model_copy(update={"resources": run.spec.resources})
+        return go_on(begun._replace(spec=spec), ahead, watch=watch)
+    return begin(check(plan_remainder(run), (), no_room(ahead)), ahead, name=successor.run, watch=watch)
 
 
 @dataclass(frozen=True, slots=True)

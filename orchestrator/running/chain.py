@@ -12,7 +12,7 @@ from orchestrator.journal.file import FileJournal
 from orchestrator.journal.records import Ended, Started
 from orchestrator.outcome.outcome import Outcome
 from orchestrator.outcome.outcome_file import load_outcome, save_outcome
-from orchestrator.replay.recorded_run import read_run
+from orchestrator.replay.recorded_run import read_replayable
 from orchestrator.replay.stages import stage_names
 from orchestrator.running.begun import begun_or_gone
 from orchestrator.running.record import begin_folder, done_as, end_journal, model_files_of, started_of
@@ -65,7 +65,7 @@ def resume_chain(
     Raises:
         JournalHeld: another engine is at it.
     """
-    files, _, started, _ = read_run(folder)
+    files, _, started, _ = read_replayable(folder)
     load_outcome(files.path)  # what speaks against going on is said before anything is written
     with begun_or_gone(files), closing(FileJournal(files.journal, files.run)) as journal:
         *_, last = journal.records()

@@ -20,7 +20,7 @@ from orchestrator.outcome.outcome import Outcome
 from orchestrator.outcome.outcome_file import load_outcome
 from orchestrator.outcome.summary import Summary
 from orchestrator.pools.remote import RemotePool
-from orchestrator.replay.recorded_run import read_run, require_folders
+from orchestrator.replay.recorded_run import read_replayable, require_folders
 from orchestrator.replay.summarise import summarise
 from orchestrator.replay.time_saved import time_saved
 from orchestrator.running.begun import begun_or_gone
@@ -111,7 +111,7 @@ def resume(
     Raises:
         JournalHeld: another engine is at it. JournalDamaged: neither a good snapshot nor a whole journal is left.
     """
-    files = read_run(folder).files
+    files = read_replayable(folder).files
     require_folders(files)  # what speaks against going on is said before anything is written
     load_outcome(files.path)
     with begun_or_gone(files), closing(FileJournal(files.journal, files.run)) as journal:

@@ -9,7 +9,7 @@ from orchestrator.core.records import Actions, Wake
 from orchestrator.errors import RunFailed
 from orchestrator.outcome.timings import Timings
 from orchestrator.pools.latency import Latency, Model, Trace
-from orchestrator.replay.recorded_run import read_run
+from orchestrator.replay.recorded_run import read_replayable
 from orchestrator.replay.replay import actions_of
 from orchestrator.simulation.observed import Step, Watch
 from orchestrator.simulation.options import CannotSimulate
@@ -55,7 +55,7 @@ def recorded(folder: Path, spec: Spec) -> Recorded:
 
     Raises CannotSimulate; JournalDamaged; DecidesOtherwise. Cost: that of replaying its decisions.
     """
-    run = read_run(folder)
+    run = read_replayable(folder)
     found = Recorded(run.files.run, run.spec, Timings(), Watch())
     _require_alike(found, spec)
     try:

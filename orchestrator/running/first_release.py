@@ -1,0 +1,139 @@
+"""Continue an interrupted run of the first release (06598dc) as a new run.
+
+This core cannot be fed that release's journals, so the new run does the remaining epochs or rounds from the weights of
+the last snapshot, with a fresh optimizer. A search or merge has no single set of weights, and restarts. A chain keeps
+the stages that are done.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import structlog
+import torch
+from safetensors.torch import save_model
+
+from orchestrator.core.records import Ref
+from orchestrator.errors import OtherRelease, ValueMissing
+from orchestrator.journal.snapshots import Snapshots
+from orchestrator.outcome.outcome_file import load_outcome
+from orchestrator.replay.recorded_run import RecordedRun, read_run
+from orchestrator.replay.stages import stage_names
+from orchestrator.running.begun import has_begun
+from orchestrator.spec import Spec
+from orchestrator.spec.models import BEHAVIOR
+from orchestrator.spec.stages import continued
+from orchestrator.storage.files import Storage
+from orchestrator.storage.folder import RunFolder
+from orchestrator.storage.places import place_of
+from orchestrator.storage.private import private_files
+from orchestrator.values.persisted import Persisted
+from orchestrator.workers.imports import import_from
+from orchestrator.workers.local import ARGUMENTS, TASK, arguments_of
+from trainers import Tensors, build_model, decode, load_task
+
+WEIGHTS = "last-snapshot.safetensors"
+"""The new run's `start`: the only file that is added to the old run's folder."""
+
+_log = structlog.get_logger()
+
+
+def name_successor(run: str) -> str:
+    """Return the name of the run that continues this one."""
+    return f"{run}-continued"
+
+
+def plan_remainder(run: RecordedRun) -> Spec:
+    """Return the spec of what an interrupted run or chain still has to do.
+
+    Raises:
+        OtherRelease: The run has snapshots, but none whose weights can be read and fit the task's model.
+    """
+    import_from(*run.started.paths)
+    spec = _plan_chain(run) if run.spec.then else _plan_run(run)
+    return spec.model_copy(
+        update={"state": str(run.files.state), "resources": run.spec.resources, "behavior": BEHAVIOR}
+    )
+
+
+def _plan_chain(run: RecordedRun) -> Spec:
+    stages = [RunFolder(run.files.state / name) for name in stage_names(run.spec, run.files.run)]
+    number = next((number for number, stage in enumerate(stages) if not _is_done(stage)), len(stages) - 1)
+    if has_begun(stages[number]):
+        spec = _plan_run(read_run(stages[number].path))
+    elif number:
+        before = stages[number - 1]
+        spec = continued(run.spec, number, before.run, arguments_of(before.model))
+    else:
+        spec = run.spec
+    later = [stage.model_copy(update={"task": stage.task or run.spec.task}) for stage in run.spec.then[number:]]
+    return spec.model_copy(update={"then": later})
+
+
+def _is_done(stage: RunFolder) -> bool:
+    outcome = load_outcome(stage.path)
+    return outcome is not None and outcome.outcome == "done"
+
+
+def _plan_run(run: RecordedRun) -> Spec:
+    spec, file, problem = run.spec, run.files.path / WEIGHTS, ""
+    for weights, remaining in _list_snapshots(run):
+        try:
+            _save_weights(run, _read_value(run, weights))
+        except ValueMissing as missing:
+            problem = str(missing)
+            _log.warning("snapshot_passed_over", run=run.files.run, reason=problem)
+            continue
+        lost = "optimizer state, schedules and averages restart"
+        _log.warning("continued_as_new_run", run=run.files.run, start=str(file), **remaining, so=lost)
+        return spec.model_copy(update={spec.verb: spec.section.model_copy(update={"start": str(file), **remaining})})
+    if problem:
+        raise OtherRelease(run.files.run, f"no snapshot's weights can be read ({problem}). Run its spec.json again")
+    _log.warning("restarted_as_new_run", run=run.files.run, because="it has no snapshot of one model's weights")
+    return spec
+
+
+def _list_snapshots(run: RecordedRun) -> Iterator[tuple[Ref, dict[str, Any]]]:
+    """Yield the weights of each snapshot, newest first, and the epochs or rounds that remain: one step at least."""
+    train, federate = run.spec.train, run.spec.federate
+    if not (train or federate) or not run.files.snapshots.is_dir():
+        return
+    for _, _, content in Snapshots(run.files.snapshots).read(run.journal):
+        state = content["state"]["strategy"]
+        if train and state["weights"]:
+            used, per_epoch = state["blocks"]["used"], state["blocks"]["per_epoch"]
+            yield state["weights"], {"epochs": max(train.epochs - used / per_epoch, 1 / per_epoch)}
+        elif federate and state["versions"]["weights"]:
+            yield state["versions"]["weights"], {"rounds": max(federate.rounds - state["versions"]["number"], 1)}
+
+
+def _read_value(run: RecordedRun, ref: Ref) -> Tensors:
+    """That release recorded a value's checksum in its file's name only. Raises ValueMissing."""
+    storage = Storage(place_of("values", run.spec.storage, run.files))
+    values = Persisted(storage)
+    names = (name.removesuffix(".safetensors").rpartition(".") for name in storage.names())
+    values.vouch({Ref(stored): checksum for stored, _, checksum in names})
+    return decode(values.read(ref))
+
+
+@private_files()
+@torch.no_grad()
+def _save_weights(run: RecordedRun, value: Tensors) -> None:
+    """The value holds all parameters, frozen ones too, in one flat tensor, and each buffer as `buffer.<name>`."""
+    arguments = run.spec.section.model
+    model = build_model(load_task(run.spec.task), arguments)
+    sizes = [parameter.numel() for parameter in model.parameters()]
+    if sum(sizes) != len(value["parameters"]):
+        raise OtherRelease(
+            run.files.run,
+            f"its snapshot has {len(value['parameters']):,} parameters, but the model of {run.spec.task} now has "
+            f"{sum(sizes):,}. Restore the task as it was",
+        )
+    for parameter, part in zip(model.parameters(), value["parameters"].split(sizes), strict=True):
+        parameter.copy_(part.view(parameter.shape))
+    for name, buffer in model.named_buffers():
+        buffer.copy_(value.get(f"buffer.{name}", buffer))
+    about = {TASK: run.spec.task, ARGUMENTS: json.dumps(arguments, sort_keys=True)}
+    save_model(model, str(run.files.path / WEIGHTS), about)
