@@ -1,0 +1,37 @@
+from __future__ import annotations
+
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.compat.stored import RELEASES, Unpack
+from tests.support.runs import virtual
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An empty working directory in which commands run on virtual workers."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
+    monkeypatch.delitem(sys.modules, "compat_task", raising=False)
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setattr("orchestrator.running.carry.on_ray", lambda *_: virtual())
+    return tmp_path
+
+
+@pytest.fixture
+def unpack(project: Path) -> Unpack:
+    """Unpack the task and some runs of a release into the working directory, and return their state folder."""
+
+    def unpack(release: str, *names: str, state: str = "runs") -> Path:
+        def is_wanted(member: tarfile.TarInfo) -> bool:
+            top, run, *_ = *member.name.split("/"), ""
+            return top == "compat_task.py" or (top == state and (not names or run.partition(".")[0] in names))
+
+        with tarfile.open(RELEASES / release / "runs.tar.xz") as packed:
+            packed.extractall(project, filter(is_wanted, packed), filter="data")
+        return project / state
+
+    return unpack

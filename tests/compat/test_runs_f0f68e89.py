@@ -1,0 +1,88 @@
+"""Runs and the queue of release f0f68e89 explain themselves, replay and resume.
+
+If one of these tests fails, a change altered what a strategy or quorum decides for stored runs. Apply the change only
+where `spec.behavior` is at least the current version.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from orchestrator.client.status import Status
+from orchestrator.controller.engines import Processes
+from orchestrator.controller.queue import Queue
+from orchestrator.replay.recorded_run import read_run
+from orchestrator.replay.stages import runs_of
+from orchestrator.replay.verify import replay
+from orchestrator.running.record import this_machine
+from orchestrator.spec.models import BEHAVIOR
+from tests.compat.stored import RELEASES, SECOND, Unpack, describe_cpu, list_interrupted, list_runs, read_json
+from tests.compat.surface import invoke
+from tests.support.warm import warm
+
+
+def check_replay(folder: Path) -> None:
+    """Decisions are the same everywhere, and weights on the kind of machine that stored the run."""
+    same_cpu = describe_cpu() == (RELEASES / SECOND / "cpu.txt").read_text()
+    for part in runs_of(folder):
+        replayed = replay(part)
+        assert (replayed.differing, replayed.unmade, replayed.ended) == ((), "", True)
+        assert replayed.decisions
+        assert replayed.weights_sha256
+        if same_cpu and read_run(part).started.fingerprint == this_machine():
+            assert replayed.weights_sha256 == replayed.journalled_sha256
+
+
+@pytest.mark.parametrize("name", list_runs(SECOND, finished=True))
+def test_a_finished_run_explains_itself_and_replays(unpack: Unpack, name: str) -> None:
+    folder = unpack(SECOND, name) / name
+    assert read_run(folder).spec.behavior == 1
+    assert all(span["why"] for span in read_json("show", name, "--why"))
+    check_replay(folder)
+
+
+@pytest.mark.parametrize("name", list_interrupted(SECOND))
+def test_an_interrupted_run_resumes(unpack: Unpack, name: str) -> None:
+    folder = unpack(SECOND, name) / name
+    assert read_json("show", name, "--why")
+    assert read_json("resume", name)[-1]["outcome"] == "done"
+    assert {read_run(part).spec.behavior for part in runs_of(folder)} == {1}
+    check_replay(folder)
+
+
+def test_the_command_that_began_a_run_resumes_it(unpack: Unpack) -> None:
+    folder = unpack(SECOND, "train-stopped") / "train-stopped"
+    shutil.copy(folder / "spec.json", "spec.json")
+    assert read_json("run", "spec.json", "--name", folder.name, "--resume")[-1]["outcome"] == "done"
+    assert read_run(folder).spec.behavior == 1
+
+
+def test_a_finished_run_is_continued_with_its_optimizer_state(unpack: Unpack) -> None:
+    spec = json.loads((unpack(SECOND, "train") / "train/spec.json").read_text())
+    Path("spec.json").write_text(json.dumps(spec))
+    lines = read_json("run", "spec.json", "--set", "train.continues=train", "--set", "train.epochs=5")
+    assert (lines[-1]["outcome"], lines[-1]["done"]) == ("done", pytest.approx(5, abs=0.2))
+    assert read_run(Path(lines[-1]["folder"])).spec.behavior == BEHAVIOR
+
+
+def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, project: Path) -> None:
+    queue = Queue(unpack(SECOND, state="queue"))
+    entries = {name: queue.get(name) for name in ("done", "paused", "waiting")}
+    assert {name: entry.status for name, entry in entries.items()} == {name: Status(name) for name in entries}
+
+    waiting = entries["waiting"]
+    queue.add(structs.replace(waiting, spec={**waiting.spec, "behavior": BEHAVIOR}))  # submitted again
+    assert queue.get("waiting").spec == waiting.spec
+
+    here: dict[str, Any] = {"spec": {**waiting.spec, "state": str(queue.state)}, "cwd": str(project)}
+    words, _ = Processes(queue.folder, warm())._command(structs.replace(waiting, **here))
+    invoke(*words)
+    assert read_run(queue.state / "waiting").spec.behavior == 1
+    check_replay(queue.state / "waiting")
+    check_replay(queue.state / "done")
