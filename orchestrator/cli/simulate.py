@@ -45,6 +45,20 @@ def simulate(
         float | None,
         typer.Option("--aggregate-seconds", metavar="S", help="Time to average the gradients and step the optimizer."),
     ] = None,
+    link_gbps: Annotated[
+        float | None,
+        typer.Option("--link-gbps", metavar="RATE", help="Gbit/s of each host's link: adds the time of the exchange."),
+    ] = None,
+    link_latency: Annotated[
+        float | None, typer.Option("--link-latency", metavar="S", help="One-way latency between hosts. Default: 0.")
+    ] = None,
+    hosts: Annotated[
+        int | None, typer.Option("--hosts", metavar="N", help="Hosts that share the workers. Default: one per worker.")
+    ] = None,
+    parameters: Annotated[
+        float | None,
+        typer.Option("--parameters", metavar="N", help="Parameters to exchange, such as 1.3e9. Default: the model's."),
+    ] = None,
     slow: Annotated[str, typer.Option("--slow", metavar="N:FACTOR", help="Make N workers FACTOR times slower.")] = "",
     crash_every: Annotated[
         float,
@@ -89,6 +103,10 @@ def simulate(
         price=price,
         target=target,
         compute=compute,
+        link_gbps=link_gbps,
+        link_latency_seconds=link_latency,
+        hosts=hosts,
+        parameters=parameters,
     )
     wanted = check(spec, overrides or ())
     _report(_played(wanted, given, workers), out, json)

@@ -33,6 +33,9 @@ class Assumptions:
     crash_every_hours: mean time between failures of one worker, 0: none; it is back after restart_seconds.
     price: of a worker's hour, in any currency, 0: unknown. target: the training loss to reach; None: where `full` ends.
     compute: real gradients on the virtual clock, not the modelled curve.
+    link_gbps: Gbit/s of each direction of each host's link; None: the exchange takes no time, and the following three
+    cannot be given. link_latency_seconds: one way; None: 0. hosts: that the workers are spread over; None: one each.
+    parameters: trained parameters that are exchanged; None: those of the task's model.
     """
 
     latency: str = ""
@@ -45,6 +48,10 @@ class Assumptions:
     price: float = 0.0
     target: float | None = None
     compute: bool = False
+    link_gbps: float | None = None
+    link_latency_seconds: float | None = None
+    hosts: int | None = None
+    parameters: float | None = None
 
     def __post_init__(self) -> None:
         """Raises CannotSimulate where one of them cannot be."""
@@ -58,7 +65,20 @@ class Assumptions:
         slow_of(self.slow)
         if self.trace is not None and (self.step_seconds is not None or self.slow):
             raise CannotSimulate("--trace brings its own times; --step-seconds and --slow go with --latency.")
-        for option, value in (("--step-seconds", self.step_seconds), ("--target", self.target)):
+        if self.trace is not None and self.link_gbps is not None:
+            raise CannotSimulate("--trace has the network's time in its timings; --link-gbps goes with --latency.")
+        network = {"--link-latency": self.link_latency_seconds, "--hosts": self.hosts, "--parameters": self.parameters}
+        for option, value in network.items():
+            if value is not None and self.link_gbps is None:
+                raise CannotSimulate(f"{option} describes the network, which needs a rate. Add --link-gbps.")
+        positive = {
+            "--step-seconds": self.step_seconds,
+            "--target": self.target,
+            "--link-gbps": self.link_gbps,
+            "--hosts": self.hosts,
+            "--parameters": self.parameters,
+        }
+        for option, value in positive.items():
             if value is not None and not 0 < value < inf:
                 raise CannotSimulate(f"{option} is {value:g}, but must be above 0.")
         counts = {
@@ -66,6 +86,7 @@ class Assumptions:
             "--crash-every": self.crash_every_hours,
             "--restart": self.restart_seconds,
             "--price": self.price,
+            "--link-latency": self.link_latency_seconds or 0.0,
         }
         for option, value in counts.items():
             if not 0 <= value < inf:

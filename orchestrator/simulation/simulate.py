@@ -44,7 +44,7 @@ def simulated(
     workers, epochs = workers or spec.train.most_workers, spec.train.epochs
     if spec.train.overlap:
         raise CannotSimulate(
-            "train.overlap hides the time on the network, of which a simulation knows nothing; leave it out here."
+            "train.overlap hides the time on the network, which a simulation does not model; leave it out here."
         )
     if spec.train.local_steps > 1 and not given.compute:
         raise CannotSimulate(
@@ -59,6 +59,7 @@ def simulated(
     telling("measuring", 0.0)
     spec = changed(spec, workers=workers, start=None)  # virtual workers are given fresh weights
     world = world_of(spec, given)
+    spec = changed(spec, exchange="central")  # one work item stands for exchange and step, and takes their time
     with frozen_collector():
         played = _played(spec if given.compute else without_judgement(spec), world, given, telling)
     target = given.target or _end_of(played["full"])

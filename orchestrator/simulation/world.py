@@ -9,6 +9,7 @@ from typing import NamedTuple
 from orchestrator.pools.latency import Constant, Latency, chance
 from orchestrator.pools.virtual import Faults
 from orchestrator.simulation.curve import Curve, fitted
+from orchestrator.simulation.exchange import estimate_exchange
 from orchestrator.simulation.learner import Computed, Learner, Modelled
 from orchestrator.simulation.measure import Probe, probe
 from orchestrator.simulation.observed import Watch
@@ -46,7 +47,8 @@ def world_of(spec: Spec, given: Assumptions) -> World:
     trace = recorded(given.trace, spec) if given.trace is not None else None
     steps = trace.steps(spec) if trace is not None else []
     times_known = trace is not None or given.step_seconds is not None
-    known = times_known and (given.compute or bool(steps))
+    size_known = given.link_gbps is None or given.parameters is not None
+    known = times_known and size_known and (given.compute or bool(steps))
     probed = Probe() if known else probe(spec, local)
     timing = _traced(trace, spec) if trace is not None else _assumed(given, probed, spec)
     if given.compute:
@@ -98,6 +100,10 @@ def _assumed(given: Assumptions, probed: Probe, spec: Spec) -> Timing:
     else:
         aggregate_s, aggregated = probed.seconds("aggregate"), "measured here, of 8 gradients"
     mean_s = mean_s or probed.seconds("local_steps" if spec.train.local_steps > 1 else "gradient")
+    exchange_s, exchanged = 0.0, "takes no time; --link-gbps adds it"
+    if given.link_gbps is not None:
+        parameters = given.parameters or probed.watch.init["parameters"]
+        exchange_s, exchanged = estimate_exchange(spec, given, parameters, mean_s)
     slow, factor = slow_of(given.slow)
     latency = Latency(
         model=latency_of(given.latency, mean_s),
@@ -106,13 +112,14 @@ def _assumed(given: Assumptions, probed: Probe, spec: Spec) -> Timing:
             "init": Constant(0.0),
             "range_test": Constant(0.0),
             "evaluate": Constant(0.0),
-            "aggregate": Constant(aggregate_s),
+            "aggregate": Constant(aggregate_s + exchange_s),
         },
     )
     slower = f"; {slow:,} of {spec.section.most_workers:,} workers {factor:g} times slower" if slow else ""
     said = (
         ("gradients", f"assumed: {given.latency}{slower}; a mean of {seconds(mean_s)}, {source}"),
         ("aggregation", f"{seconds(aggregate_s)}, {aggregated}; evaluations take no time"),
+        ("exchange", exchanged),
     )
     return Timing(latency, mean_s * (1 + slow * (factor - 1) / spec.section.most_workers), said)
 

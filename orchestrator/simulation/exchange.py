@@ -1,0 +1,60 @@
+"""The exchange that a spec would use on an assumed network, and the time that it adds to each round."""
+
+from __future__ import annotations
+
+from math import ceil
+
+from orchestrator.simulation.network import BACKWARD_SHARE, Network
+from orchestrator.simulation.options import Assumptions, CannotSimulate
+from orchestrator.spec import Spec, Train
+from orchestrator.spec.exchange import choose_exchange
+from orchestrator.words import counted, seconds
+from trainers.exchange.buckets import BUCKETS, LARGEST, SMALLEST
+
+ELEMENT_BYTES = {"int32": 4, "bfloat16": 2}
+FLOAT_BYTES = 4
+
+
+def estimate_exchange(spec: Spec, given: Assumptions, parameters: float, gradient_s: float) -> tuple[float, str]:
+    """Estimate the seconds that the exchange adds to a round.
+
+    Args:
+        spec: With a section `train`.
+        given: With a link rate.
+        parameters: Trained parameters.
+        gradient_s: Mean time of a worker's forward and backward passes for one answer.
+    Returns:
+        The seconds, and a sentence on what was assumed.
+    Raises:
+        CannotSimulate: The spec uses something that the network model lacks, or there are more hosts than workers.
+    """
+    train = spec.train
+    assert train is not None
+    assert given.link_gbps is not None
+    workers = train.most_workers
+    network = Network(given.link_gbps * 1e9, given.link_latency_seconds or 0.0, given.hosts or workers, workers)
+    if network.hosts > workers:
+        raise CannotSimulate(f"--hosts is {network.hosts}, but there are only {workers} workers. Give at most as many.")
+    for key, used in (("train.compression", train.compression), ("train.trainer", train.trainer)):
+        if used is not None:
+            raise CannotSimulate(f"--link-gbps does not model the traffic of {key}. Remove one of the two.")
+    if choose_exchange(spec).path == "central":
+        size_bytes = parameters * FLOAT_BYTES
+        exchange_s = network.estimate_central_s(size_bytes, size_bytes * _count_state_copies(train))
+        how = "central, over the engine's link"
+    else:
+        buckets = ceil(parameters / min(max(parameters / BUCKETS, SMALLEST), LARGEST))
+        passes = ceil(train.batch_size / (train.micro_batch_size or train.batch_size))
+        backward_s = 0.0 if train.steps_itself or train.shared_out else gradient_s * BACKWARD_SHARE / passes
+        exchange_s = network.estimate_collective_s(
+            parameters * ELEMENT_BYTES[train.exchange_dtype], buckets, backward_s
+        )
+        how = f"ring all-reduce in {train.exchange_dtype}" + (", overlapped with backward" if backward_s else "")
+    links = f"{counted(network.hosts, 'hosts')} at {given.link_gbps:g} Gbit/s"
+    return exchange_s, f"simulated: {seconds(exchange_s)} more a round; {how}; {parameters:,.0f} parameters, {links}"
+
+
+def _count_state_copies(train: Train) -> int:
+    """Return the size of the aggregator's optimizer state, in model sizes: SGD's, or else Adam's."""
+    optimizer = train.outer if train.steps_itself else train.optimizer
+    return int(bool(optimizer.options.get("momentum"))) if optimizer.name.lower() == "sgd" else 2
