@@ -24,6 +24,7 @@ BENCHMARKS = {
     "search_throughput": "trials/s of a search whose trials do nothing, against Ray Tune and Optuna; --part NAME",
     "merge_quality": "models of different tasks merged into one on Fashion-MNIST: accuracy by method",
     "merge_speed": "merging files into files, against mergekit: time, memory, exactness; --part 4 for 4 GB a model",
+    "multi_node": "training across hosts in network namespaces, against DDP and torchft; needs root; --part NAME,NAME",
     "overlap": "local steps behind slow links, with and without `overlap`: time and accuracy; --part links, accuracy",
     "step_overhead": "what a step costs beside forward and backward, against torch DDP over gloo",
     "scheduler": "Pollux's workloads and Philly's jobs under each policy, and the time of a decision; --part NAME",

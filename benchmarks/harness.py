@@ -61,8 +61,8 @@ class Report:
             "code": hash_of((*PRODUCT, f"benchmarks/{self.benchmark}/**/*.py")),
             "machine": machine(),
             "settings": dict(self.settings),
-            "rows": [{name: None if value != value else value for name, value in row.items()} for row in self.rows],
-            "targets": [{**asdict(target), "met": target.met} for target in self.targets],
+            "rows": [_without_nan(row) for row in self.rows],
+            "targets": [_without_nan({**asdict(target), "met": target.met}) for target in self.targets],
         }
 
     def write(self, file: Path) -> None:
@@ -117,6 +117,11 @@ def _fixed_loop() -> int:
         key = number * 2_654_435_761 % 1_021
         counts[key] = counts.get(key, 0) + 1
     return len(tuple((key, count) for key, count in counts.items() if count > 1))
+
+
+def _without_nan(row: Mapping[str, Any]) -> dict[str, Any]:
+    """JSON has null for it."""
+    return {name: None if value != value else value for name, value in row.items()}
 
 
 def _shown(value: object) -> str:

@@ -119,6 +119,7 @@ class Host:
         stack.callback(self.kill)
         self._proc = Path("/proc", str(self._namespaces.init.pid))
         inherited = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+        inherited.pop("PYTHONDONTWRITEBYTECODE", None)  # or every process of every host compiles torch and Ray again
         self.environment = inherited | {
             "HOME": str(local / "home"),
             "TMPDIR": str(local / "tmp"),

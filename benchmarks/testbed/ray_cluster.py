@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -67,8 +67,12 @@ class RayCluster:
             # Without this file the dashboard asks the clouds' metadata services, even with usage statistics off.
             host.locate(host.environment["HOME"]).joinpath("ray_bootstrap_config.yaml").write_text("provider: {}\n")
         self.start_node(hosts[0], cpus[0])
-        with ThreadPoolExecutor(os.cpu_count()) as threads:
-            list(threads.map(self.start_node, list(hosts)[1:], cpus[1:]))
+        self.start_nodes(dict(zip(list(hosts)[1:], cpus[1:], strict=False)))
+
+    def start_nodes(self, cpus: Mapping[Host, int]) -> None:
+        """Call `start_node` for several hosts at once, each with its CPUs."""
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(self.start_node, cpus, cpus.values()))
 
     def start_node(self, host: Host, cpus: int) -> None:
         """Start a node on a host that has none, or whose node was killed. Return once the node has joined.

@@ -1,0 +1,1 @@
+"""Training across hosts, beside DDP over gloo and torchft."""

@@ -1,0 +1,56 @@
+"""`python -m benchmarks.multi_node.engine_program SPEC STEPS [KEY=VALUE …]`: `ripieno run`, with a log of its steps.
+
+It validates and runs the spec by the functions that the command calls. STEPS gets a line for each committed step, and
+the run's folder is STEPS' folder / "run".
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+from typing import TextIO
+
+from orchestrator.cli.foreground import in_foreground
+from orchestrator.core.records import WORKER, Actions, Joined, Left, Wake
+from orchestrator.gate import check
+from orchestrator.gate.room import no_room
+from orchestrator.outcome.outcome import Outcome
+from orchestrator.running.carry import Go, begin
+from orchestrator.spec import Spec
+from orchestrator.workers.head_start import HeadStart
+
+RUN = "run"
+
+
+class StepLog:
+    """An observer that writes `time gradients workers` for each step."""
+
+    def __init__(self, file: TextIO) -> None:
+        self._file, self._workers = file, set[str]()
+
+    def seen(self, wake: Wake, actions: Actions) -> None:
+        for event in wake.events:
+            if isinstance(event, Joined) and event.role == WORKER:
+                self._workers.add(event.worker)
+            elif isinstance(event, Left):
+                self._workers.discard(event.worker)
+        for row in actions.rows:
+            if "waited_for" in row.metrics:
+                print(time.monotonic(), int(row.metrics["waited_for"]), len(self._workers), file=self._file, flush=True)
+
+
+def main(spec_file: str, steps_file: str, *overrides: str) -> int:
+    with Path(steps_file).open("a") as steps, HeadStart(os.environ["RAY_ADDRESS"]) as ahead:
+        log = StepLog(steps)
+
+        def watch(spec: Spec, go: Go) -> Outcome:
+            return in_foreground(spec, lambda observers, stop: go([*observers, log], stop), show="people")
+
+        spec = check(Path(spec_file), overrides, no_room(ahead), ahead.begin)
+        return int(begin(spec, ahead, name=RUN, watch=watch).outcome != "done")
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,82 @@
+"""One training of one system, taken through equal workers, a straggler, a freeze and a kill."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from subprocess import CalledProcessError
+from typing import NamedTuple, TypeAlias
+
+from benchmarks.multi_node import figures
+from benchmarks.multi_node.systems import Job
+from benchmarks.multi_node.training import Training, TrainingStalled, read_peak_memory, slow_down
+
+SLOWDOWN = 3.0
+
+STEP, SAMPLES, LINK, ENGINE, MEMORY = "step, s", "samples/s", "busiest link, MB", "engine link, kB", "worker peak, MB"
+SLOW_SAMPLES, FREEZE, KILL = "samples/s, straggler", "after SIGSTOP, s", "after SIGKILL, s"
+ERROR = "error"
+
+Figures: TypeAlias = dict[str, float | str]
+"""By column. A string says why there is no number."""
+
+
+class Lengths(NamedTuple):
+    """In steps. warm_up: before the first window. window: measured. adaptation: between a change and its window."""
+
+    warm_up: int
+    window: int
+    adaptation: int
+
+
+def run_trial(
+    start: Callable[[], AbstractContextManager[Training]], job: Job, phases: Collection[str], lengths: Lengths
+) -> Figures:
+    """Return the figures of the phases asked for: "step", "straggler", "faults". After a failure, those so far."""
+    found: Figures = {}
+    try:
+        with start() as training:
+            training.wait_for_workers(job.workers)
+            training.record_steps(lengths.warm_up - 1)
+            if "step" in phases:
+                found |= _measure_equal_workers(training, lengths)
+            if "straggler" in phases:
+                found |= _measure_straggler(training, lengths)
+            if "faults" in phases:
+                victim = training.choose_victim()
+                found[FREEZE] = _describe_recovery(lambda: figures.measure_recovery_s(training, victim, victim.freeze))
+                victim.thaw()
+                training.wait_for_workers(job.workers)
+                training.record_steps(lengths.warm_up)
+                victim = training.choose_victim()
+                found[KILL] = _describe_recovery(lambda: figures.measure_recovery_s(training, victim, victim.kill))
+    except (TrainingStalled, CalledProcessError) as error:
+        found[ERROR] = str(error)
+    return found
+
+
+def _measure_equal_workers(training: Training, lengths: Lengths) -> Figures:
+    steps = training.record_steps(lengths.window)
+    return {
+        STEP: figures.compute_step_s(steps),
+        SAMPLES: figures.compute_samples_per_s(steps),
+        LINK: figures.compute_busiest_link_bytes(steps) / 1e6,
+        ENGINE: sum(figures.compute_link_bytes(steps, 0)) / 1e3,
+        MEMORY: max(read_peak_memory(process) for _, process in training.find_processes("worker-")) / 1e6,
+    }
+
+
+def _measure_straggler(training: Training, lengths: Lengths) -> Figures:
+    victim = training.choose_victim()
+    slow_down(victim, SLOWDOWN)
+    training.record_steps(lengths.adaptation)
+    steps = training.record_steps(lengths.window)
+    slow_down(victim, 1.0)
+    return {SLOW_SAMPLES: figures.compute_samples_per_s(steps)}
+
+
+def _describe_recovery(measure: Callable[[], float]) -> float | str:
+    try:
+        return measure()
+    except TrainingStalled as stalled:
+        return "fails" if stalled.ended else "hangs"
