@@ -196,15 +196,17 @@ class CollectiveTraining(SyncTraining):
         inner = exchange.inner.get(worker)
         worthwhile = exchange.gradient_bytes >= OVERLAP_BYTES and len(exchange.members.hosts) > 1
         overlap = worthwhile and last and worker not in state.suspects  # a suspect's failure must come before its count
-        return self._work(self._on_replica(question._replace(params=params), inner, overlap))
+        return self._on_replica(question._replace(params=params), inner, overlap)
 
-    def _on_replica(self, question: Question, inner: Inner | None, overlap: bool = False) -> Question:
+    def _on_replica(self, question: Question, inner: Inner | None, overlap: bool = False) -> Work:
         """Make a gradient or local steps use the worker's replica, and leave their outputs there."""
         inputs, options = {"weights": self._exchange.weights}, {"version": self._version, "overlap": overlap}
         if inner is not None and inner.worker in ("", question.place.worker):
             inputs["inner"] = inner.ref
         resident_inner = {"inner": inputs["inner"]} if is_resident(inputs.get("inner", "")) else {}
-        return question._replace(inputs=inputs, params={**question.params, RESIDENT: {**options, **resident_inner}})
+        self._exchange.asked[self.state.next_id] = question.place.worker
+        params = {**question.params, RESIDENT: {**options, **resident_inner}}
+        return self._work(question._replace(inputs=inputs, params=params))
 
     @property
     def _version(self) -> int:
@@ -246,7 +248,7 @@ class CollectiveTraining(SyncTraining):
         contribution.weight = result.metrics.get("weight", contribution.samples)
         contribution.computed_s = result.computed_s
         exchange.longest_s = max(exchange.longest_s, result.received_s - dispatched_s)
-        if self._membership.holds_replica(result.worker) and work.inputs["weights"] == exchange.weights:
+        if work.id in exchange.asked:
             contribution.worker, contribution.work_id = result.worker, work.id
             exchange.gradient_s[result.worker] = result.computed_s
 
@@ -418,7 +420,7 @@ class CollectiveTraining(SyncTraining):
             worker = (inner.worker if inner else "") or own or min(load, key=load.__getitem__)
             load[worker] += 1
             question = Question(one.kind, {}, one.params, Place(worker), Counts.ASIDE)
-            asked.append(self._work(self._on_replica(question, inner)))
+            asked.append(self._on_replica(question, inner))
             one.work_id = asked[-1].id
         return self._open("recompute", asked)
 
@@ -483,6 +485,7 @@ class CollectiveTraining(SyncTraining):
         first = self._membership.check_replicas(answers)
         exchange.weights, exchange.rest = resident(first.work_id, "weights"), resident(first.work_id, "state")
         exchange.inner, exchange.applied, exchange.failures = self._inner_after(step), exchange.applied + 1, 0
+        exchange.asked.clear()
         for one in step.contributions:
             one.worker = ""
         earlier, step.checksum = step.checksum, first.metrics["checksum"]
@@ -534,6 +537,7 @@ class CollectiveTraining(SyncTraining):
         """Send the snapshot to one member, from which the others get it, and go through the log from its start."""
         exchange = self._exchange
         exchange.members.holders.clear()
+        exchange.asked.clear()
         exchange.applied, exchange.distributing, exchange.next_snapshot = 0, True, None
         exchange.inner = {owner: Inner(ref) for owner, ref in exchange.snapshot.inner.items()}
         for step in exchange.log:

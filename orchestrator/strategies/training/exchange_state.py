@@ -108,6 +108,7 @@ class Exchange(Struct):
     inner: dict[str, Inner] = {}  # by owner
     distributing: bool = False  # the replica was loaded, and not all members have it yet
     reduced: bool = False  # all members hold the mean of the next step
+    asked: dict[int, str] = {}  # gradients of the current replica, by work id: who has them, or will
     lost: list[Contribution] = []  # shared-out gradients of the open round whose workers were lost
     failures: int = 0  # failed batches since the last step, lost workers apart
     now_s: float = 0.0
@@ -125,6 +126,8 @@ class Exchange(Struct):
     def refs(self) -> Iterator[Ref]:
         """All values that may still be used."""
         yield from (self.weights, self.rest, *(inner.ref for inner in self.inner.values()))
+        for answer in self.batch.answers if self.batch and self.batch.kind == "step" else ():
+            yield from (resident(answer.work_id, "weights"), resident(answer.work_id, "state"))
         for snapshot in filter(None, (self.snapshot, self.next_snapshot)):
             yield from (*snapshot.inputs.values(), *snapshot.inner.values())
         for contribution in self.log[self.applied].contributions if self.applied < len(self.log) else ():

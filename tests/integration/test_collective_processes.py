@@ -1,0 +1,166 @@
+"""The collective exchange between worker processes, over real gloo groups: their bits are those of a replay."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from dataclasses import replace
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from cluster.launchers import LocalProcesses
+from orchestrator.core.records import RESIDENT, Cause, Left, Result
+from orchestrator.replay.verify import replay
+from orchestrator.running.lifecycle import resume, start
+from orchestrator.storage.folder import shared_memory_of
+from orchestrator.workers.launch import open_pool_of
+from orchestrator.workers.worker import WorkerSettings
+from tests.support.digits_task import Digits
+from tests.support.runs import StopAfter, digits_spec
+from tests.support.warm import warm
+from trainers import Context, Split
+
+WIDE = {"width": 800}  # enough parameters for several buckets, so that the exchange overlaps with backward
+
+
+class Workers(LocalProcesses):
+    """Processes that share no memory with the engine, as on other hosts."""
+
+    def __init__(self, environment=None):
+        super().__init__(warm())
+        self.environment = environment or {}
+
+    def want(self, members, watcher):
+        apart = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
+        changed = [
+            replace(member, argument=argument, environment={**member.environment, **self.environment})
+            for member, argument in zip(members, apart, strict=True)
+        ]
+        super().want(changed, watcher)
+
+    def open_pool(self, started, spec, values):
+        return open_pool_of(started, spec, values, self, host="127.0.0.1")
+
+
+class Watcher:
+    """Calls `on_reduce(round)` whenever an all-reduce has been decided, before the workers hear of it."""
+
+    def __init__(self, on_reduce=lambda round_: None):
+        self.on_reduce, self.works, self.results, self.left = on_reduce, {}, [], []
+
+    def seen(self, wake, actions):
+        self.results += [event for event in wake.events if isinstance(event, Result)]
+        self.left += [event.worker for event in wake.events if isinstance(event, Left)]
+        self.works |= {item.work.id: item.work for item in actions.submit}
+        for round_ in {item.work.round for item in actions.submit if item.work.kind == "reduce"}:
+            self.on_reduce(round_)
+
+    def answers(self, kind):
+        return [result for result in self.results if not result.failure and self.works[result.work_id].kind == kind]
+
+    def require_equal_replicas(self):
+        by_version = {}
+        for result in self.answers("step"):
+            version = self.works[result.work_id].params["version"]
+            assert by_version.setdefault(version, result.metrics["checksum"]) == result.metrics["checksum"]
+
+
+def make_spec(state, task="tests.support.digits_task:MotleyDigits", times=None, **train):
+    spec = digits_spec(state, **{"workers": 3, "exchange": "collective", "epochs": 1, "batch_size": 50, **train})
+    return spec.model_copy(update={"task": task, "times": spec.times.model_copy(update=times or {})})
+
+
+def require_replay(outcome):
+    assert outcome.outcome == "done", outcome.reason
+    again = replay(outcome.folder)
+    assert again.same
+    assert again.weights_sha256 == outcome.weights_sha256 != ""
+
+
+def test_overlapped_steps_survive_a_kill_and_a_freeze_with_the_bits_of_their_replay(tmp_path):
+    workers, frozen = Workers(), []
+
+    def sabotage(round_):
+        if round_ == 3 and not watcher.left and "killed" not in frozen:
+            frozen.append("killed")
+            os.kill(workers.pids()["worker-1"], signal.SIGKILL)
+        elif round_ == 6 and len(frozen) == 1:
+            frozen.append(workers.pids()["worker-2"])
+            os.kill(frozen[1], signal.SIGSTOP)
+        elif round_ == 7 and len(frozen) == 2:
+            frozen.append("thawed")
+            os.kill(frozen[1], signal.SIGCONT)
+
+    watcher = Watcher(sabotage)
+    options = {"model": WIDE, "min_workers": 1, "epochs": 2, "clip_norm": 1.0, "micro_batch_size": 30}
+    outcome = start(make_spec(tmp_path, **options), open_pool=workers.open_pool, observers=[watcher])
+    require_replay(outcome)
+    watcher.require_equal_replicas()
+    assert "worker-1" in watcher.left
+    assert any(
+        result.worker == "worker-2" and result.failure.cause is Cause.SILENT
+        for result in watcher.results
+        if result.failure
+    )
+    assert any(name.startswith("backward_s") for result in watcher.answers("reduce") for name in result.metrics)
+    assert len(watcher.answers("load")) == 1
+    assert not any(result.outputs for result in watcher.results if RESIDENT in watcher.works[result.work_id].params)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"local_steps": 2, "optimizer": {"name": "adam", "lr": 0.003}, "average": "ema", "epochs": 2},
+        pytest.param({"gradients_per_round": 4, "model": WIDE, "epochs": 2}, marks=pytest.mark.soak),
+    ],
+)
+def test_a_resumed_run_has_its_steps_recomputed_by_workers_and_ends_as_a_replay(tmp_path, options):
+    class StopAfterRounds(StopAfter):
+        def seen(self, wake, actions):
+            self.left -= len(actions.closed)
+
+    spec, stop = make_spec(tmp_path, times={"snapshot_s": 0.01}, **options), StopAfterRounds(4)
+    first = start(spec, open_pool=Workers().open_pool, observers=[stop], stop=stop)
+    assert first.outcome == "interrupted"
+    shutil.rmtree(shared_memory_of(first.folder), ignore_errors=True)
+    watcher = Watcher()
+    require_replay(resume(first.folder, open_pool=Workers().open_pool, observers=[watcher]))
+    watcher.require_equal_replicas()
+    assert watcher.answers("load")
+
+
+def test_two_workers_equal_torch_on_the_joined_batch(tmp_path):
+    spec = make_spec(tmp_path, "tests.support.digits_task:Digits", workers=2, clip_norm=0.5)
+    outcome = start(spec, open_pool=Workers().open_pool)
+    context = Context(Digits(), spec.seed)
+    model = context.new_model({}).module
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    for indices in context.order(0).split(100):
+        inputs, targets = context.batch(Split.TRAIN, indices)
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs), targets).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+    torch.testing.assert_close(load_file(outcome.folder / "model.safetensors"), dict(model.state_dict()))
+
+
+def test_an_interface_that_is_not_there_is_named_before_training(tmp_path):
+    watcher, workers = Watcher(), Workers({"GLOO_SOCKET_IFNAME": "nowhere0"})
+    outcome = start(make_spec(tmp_path, workers=2), open_pool=workers.open_pool, observers=[watcher])
+    assert outcome.outcome == "failed"
+    assert "nowhere0" in outcome.reason
+    assert not watcher.answers("gradient")
+
+
+@pytest.mark.soak
+def test_bfloat16_on_the_wire_trains_and_promises_only_decisions(tmp_path):
+    watcher = Watcher()
+    spec = make_spec(tmp_path, exchange_dtype="bfloat16")
+    outcome = start(spec, open_pool=Workers().open_pool, observers=[watcher])
+    watcher.require_equal_replicas()
+    again = replay(outcome.folder)
+    assert (outcome.outcome, again.same, again.exact) == ("done", True, False)

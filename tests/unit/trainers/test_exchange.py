@@ -1,0 +1,248 @@
+"""The arithmetic of the collective exchange, in one process and between threads connected by real gloo groups."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import msgspec
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from tests.support.digits_task import Digits, MotleyDigits
+from trainers import Context, Weighted, fingerprint, run_kind
+from trainers.errors import ExchangeAborted, OverlapUnsafe
+from trainers.exchange import group as groups
+from trainers.exchange.buckets import plan_buckets
+from trainers.exchange.gradient import LocalGradient
+from trainers.exchange.group import Group
+from trainers.exchange.mean import average
+from trainers.exchange.rendezvous import Mailbox, RelayedStore, find_unreachable
+from trainers.kinds.gradient import Gradient
+from trainers.kinds.replica import Replica, Step
+from trainers.kinds.streamed_gradient import stream_gradient
+from trainers.numbers.tensors import same_bits
+from trainers.weights.layout import Layout
+
+CPU = torch.device("cpu")
+SIZES = (1, 300_001, 255, 256, 7, 140_000)
+
+
+def make_layout(dtype=torch.float32):
+    module = nn.ParameterList(nn.Parameter(torch.zeros(size, dtype=dtype)) for size in SIZES)
+    module.register_buffer("mask", torch.tensor([-torch.inf, 1e-9, 1e9]))
+    module.register_buffer("mean", torch.zeros(2))
+    module.register_buffer("count", torch.tensor(0))
+    layout = Layout.of(module)
+    return layout, layout.flattened(module.state_dict())
+
+
+def draw_gradients(weights, count, magnitude=1.0):
+    generator, flat = torch.Generator().manual_seed(count), weights["parameters"]
+    return [
+        {
+            **weights,
+            "parameters": (torch.randn(len(flat), generator=generator, dtype=torch.float64) * magnitude).to(flat.dtype),
+            "buffer.mean": torch.full((2,), float(number)),
+            "buffer.count": torch.tensor(number + 1),
+        }
+        for number in range(count)
+    ]
+
+
+def mean_of(layout, weights, values, positions, group, wire_dtype="int32"):
+    own = {position: LocalGradient(len(layout.pieces)) for position in positions}
+    for position, gradient in own.items():
+        gradient.finish_from(layout, values[position])
+    shares = [float(number + 1) for number in range(len(values))]
+    return average(layout, weights, own, shares, shares, group, wire_dtype)
+
+
+def alone(layout, weights, values):
+    return mean_of(layout, weights, values, range(len(values)), Group(CPU))
+
+
+def on_members(size, work):
+    """Run `work(group)` on each member of a new gloo group."""
+    mailbox = Mailbox()
+
+    def member(rank):
+        store, group = RelayedStore(mailbox, 1, mailbox.deliver), Group(CPU)
+        assert find_unreachable(store, rank, size, "127.0.0.1") == []
+        group.connect(store, rank, size, "127.0.0.1")
+        return group, work(group)
+
+    with ThreadPoolExecutor(size) as pool:
+        members = list(pool.map(member, range(size)))
+    for group, _ in members:
+        group.close()
+    return [result for _, result in members]
+
+
+@pytest.mark.parametrize("sizes", [SIZES, (0, 5), (1 << 24, 3), (10,) * 3000])
+def test_buckets_cover_every_element_once(sizes):
+    flat, again = torch.arange(sum(sizes), dtype=torch.float64), torch.zeros(sum(sizes), dtype=torch.float64)
+    buckets = plan_buckets(sizes)
+    for bucket in buckets:
+        bucket.unpack(bucket.pack(flat.split(sizes), flat.dtype, CPU), again)
+    assert torch.equal(again, flat)
+    assert sum(segment.size for bucket in buckets for segment in bucket.segments) == len(flat)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "magnitude", "error"),
+    [
+        (torch.float32, 1.0, 1e-7),
+        (torch.float32, 1e-25, 1e-7),
+        (torch.float32, 1e37, 1e-7),
+        (torch.float64, 1e200, 1e-15),
+        (torch.bfloat16, 1.0, 3e-3),
+    ],
+)
+def test_the_integer_mean_is_the_float64_mean_up_to_rounding(dtype, magnitude, error):
+    layout, weights = make_layout(dtype)
+    values = draw_gradients(weights, 5, magnitude)
+    expected = sum(value["parameters"].double() / magnitude * (n + 1) / 15 for n, value in enumerate(values))
+    found = alone(layout, weights, values).gradient.double() / magnitude
+    assert (found - expected).norm() <= error * expected.norm()
+
+
+def test_a_small_parameter_keeps_its_precision_beside_a_huge_one():
+    layout, weights = make_layout()
+    values = draw_gradients(weights, 2)
+    for value in values:
+        value["parameters"][0] = 1e-12
+    assert float(alone(layout, weights, values).gradient[0]) == pytest.approx(1e-12, rel=1e-6)
+
+
+def test_buffers_are_averaged_exactly_and_a_parameter_is_unused_only_if_nobody_used_it():
+    layout, weights = make_layout()
+    values = draw_gradients(weights, 2)
+    values[0]["unused"], values[1]["unused"] = torch.tensor([0, 2]), torch.tensor([2, 4])
+    mean = alone(layout, weights, values)
+    assert mean.unused == {2}
+    assert mean.buffers.keys() == {"buffer.mean", "buffer.count"}
+    assert (mean.buffers["buffer.mean"].tolist(), int(mean.buffers["buffer.count"])) == (pytest.approx([2 / 3] * 2), 1)
+
+
+@pytest.mark.parametrize("one_hop_members", [16, 0])
+@pytest.mark.parametrize("holders", [[[0], [1], [2]], [[], [2, 0], [1]], [[], [0], []]])
+def test_every_member_gets_the_bits_of_one_process_whoever_holds_the_gradients(holders, one_hop_members, monkeypatch):
+    monkeypatch.setattr(groups, "ONE_HOP_MEMBERS", one_hop_members)  # 0: as large groups and NCCL do it
+    layout, weights = make_layout()
+    values = draw_gradients(weights, sum(map(len, holders)))
+    values[0]["parameters"][3] = -0.0
+    expected = alone(layout, weights, values)
+    for mean in on_members(3, lambda group: mean_of(layout, weights, values, holders[group.rank], group)):
+        assert same_bits(mean.gradient, expected.gradient)
+        assert fingerprint(mean.buffers) == fingerprint(expected.buffers)
+    assert len(values) > 1 or same_bits(expected.gradient, values[0]["parameters"])
+
+
+def test_bfloat16_on_the_wire_is_inexact_but_the_same_on_all_members():
+    layout, weights = make_layout()
+    values = draw_gradients(weights, 3)
+    expected = alone(layout, weights, values).gradient
+    first, *others = on_members(3, lambda group: mean_of(layout, weights, values, [group.rank], group, "bfloat16"))
+    assert all(same_bits(first.gradient, other.gradient) for other in others)
+    assert 0 < (first.gradient - expected).norm() < 1e-2 * expected.norm()
+
+
+def test_a_replica_reaches_a_peer_unchanged():
+    tensors = {"a": torch.randn(1000), "count": torch.tensor(3), "empty": torch.empty(0, 2), "b": torch.ones(2, 3) > 0}
+    _, received = on_members(2, lambda group: group.receive(0) if group.rank else group.send(tensors, 1))
+    assert fingerprint(received) == fingerprint(tensors)
+
+
+def test_closing_a_group_releases_the_peer_that_waits():
+    def work(group):
+        if group.rank:
+            return group.close()
+        with pytest.raises(ExchangeAborted):
+            group.start_sum(torch.ones(10, dtype=torch.int32))()
+        return None
+
+    on_members(2, work)
+
+
+class Weighing(MotleyDigits):
+    """Micro-batches weigh differently, so gradients are divided after backward."""
+
+    def loss(self, model, batch):
+        return Weighted(super().loss(model, batch), float(batch[1].sum()) + 1)
+
+
+def gradient_params(**more):
+    return {"epoch": 0, "block": 1, "batch_size": 30, "model": {}, **more}
+
+
+@pytest.mark.parametrize("task", [MotleyDigits, Weighing])
+@pytest.mark.parametrize("more", [{}, {"micro_batch_size": 8}, {"precision": "float16", "loss_scale": 2.0**24}])
+def test_a_streamed_gradient_has_the_bits_of_an_ordinary_one(task, more):
+    context, params = Context(task(), 3), gradient_params(**more)
+    weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
+    outputs, metrics = run_kind("gradient", {"weights": weights}, params, context)
+    layout = context.model({}).layout
+    gradient, announced = LocalGradient(len(layout.pieces)), []
+    found = stream_gradient(msgspec.convert(params, Gradient), weights, context, gradient, announced.append)
+    mean = average(layout, weights, {0: gradient}, [1.0], [1.0], Group(CPU))
+    assert same_bits(mean.gradient, outputs["gradient"]["parameters"])
+    assert mean.unused == set(outputs["gradient"]["unused"].tolist())
+    assert all(same_bits(buffer, outputs["gradient"][name]) for name, buffer in mean.buffers.items())
+    assert found == pytest.approx(metrics)
+    assert [early["loss"] for early in announced] == ([] if "precision" in more else [metrics["loss"]])
+
+
+class TwiceCheckpointed(Digits):
+    """Reentrant checkpoints accumulate the gradient of a shared layer once each."""
+
+    def loss(self, model, batch):
+        run = partial(checkpoint, model, batch[0].requires_grad_(), use_reentrant=True)
+        return nn.functional.cross_entropy(run() + run(), batch[1])
+
+
+def test_a_gradient_that_changes_after_it_was_published_is_not_used():
+    context = Context(TwiceCheckpointed(), 3)
+    weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
+    with pytest.raises(OverlapUnsafe):
+        stream_gradient(
+            msgspec.convert(gradient_params(), Gradient), weights, context, LocalGradient(4), lambda _: None
+        )
+
+
+@pytest.mark.parametrize("optimizer", [{"name": "adamw", "lr": 0.01}, {"name": "sgd", "lr": 0.1, "momentum": 0.9}])
+def test_replicas_step_as_the_aggregator_does_and_their_statistics_add_up(optimizer):
+    context = Context(MotleyDigits(), 3)
+    inputs = dict(run_kind("init", {}, {"model": {}, "optimizer": optimizer}, context)[0])
+    replicas, layout = [Replica.load(inputs, CPU) for _ in range(3)], context.model({}).layout
+    params = {"gradients": [0], "samples": [30], "optimizer": optimizer, "clip_norm": 0.1, "model": {}}
+    params |= {"keep_mean": True, "ema": 0.5}
+    for block in range(3):
+        value = run_kind("gradient", inputs, gradient_params(block=block), context)[0]["gradient"]
+        outputs, expected = run_kind("aggregate", {**inputs, "gradient.0": value}, params, context)
+        inputs = {**outputs, "previous_weights": inputs["weights"], "previous_mean": outputs["mean"]}
+        parts = []
+        for rank, replica in enumerate(replicas):
+            mean = mean_of(layout, replica.weights, [value], [0], Group(CPU))
+            parts.append(replica.step(mean, msgspec.convert({**params, "rank": rank, "size": 3}, Step), context))
+            assert all(fingerprint(part) == fingerprint(outputs[name]) for name, part in replica.parts.items())
+        replicas[0] = (
+            replicas[0] if block < 2 else Replica.load({f"shard.{n}": replica.shard(n, 5) for n in range(5)}, CPU)
+        )
+    assert fingerprint(replicas[0].tensors()) == fingerprint(replicas[1].tensors())
+    for name in ("change_norm2", "step_norm2", "step_dot_gradient"):
+        assert sum(part[name] for part in parts) == pytest.approx(expected[name], rel=1e-4)
+    rate = sum(part["effective_learning_rate"] * part["slice_norm2"] for part in parts) / expected["norm2"]
+    assert rate == pytest.approx(expected["effective_learning_rate"], rel=1e-4)
+
+
+@pytest.mark.parametrize("element", [0, 1, 1000, sum(SIZES) - 1])
+@pytest.mark.parametrize("bit", [0, 22, 30])
+def test_one_flipped_bit_changes_the_checksum(element, bit):
+    _, weights = make_layout()
+    replica = Replica({"weights": draw_gradients(weights, 1)[0]})
+    before = replica.checksum()
+    replica.weights["parameters"].view(torch.int32)[element] ^= 1 << bit
+    assert replica.checksum() != before
