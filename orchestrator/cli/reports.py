@@ -53,7 +53,9 @@ def ended(
     """
     head = heading(outcome.run, outcome.outcome, _how_far(outcome))
     head.append(duration(outcome.elapsed_s))
-    rows = [(name.replace("_", " "), f"{outcome.metrics[name]:.4g}") for name in sorted(outcome.metrics, key=rank)]
+    own_row = {"loss"} if "training loss" in dict(outcome.rows) else set()
+    names = sorted(outcome.metrics.keys() - own_row, key=rank)
+    rows = [(name.replace("_", " "), f"{outcome.metrics[name]:.4g}") for name in names]
     if outcome.time_saved is not None:
         rows.append(("time saved", _time_saved(outcome.time_saved)))
     rows.extend(outcome.rows)

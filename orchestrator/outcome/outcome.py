@@ -87,7 +87,8 @@ class Faults:
 class Outcome:
     """How a run ended.
 
-    reason: why it failed or stopped, or "". metrics: the last ones, such as test_accuracy, test_loss, loss.
+    reason: why it failed or stopped, or "". metrics: what its model scores, such as test_accuracy; and `loss`, the
+    training loss of the last round.
     done, total, unit: how far it came, of what it was asked for at most, such as 5.0 of 30.0 "epochs"; 0: of that it is
     not known. elapsed_s: wall time, earlier engines of a resumed run included.
     goodput: useful work over all work, 0 to 1. useful_time: time that workers computed what was used, over the time

@@ -44,5 +44,5 @@ def _value(run: Run, key: str) -> object:
 
 
 def _figure(run: Run, metric: str) -> float | None:
-    named = (run.metrics.get(name) for name in (metric, f"test_{metric}", f"validation_{metric}"))
+    named = (run.metrics.get(name) for name in (f"test_{metric}", f"validation_{metric}", metric))
     return next((value for value in named if value is not None), None)

@@ -73,7 +73,7 @@ def _continue_first_release(run: RecordedRun, ahead: HeadStart, watch: Watch) ->
     """Do what is left of a run of release 06598dc as a new run, or resume that new run if it has begun."""
     outcome = load_outcome(run.files.path)
     if outcome is not None and outcome.outcome == "done":
-        return outcome
+        return watch(run.spec, lambda observers, stop: outcome)
     successor = RunFolder(run.files.path.with_name(name_successor(run.files.run)))
     if has_begun(successor):
         begun = read_run(successor.path)

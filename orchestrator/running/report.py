@@ -67,7 +67,7 @@ def _outcome(
         folder=run.files.path,
         outcome=ending.outcome,
         reason=ending.reason,
-        metrics=ending.metrics(summary),
+        metrics={**ending.metrics(summary), **ending.training_loss(summary)},
         rounds=summary.rounds,
         done=done,
         total=goal.total_at(done) if goal.metric in summary.metrics or ending.outcome != "done" else 0.0,

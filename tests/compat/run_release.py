@@ -158,7 +158,7 @@ def fill_queue() -> None:
 
 
 if __name__ == "__main__":
+    run_on_ray()  # first, because on a busy machine Ray may fail to start
     run_virtually()
-    run_on_ray()
     if not FIRST:
         fill_queue()

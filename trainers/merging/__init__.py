@@ -8,7 +8,7 @@ from trainers.merging.on_disk import open_source
 from trainers.merging.plan import Plan, describe_bytes
 from trainers.merging.products import merge_by_products, products_in
 from trainers.merging.recipes import RECIPES, recipe_of
-from trainers.merging.shards import merge_to_folder
+from trainers.merging.shards import describe, merge_to_folder
 from trainers.merging.sources import InMemory, Source, of_model
 from trainers.merging.stream import Kept, merge
 
@@ -22,6 +22,7 @@ __all__ = [
     "Plan",
     "Recipe",
     "Source",
+    "describe",
     "describe_bytes",
     "differences",
     "factors_in",

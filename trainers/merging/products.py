@@ -96,7 +96,7 @@ class Parted(Kept):
         super().__init__()
         self._products, self._ranks = products, ranks
 
-    def put(self, made: Made) -> None:
+    def put(self, made: Made) -> None:  # type: ignore[override]  # only `merge` calls it
         if made.name not in self._products:
             super().put(made)
             return

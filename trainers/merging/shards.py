@@ -20,7 +20,7 @@ from trainers.merging.finite import is_finite
 from trainers.merging.ledger import Ledger, Whole
 from trainers.merging.on_disk import INDEX, SINGLE
 from trainers.merging.plan import Plan
-from trainers.merging.sources import Header
+from trainers.merging.sources import Header, Source
 from trainers.merging.stream import Made, merge
 from trainers.merging.watched import Watched
 from trainers.numbers.tensors import bytes_of, header
@@ -178,7 +178,8 @@ def _merged_into(aside: Path, sink: Shards, plan: Plan, folder: Path) -> Mapping
     """Writes all that the folder will hold."""
     sources = tuple(map(Watched, plan.sources))
     base = None if plan.base is None else Watched(plan.base)
-    merge(replace(plan, sources=sources, base=base), sink)
+    watched = replace(plan, sources=sources, base=base)
+    merge(watched, sink)
     sink.write_index()
     made = {name: how for shard in sink.whole.values() for name, how in shard.tensors.items()}
     files = [
@@ -186,12 +187,7 @@ def _merged_into(aside: Path, sink: Shards, plan: Plan, folder: Path) -> Mapping
         for name, (digest, _) in sorted(sink.whole.items())
     ]
     manifest = {
-        "method": plan.method.name,
-        "published": plan.method.source,
-        "options": dict(plan.options),
-        "base": None if base is None else _described(base),
-        "sources": [_described(source) for source in sources],
-        "tensors": {name: str(how) for name, how in made.items()},
+        **describe(watched, made),
         "files": files,
         "taken_along": take_along([*plan.sources, *plan.models], aside),
     }
@@ -199,8 +195,30 @@ def _merged_into(aside: Path, sink: Shards, plan: Plan, folder: Path) -> Mapping
     return manifest
 
 
-def _described(source: Watched) -> Mapping[str, Any]:
-    files = [{"path": str(path), "bytes": path.stat().st_size, "sha256": it} for path, it in source.sha256.items()]
+def describe(plan: Plan, made: Mapping[str, How]) -> dict[str, Any]:
+    """Describe a merge as its manifest does.
+
+    Args:
+        plan: The merge's method, options and sources.
+        made: How each tensor came about.
+    Returns:
+        Plain data, with the size and SHA-256 of each source's files.
+    Raises:
+        OSError: A source's file cannot be read.
+    """
+    return {
+        "method": plan.method.name,
+        "published": plan.method.source,
+        "options": dict(plan.options),
+        "base": None if plan.base is None else _described(plan.base),
+        "sources": [_described(source) for source in plan.sources],
+        "tensors": {name: str(how) for name, how in made.items()},
+    }
+
+
+def _described(source: Source) -> Mapping[str, Any]:
+    digests = (source if isinstance(source, Watched) else Watched(source)).sha256
+    files = [{"path": str(path), "bytes": path.stat().st_size, "sha256": it} for path, it in digests.items()]
     return {"name": source.name, "files": files}
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import replace
 from functools import partial
 from heapq import nlargest
+from inspect import signature
 from typing import NamedTuple, Protocol
 
 from torch import Tensor
@@ -44,8 +45,12 @@ class Kept:
     def order(self, result: Mapping[str, Header]) -> list[str]:
         return list(result)
 
-    def put(self, made: Made) -> None:
-        self.tensors[made.name] = made.tensor
+    def put(self, made: Made | str, tensor: Tensor | None = None) -> None:
+        """Keep a tensor; `put(name, tensor)` is the first release's form."""
+        if isinstance(made, Made):
+            made, tensor, _ = made
+        assert tensor is not None
+        self.tensors[made] = tensor
 
 
 def merge(plan: Plan, sink: Sink) -> None:
@@ -61,9 +66,11 @@ def merge(plan: Plan, sink: Sink) -> None:
         own = {name: options_at(plan.options, name, number / last) for number, name in enumerate(plan.result)}
         plan = replace(plan, own=own)
     sizes = {name: plan.result[name].like().nbytes for name in sink.order(plan.result)}
+    put: Callable[..., None] = sink.put
+    takes_name = sum(each.default is each.empty for each in signature(put).parameters.values()) == 2  # first release
     with one_core_each(plan.threads) as pool:
         for made in ahead(pool, partial(_made, plan, alike), sizes, sum(nlargest(plan.threads + 1, sizes.values()))):
-            sink.put(made)
+            put(*made[:2]) if takes_name else put(made)
             del made  # its memory is for the next one
 
 

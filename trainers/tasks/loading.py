@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from trainers.errors import ArgumentInvalid, TaskInvalid
 from trainers.exits import exits_told
@@ -12,15 +14,17 @@ from trainers.tasks.imports import BETWEEN, CPU, NotThere, imported
 from trainers.tasks.task import Task
 
 
-def load_task(given: str) -> Task:
+def load_task(given: str, folders: Sequence[Path] = ()) -> Task:
     """Imports the module and makes the task, both on a chance of their own that is the same in every process.
 
     Args:
         given: `package.module:Class`, to be found from sys.path.
+        folders: Searched before all others, in order. They stay on sys.path, since the task may import more later.
     Raises:
         TaskInvalid: no such module or class, not a Task, or its constructor wants arguments. Whatever the user's
             module itself raises while it is imported passes through.
     """
+    sys.path[:0] = [name for folder in folders if (name := str(folder.resolve())) not in sys.path]
     try:
         task_class = imported(given)
     except NotThere as error:

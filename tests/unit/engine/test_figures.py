@@ -107,7 +107,10 @@ def scores(file: Path) -> dict[str, float]:
 def require_own_figures(outcome: Outcome) -> None:
     assert outcome.outcome == "done", outcome.reason
     assert outcome.model_file is not None
-    assert dict(outcome.metrics) == pytest.approx(scores(outcome.model_file), rel=1e-5)
+    scored = dict(outcome.metrics)
+    if "training loss" in dict(outcome.rows):  # the last round's, which the first release had among the metrics
+        assert dict(outcome.rows)["training loss"].startswith(f"{scored.pop('loss'):.4g} ")
+    assert scored == pytest.approx(scores(outcome.model_file), rel=1e-5)
     assert load_outcome(outcome.folder) == outcome
 
 
