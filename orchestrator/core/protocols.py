@@ -130,6 +130,10 @@ class Values(Protocol):
 class Journal(Protocol):
     """The wakes of a run, in order, and little else. One engine writes it at a time."""
 
+    @property
+    def position(self) -> int:
+        """Of the next record."""
+
     def append(self, record: Record) -> None:
         """On return it survives SIGKILL of this process; it survives loss of power after the next `sync`."""
 

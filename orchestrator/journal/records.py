@@ -36,12 +36,16 @@ class Started(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The state after all wakes so far is in `file`; wakes: how many came before. code: that decided so."""
+    """The state after the first `wakes` wakes is in `file`. code: that decided so.
+
+    lag: how many records were appended while its values were written; the state does not include them.
+    """
 
     wakes: int
     file: str
     sha256: str
     code: Code = Code()
+    lag: int = 0
 
 
 class Resumed(NamedTuple):

@@ -148,12 +148,12 @@ class Snapshots:
 
 
 def _recorded(journal: Journal | JournalReader, wakes: int, file: str) -> dict[str, tuple[int, Snapshot]]:
-    """For each checksum that the journal has for this file, that record and the position after it.
+    """For each checksum that the journal has for this file, that record and where the journal goes on from its state.
 
     A record that follows n wakes has a position of n at least, so nothing before that is read.
     """
     return {
-        record.sha256: (position + 1, record)
+        record.sha256: (position - record.lag if record.lag else position + 1, record)
         for position, record in enumerate(journal.records(since=wakes), start=wakes)
         if isinstance(record, Snapshot) and record.file == file
     }

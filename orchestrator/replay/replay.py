@@ -161,7 +161,7 @@ class Comparison:
                     return
                 continue
             self.recorded(record)
-            if isinstance(record, Snapshot) and record.wakes != self.core.state.wakes:
+            if isinstance(record, Snapshot) and not 0 <= self.core.state.wakes - record.wakes <= record.lag:
                 self.differing.append(
                     f"snapshot {record.file} was taken after {record.wakes} wakes, not {self.core.state.wakes}"
                 )

@@ -5,9 +5,12 @@ from __future__ import annotations
 import gc
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Protocol
+from threading import Lock
+from time import monotonic
+from typing import Any, NamedTuple, Protocol
 
 from orchestrator.core import Core
 from orchestrator.core.protocols import Journal, Observer, Pool, Values
@@ -30,11 +33,30 @@ class SnapshotStore(Protocol):
     def save(self, wakes: int, state: Json, checksums: Mapping[Ref, str]) -> Snapshot: ...
 
 
+class _PendingSnapshot(NamedTuple):
+    """A state whose values are being written. position: of the journal then. written: gives the seconds that took."""
+
+    wakes: int
+    position: int
+    state: Json
+    needed: set[Ref]
+    written: Future[float]
+
+
+def run_now(job: Callable[[], Any]) -> Future[Any]:
+    """Do a job in the calling thread."""
+    future: Future[Any] = Future()
+    future.set_result(job())
+    return future
+
+
 @dataclass(slots=True)
 class Engine:
     """All that one engine of a run owns.
 
-    snapshot_due: asked after each closed round, when few values are held. snapshot_taken: told after each.
+    snapshot_due: asked after each closed round, when few values are held, unless a snapshot is being written.
+    snapshot_taken: told after each, with the run's clock and the seconds that it took.
+    background: does the slow parts of a snapshot, such as `ThreadPoolExecutor.submit`. Its owner waits for them.
     """
 
     core: Core
@@ -44,7 +66,11 @@ class Engine:
     snapshots: SnapshotStore
     snapshot_due: Callable[[Wake], bool]
     observers: Sequence[Observer] = field(default=())
-    snapshot_taken: Callable[[], None] = lambda: None
+    snapshot_taken: Callable[[float, float], None] = lambda now_s, took_s: None
+    background: Callable[[Callable[[], Any]], Future[Any]] = run_now
+    _pending: _PendingSnapshot | None = None
+    _deleting: Future[None] | None = None
+    _storing: Lock = field(default_factory=Lock)  # so that no value is deleted between its write and its entry in _kept
     _kept: deque[set[Ref]] = field(default_factory=lambda: deque(maxlen=SNAPSHOTS_KEPT))  # for a resume from each
     _alive: set[Ref] = field(default_factory=set)  # values that this engine knows of and has not released
     _held: int = 0  # of them, when they were swept last
@@ -67,17 +93,46 @@ class Engine:
         return self.core.finished
 
     def snapshot(self) -> None:
-        """Makes what a resume needs durable: the values first, then the state, then the word of it."""
-        needed = roots(self.core)
-        self.values.persist(needed)
-        self.journal.sync()
-        state, checksums = to_json((self.core.state, self.core.strategy.state)), self.values.checksums(needed)
-        self.journal.append(self.snapshots.save(self.core.state.wakes, state, checksums))
-        self._kept.append(needed)
-        if len(self._kept) == SNAPSHOTS_KEPT:  # before that, snapshots of an earlier engine may need others
-            self.values.retain(set().union(*self._kept))
+        """Make the present state durable before returning, after any snapshot that is still being written."""
+        self._advance_snapshot(wait=True)
+        self._begin_snapshot()
+        self._advance_snapshot(wait=True)
+
+    def _begin_snapshot(self) -> None:
+        """Copy the state, and have its values written. They are immutable, so rounds can go on meanwhile."""
+        began_s, needed = monotonic(), roots(self.core)
+        state = to_json((self.core.state, self.core.strategy.state))
+        self._kept.append(set(needed))
         self._rest(needed)
-        self.snapshot_taken()
+
+        def write_values() -> float:
+            self.values.persist(needed)
+            self.journal.sync()
+            return monotonic() - began_s
+
+        written = self.background(write_values)
+        self._pending = _PendingSnapshot(self.core.state.wakes, self.journal.position, state, needed, written)
+
+    def _advance_snapshot(self, *, wait: bool = False) -> None:
+        """Once the values are written, write the state, then its record; then delete what older snapshots needed.
+
+        The record alone makes a snapshot count, so a kill at any point before it leaves the earlier ones as they were.
+        """
+        if (pending := self._pending) is not None and (wait or pending.written.done()):
+            written_s, began_s = pending.written.result(), monotonic()
+            record = self.snapshots.save(pending.wakes, pending.state, self.values.checksums(pending.needed))
+            self.journal.append(record._replace(lag=self.journal.position - pending.position))
+            self._pending, self._held = None, 0  # the next sweep releases what only this snapshot held
+            if len(self._kept) == SNAPSHOTS_KEPT:  # before that, snapshots of an earlier engine may need others
+                self._deleting = self.background(self._delete_unneeded)
+            self.snapshot_taken(self.core.state.now_s, written_s + monotonic() - began_s)
+        if self._deleting is not None and (wait or self._deleting.done()):
+            self._deleting.result()
+            self._deleting = None
+
+    def _delete_unneeded(self) -> None:
+        with self._storing:
+            self.values.retain(set().union(*self._kept))
 
     def _rest(self, needed: set[Ref]) -> None:
         """What no work has used from one snapshot to the next lies in storage, and leaves memory until some does: what
@@ -101,9 +156,10 @@ class Engine:
         if refs := lasting(self.core, wake):
             self.values.keep(refs)
         elif refs := [*self._of_others(wake), *exported(self.core, wake)]:
-            self.values.persist(refs)
-            if self._kept:
-                self._kept[-1].update(refs)
+            with self._storing:
+                self.values.persist(refs)
+                if self._kept:
+                    self._kept[-1].update(refs)
         if refs:
             self.journal.append(Kept(self.values.checksums(refs)))
         self.journal.append(wake._replace(decisions=self.core.state.decisions))
@@ -130,14 +186,16 @@ class Engine:
         for event in wake.events:
             if isinstance(event, Result):
                 self._alive.update(event.outputs.values())
+        self._advance_snapshot()
         if actions.closed:
             if len(self._alive) > self._held + self._held // SLACK:
-                needed = held(self.core)
+                needed = held(self.core).union(self._pending.needed if self._pending else ())
                 self.values.release(self._alive - needed)
                 self._alive &= needed
                 self._held = len(self._alive)
-            if self.snapshot_due(wake):
-                self.snapshot()
+            if self._pending is None and self._deleting is None and self.snapshot_due(wake):
+                self._begin_snapshot()
+                self._advance_snapshot()
 
 
 def interrupted(core: Core) -> list[int]:

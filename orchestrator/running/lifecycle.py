@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,7 +11,6 @@ from pathlib import Path
 from cluster.zygote import Zygote
 from orchestrator.core import Core
 from orchestrator.core.protocols import Observer
-from orchestrator.core.records import Wake
 from orchestrator.errors import JournalDamaged, RunFailed
 from orchestrator.journal.code import this_code
 from orchestrator.journal.file import FileJournal
@@ -25,7 +25,7 @@ from orchestrator.replay.summarise import summarise
 from orchestrator.replay.time_saved import time_saved
 from orchestrator.running.begun import begun_or_gone
 from orchestrator.running.checkpoints import CheckpointFiles
-from orchestrator.running.driver import Engine, frozen_collector, reconcile
+from orchestrator.running.driver import Engine, frozen_collector, reconcile, run_now
 from orchestrator.running.ending import Ending
 from orchestrator.running.keeper import Keeper
 from orchestrator.running.leaving import leave_model, leave_results, leave_timing, left_by_failure
@@ -41,6 +41,7 @@ from orchestrator.running.record import (
 )
 from orchestrator.running.report import report
 from orchestrator.running.restore import restored
+from orchestrator.running.snapshot_interval import SnapshotInterval
 from orchestrator.running.stop import Never, Stop
 from orchestrator.running.streamed import stream
 from orchestrator.running.warning_log import WarningLog
@@ -56,7 +57,6 @@ from orchestrator.workers.open_pool import OpenPool
 from orchestrator.workers.working_folder import where_it_began
 from trainers import make_deterministic, sources_of
 
-SNAPSHOT_EVERY_S = 30.0
 FORGOTTEN = "rounds, times and workers from before the last resume, which keep_journal: since_snapshot let go of"
 
 
@@ -201,9 +201,20 @@ def _driven(
         run.journal.append(Resumed(run.journal.fence, this_machine(), timestamp(), this_code(), sources))
         reconcile(core, pool)
     company.stop.notify(pool.interrupt)
-    with Keeper(run.spec, run.files, run.journal, run.snapshots) as keeper:
-        due = Every(run.spec.times.snapshot_s or SNAPSHOT_EVERY_S)
-        engine = Engine(core, pool, run.journal, run.values, run.snapshots, due, watching, keeper.snapshot_taken)
+    interval = SnapshotInterval(run.spec.times.snapshot_s)
+    with (
+        Keeper(run.spec, run.files, run.journal, run.snapshots) as keeper,
+        ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
+    ):
+
+        def taken(now_s: float, took_s: float) -> None:
+            interval.restart(now_s, took_s)
+            keeper.snapshot_taken()
+
+        background = writer.submit if isinstance(pool, RemotePool) else run_now  # other pools' clocks are virtual
+        engine = Engine(
+            core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, taken, background
+        )
         with frozen_collector():
             done = engine.run(company.stop)
         engine.snapshot()
@@ -231,17 +242,3 @@ def _tracker(run: OpenRun, zygote: Zygote | None) -> Tracker | None:
         return None
     destination = destination_of(run.spec, run.files, run.started)
     return Tracker.start(run.started, run.files.path, destination, zygote)
-
-
-@dataclass(slots=True)
-class Every:
-    """Due once each so many seconds of the run's clock."""
-
-    seconds: float
-    last_s: float = 0.0
-
-    def __call__(self, wake: Wake) -> bool:
-        if wake.now_s - self.last_s < self.seconds:
-            return False
-        self.last_s = wake.now_s
-        return True

@@ -1,14 +1,21 @@
 """Values that outlive this machine's processes: a safetensors file each, in a folder or an object store."""
 
+import re
+from collections import defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
+from threading import Lock
 from typing import Protocol
 
 from cluster.shared_memory import Bytes
 from orchestrator.core.records import Ref
 from orchestrator.errors import ValueConflict, ValueMissing
 
+SHARD_BYTES = 64 << 20
+_SHARDS_AT_ONCE = 4
 _SUFFIX = ".safetensors"
+_FILE = re.compile(r"(?P<value>.+\.safetensors)(\.\d+-of-(?P<count>\d{1,6}))?")
 
 
 class Files(Protocol):
@@ -41,11 +48,24 @@ class Persisted:
 
     A file is called `<ref>.<checksum>.safetensors`. It counts if this object wrote it, or if the run's record `vouch`es
     for that checksum: a file that is whole may still be another run's, or another value's under this name.
+    A value of more than SHARD_BYTES is cut into shards, `<name>.00001-of-0000N`, and counts once all are there.
+
+    Threads: several may write different values while one other reads or calls `retain`.
     """
 
     def __init__(self, files: Files) -> None:
         self._files = files
-        self._there = {name for name in files.names() if name.endswith(_SUFFIX)}
+        self._there: dict[str, list[str]] = {}  # the files of each whole value, in order
+        self._broken: list[str] = []  # shards of writes that did not end
+        found = defaultdict[tuple[str, int], list[str]](list)
+        for match in filter(None, map(_FILE.fullmatch, sorted(files.names()))):
+            found[match["value"], int(match["count"] or 1)].append(match[0])
+        for (name, count), shards in found.items():
+            if len(shards) == count and name not in self._there:
+                self._there[name] = shards
+            else:
+                self._broken += shards
+        self._sharding = Lock()  # guards _broken
         self._checksums: dict[Ref, str] = {}  # as the run has them
         self._damaged: set[str] = set()  # of them, as far as anybody has read
 
@@ -70,8 +90,8 @@ class Persisted:
         checksum = _checksum([data])
         if self.written(ref) and self._checksums[ref] != checksum:
             self._remove(_name(ref, self._checksums[ref]))
-        self._files.write(_name(ref, checksum), [data])
-        self._there.add(_name(ref, checksum))
+        name = _name(ref, checksum)
+        self._there[name] = self._write_files(name, data)
         self._checksums[ref] = checksum
         self._damaged.discard(ref)
 
@@ -80,7 +100,7 @@ class Persisted:
         if not self.written(ref):
             raise ValueMissing(ref, "nobody holds it, and it was deleted or never persisted")
         try:
-            data = self._files.read(_name(ref, self._checksums[ref]))
+            data = self._read_files(self._there[_name(ref, self._checksums[ref])])
         except FileNotFoundError as error:
             self._damaged.add(ref)
             raise ValueMissing(ref, f"its persisted copy was deleted ({error})") from None
@@ -97,12 +117,36 @@ class Persisted:
     def retain(self, keep: Collection[Ref]) -> None:
         """Deletes all others, and whatever files of values are here that the run does not know."""
         kept = {_name(ref, self._checksums[ref]) for ref in keep if ref in self._checksums}
-        for name in self._there - kept:
+        for name in set(self._there) - kept:
             self._remove(name)
+        with self._sharding:
+            while self._broken:
+                self._files.remove(self._broken.pop())
+
+    def _write_files(self, name: str, data: memoryview) -> list[str]:
+        if data.nbytes <= SHARD_BYTES:
+            self._files.write(name, [data])
+            return [name]
+        data = data.cast("B")
+        parts = [[data[start : start + SHARD_BYTES]] for start in range(0, data.nbytes, SHARD_BYTES)]
+        shards = [f"{name}.{number:05}-of-{len(parts):05}" for number in range(1, len(parts) + 1)]
+        with self._sharding, ThreadPoolExecutor(_SHARDS_AT_ONCE) as threads:
+            self._broken = [*{*self._broken, *shards}]
+            deque(threads.map(self._files.write, shards, parts), maxlen=0)
+            self._broken = [*set(self._broken).difference(shards)]
+        return shards
+
+    def _read_files(self, files: Sequence[str]) -> memoryview:
+        if len(files) == 1:
+            return self._files.read(files[0])
+        whole = bytearray()
+        for file in files:
+            whole += self._files.read(file)
+        return memoryview(whole).toreadonly()
 
     def _remove(self, name: str) -> None:
-        self._files.remove(name)
-        self._there.discard(name)
+        for file in self._there.pop(name, ()):
+            self._files.remove(file)
 
 
 def _name(ref: str, checksum: str) -> str:

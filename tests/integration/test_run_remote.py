@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from threading import Event
 
 import pytest
 
@@ -18,11 +19,12 @@ from cluster.shared_memory import SharedFolder
 from orchestrator.core.protocols import Pool
 from orchestrator.core.records import AGGREGATOR, Actions, Joined, Left, Result, Wake
 from orchestrator.journal.reader import JournalReader
-from orchestrator.journal.records import Started
+from orchestrator.journal.records import Snapshot, Started
 from orchestrator.outcome.outcome import Outcome
 from orchestrator.replay.verify import replay
 from orchestrator.running.lifecycle import resume, start
-from orchestrator.spec import Spec
+from orchestrator.spec import Spec, Times
+from orchestrator.storage.files import Storage
 from orchestrator.storage.folder import shared_memory_of
 from orchestrator.workers.launch import open_pool_of
 from orchestrator.workers.open_pool import OpenPool
@@ -153,3 +155,45 @@ def test_what_a_killed_worker_had_in_shared_memory_goes_with_the_run(tmp_path: P
 
     assert start(digits_spec(tmp_path, epochs=1), open_pool=open_pool).outcome == "done"
     assert not own[0].exists()
+
+
+class SlowDisk:
+    """Holds up the first snapshot's values until STEPS more rounds have closed, and stops the run once it counts."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder, self.rounds, self.writing, self.free = folder, 0, Event(), Event()
+        write = Storage.write
+
+        def write_late(storage: Storage, name: str, parts: Sequence[bytes]) -> None:
+            self.writing.set()
+            assert self.free.wait(100), "rounds wait for the snapshot"
+            write(storage, name, parts)
+
+        monkeypatch.setattr(Storage, "write", write_late)
+
+    def seen(self, wake: Wake, actions: Actions) -> None:
+        self.rounds += len(actions.closed) * self.writing.is_set()
+        if self.rounds >= STEPS:
+            self.free.set()
+
+    def __call__(self) -> bool:
+        return any((self.folder / "snapshots").iterdir())
+
+    def notify(self, callback: object) -> None:
+        pass
+
+
+def test_rounds_go_on_while_a_snapshot_is_written_and_a_resume_loses_none(
+    tmp_path: Path, on_processes: OpenPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = digits_spec(tmp_path, workers=2, epochs=4).model_copy(update={"times": Times(snapshot_s=1e-9)})
+    disk = SlowDisk(tmp_path / "slow", monkeypatch)
+    folder = start(spec, open_pool=on_processes, observers=[disk], stop=disk, name="slow").folder
+    first, *later = (record for record in JournalReader(folder / "journal").records() if isinstance(record, Snapshot))
+    assert first.lag >= STEPS
+    for record in later:
+        if record.file != first.file:
+            (folder / "snapshots" / record.file).unlink(missing_ok=True)
+    done = resume(folder, open_pool=inline)
+    assert replay(folder).same
+    assert done.weights_sha256 == start(spec.model_copy(update={"times": Times()}), open_pool=inline).weights_sha256

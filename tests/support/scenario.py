@@ -6,10 +6,12 @@ import random
 import resource
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from orchestrator.core import Core
 from orchestrator.core.protocols import Observer, Values
@@ -48,6 +50,7 @@ STORM = Faults(
     leaves=((9.0, "worker-1"),),
 )
 SEGMENT_BYTES = 2_000
+JOB_WAKES = 4
 SNAPSHOT_EVERY = 9  # wakes
 ROOM_BYTES = 7  # what a disk that is full still takes
 
@@ -201,6 +204,22 @@ class SharpSnapshots(Snapshots):
             return super().save(wakes, state, checksums or {})
 
 
+class SlowJob(Future[Any]):
+    """A background job that takes a few wakes, and runs at their end: when most can have changed under it."""
+
+    def __init__(self, knife: Knife, job: Callable[[], Any]) -> None:
+        super().__init__()
+        self._knife, self._job, self._wakes_left = knife, job, JOB_WAKES
+
+    def done(self) -> bool:
+        self._wakes_left -= 1
+        return self._wakes_left < 0
+
+    def result(self, timeout: float | None = None) -> Any:
+        self._knife.here("in snapshot")
+        return self._job()
+
+
 class Notebook:
     """An observer that keeps what the core decided and reported; by wake, so that replays do not count twice."""
 
@@ -260,6 +279,7 @@ def engine_of(world: World, knife: Knife, observers: Sequence[Observer]) -> Engi
             snapshots,
             EveryFewWakes(core),
             observers,
+            background=partial(SlowJob, knife),
         )
     except BaseException:
         journal.close()

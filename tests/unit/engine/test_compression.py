@@ -12,9 +12,8 @@ from orchestrator.core.protocols import Pool
 from orchestrator.core.records import RESIDUAL, Ref
 from orchestrator.journal.records import Started
 from orchestrator.replay.verify import replay
-from orchestrator.running import lifecycle
 from orchestrator.running.lifecycle import resume, start
-from orchestrator.spec import Spec
+from orchestrator.spec import Spec, Times
 from orchestrator.values.shared import SharedValues
 from orchestrator.workers.local import Local
 from tests.support.runs import StopAfter, digits_spec, in_turn, inline
@@ -46,12 +45,11 @@ def elsewhere(started: Started, spec: Spec, values: SharedFolder) -> Pool:
 @pytest.mark.parametrize("open_pool", [inline, elsewhere])
 @pytest.mark.parametrize("compression", ["int4", *seldom("int8", "top_k", "subspace")])
 def test_a_run_that_was_stopped_goes_on_and_ends_as_its_replay(
-    tmp_path: Path, compression: str, open_pool: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, compression: str, open_pool: Any
 ) -> None:
     """Also from an earlier snapshot than the newest."""
-    monkeypatch.setattr(lifecycle, "SNAPSHOT_EVERY_S", 0.0)
     stop = StopAfter(60)
-    spec = digits_spec(tmp_path, compression=compression, epochs=4)
+    spec = digits_spec(tmp_path, compression=compression, epochs=4).model_copy(update={"times": Times(snapshot_s=1e-9)})
     stopped = start(spec, open_pool=open_pool, observers=[stop], stop=stop)
     max((stopped.folder / "snapshots").iterdir()).unlink()
     done = resume(stopped.folder, open_pool=open_pool)

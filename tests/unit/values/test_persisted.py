@@ -85,3 +85,33 @@ def test_retain_also_deletes_what_the_run_does_not_know() -> None:
     store.write(Ref("b"), memoryview(b"ours"))
     store.retain([Ref("b")])
     assert [name.partition(".")[0] for name in files] == ["b"]
+
+
+@pytest.mark.parametrize("size_bytes", [4, 5, 8, 45])
+def test_a_large_value_is_stored_in_shards(monkeypatch: pytest.MonkeyPatch, size_bytes: int) -> None:
+    monkeypatch.setattr("orchestrator.values.persisted.SHARD_BYTES", 4)
+    files, data = MemoryFiles(), bytes(range(size_bytes))
+    _, checksums = store_of(files, weights=data)
+    assert max(map(len, files.values())) == 4
+    monkeypatch.undo()  # how it was cut is read from the files' names
+    store = Persisted(files)
+    store.vouch(checksums)
+    store.retain(checksums)
+    assert bytes(store.read(Ref("weights"))) == data
+    store.retain(())
+    assert not files
+
+
+def test_a_value_that_lacks_a_shard_is_not_there_and_is_cleared_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.values.persisted.SHARD_BYTES", 4)
+    files = MemoryFiles()
+    _, checksums = store_of(files, rewritten=b"0123456789", abandoned=b"9876543210")
+    for name in [name for name in files if name.endswith("00002-of-00003")]:
+        del files[name]
+    store = Persisted(files)
+    store.vouch(checksums)
+    assert not any(ref in store for ref in checksums)
+    store.write(Ref("rewritten"), memoryview(b"0123456789"))
+    store.retain(checksums)
+    assert bytes(store.read(Ref("rewritten"))) == b"0123456789"
+    assert len(files) == 3

@@ -1,0 +1,38 @@
+"""When the next snapshot is due."""
+
+from __future__ import annotations
+
+import structlog
+
+from orchestrator.core.records import Wake
+
+SHORTEST_S = 30.0
+SHARE = 0.03
+"""By default snapshots are at least SHORTEST_S apart, and are being written for at most SHARE of the time."""
+
+SLOW_S = 5.0
+"""A snapshot that takes longer is logged."""
+
+_log = structlog.get_logger()
+
+
+class SnapshotInterval:
+    """Counts on the run's clock, from the end of one snapshot to the start of the next.
+
+    Args:
+        interval_s: `times.snapshot_s`; None: chosen by what the last snapshot cost.
+    """
+
+    def __init__(self, interval_s: float | None) -> None:
+        self._interval_s = interval_s
+        self._due_s = interval_s or SHORTEST_S
+
+    def is_due(self, wake: Wake) -> bool:
+        return wake.now_s >= self._due_s
+
+    def restart(self, now_s: float, took_s: float) -> None:
+        """Note that a snapshot ended at `now_s`, and took `took_s` to write."""
+        interval_s = self._interval_s or max(SHORTEST_S, took_s / SHARE)
+        self._due_s = now_s + interval_s
+        if took_s > SLOW_S:
+            _log.info("snapshot_written", took_s=round(took_s, 1), next_in_s=round(interval_s))
