@@ -9,9 +9,8 @@ with the process), and a file is written over only if an exclusive one can be ha
 import errno
 import fcntl
 import os
-import secrets
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import TypeAlias, TypeVar
 from weakref import finalize
 
 from cluster.mappings import Mappings
+from cluster.reaping import OWNER, PROCESS, SCRATCH, list_entries, make_unique_name, reap_folder, remove_folder
 
 Bytes: TypeAlias = bytes | bytearray | memoryview
 T = TypeVar("T")
@@ -26,11 +26,9 @@ T = TypeVar("T")
 NAME_BYTES = 255
 PAGE_BYTES = 4096  # the least that a file takes
 
-_OWNER = ".owner"  # flocked by the process that created the folder, for as long as it lives
 _SPARE = ".spare"  # <size in bytes>/<file>: removed, and not yet written over
 _SMALLEST_SPARE_BYTES = 1 << 16
 
-_process = secrets.token_hex(4)  # process ids of two containers may be alike
 _numbers = count()
 
 
@@ -82,6 +80,7 @@ class SharedFolder:
     create: makes the folder (mode 0700) and owns it: `close` removes it, and after this process's death `reap` may.
         Without it the folder must be there, and `close` leaves it alone.
     inherit: with create; has the values that a dead owner of this folder left.
+    scratch: with create; nobody inherits it, so the fork server removes it as soon as this process has died.
     writer: names this process in what it has not finished, for `abandon`: letters and digits; "": any name will do.
     Threads: any may call anything. Processes: any number.
 
@@ -90,11 +89,15 @@ class SharedFolder:
         FileNotFoundError: not create, and there is none. PermissionError: it is another user's.
     """
 
-    def __init__(self, path: Path, create: bool, writer: str = "", *, inherit: bool = False) -> None:
+    def __init__(
+        self, path: Path, create: bool, writer: str = "", *, inherit: bool = False, scratch: bool = False
+    ) -> None:
         self.path = path
-        self._writer = writer or f"{os.getpid()}-{_process}"
+        self._writer = writer or f"{os.getpid()}-{PROCESS}"
         self._root = str(path)  # the way to a value is short, and pathlib would be a third of it
         self._owner = _create(path, inherit) if create else None
+        if create and scratch:
+            (path / SCRATCH).touch()
         if path.stat().st_uid != os.geteuid():
             raise PermissionError(errno.EPERM, "the shared folder belongs to another user", str(path))
         self._to_read, self._to_write = Mappings(writable=False), Mappings(writable=True)
@@ -203,7 +206,7 @@ class SharedFolder:
 
     def abandon(self, writer: str) -> None:
         """Frees what a process was writing that has ended, or whose work is not wanted any more."""
-        for entry in _entries(self._root):
+        for entry in list_entries(self._root):
             if entry.name.startswith(f".{writer}-"):
                 _unlink(entry.path)
 
@@ -216,7 +219,7 @@ class SharedFolder:
     def close(self) -> None:
         """Removes the folder if this object created it; views that were read stay good."""
         if self._owner is not None:
-            _remove(self.path)
+            remove_folder(self.path)
             os.close(self._owner)
             self._owner = None
 
@@ -239,7 +242,7 @@ class SharedFolder:
 
     def _lay_by(self, path: str, size_bytes: int) -> None:
         """Makes a file a spare. Raises FileNotFoundError: another process was quicker."""
-        spare = f"{self._spares(size_bytes)}/{_unused()}"
+        spare = f"{self._spares(size_bytes)}/{make_unique_name()}"
         try:
             os.rename(path, spare)
         except FileNotFoundError:  # the first of this size, as a rule
@@ -291,7 +294,7 @@ class SharedFolder:
 
     def _take_spare(self, aside: str, size_bytes: int) -> int | None:
         """Moves a spare of this size that nobody reads to `aside`, where nobody looks, and opens it."""
-        spares = list(_entries(self._spares(size_bytes)))
+        spares = list(list_entries(self._spares(size_bytes)))
         for spare in sorted(spares, key=lambda spare: spare.inode() not in self._to_write):
             with suppress(FileNotFoundError):  # another process was quicker
                 os.rename(spare.path, aside)
@@ -306,8 +309,8 @@ class SharedFolder:
         return None
 
     def _free_spares(self) -> None:
-        for size in _entries(f"{self._root}/{_SPARE}"):
-            for spare in _entries(size.path):
+        for size in list_entries(f"{self._root}/{_SPARE}"):
+            for spare in list_entries(size.path):
                 _unlink(spare.path)  # if it was not taken meanwhile
 
     def _view(self, path: str) -> memoryview:
@@ -343,26 +346,11 @@ def can_name(name: str) -> bool:
     return bool(name) and name[0] != "." and "/" not in name and "\0" not in name and len(name.encode()) <= NAME_BYTES
 
 
-def reap(parent: Path, prefix: str, but: Path | None = None) -> list[Path]:
-    """Removes from `parent` the folders that begin with `prefix` and whose owner is gone; returns what was removed.
-
-    but: one that somebody is to inherit.
-    Safe at any time and from any process: an owner that lives holds a lock, whatever container it lives in.
-    """
-    found = (path for path in sorted(parent.iterdir()) if path.name.startswith((prefix, f".{prefix}")))
-    return [path for path in found if path != but and _reap(path)]
-
-
-def _unused() -> str:
-    """A name that nothing in any folder has, of whatever process and object."""
-    return f"{os.getpid()}-{_process}-{next(_numbers)}"
-
-
 def _create(path: Path, inherit: bool) -> int:
     """Makes the folder, complete with its owner's lock at the instant it appears; returns the lock's descriptor."""
     if not inherit:
-        _reap(path)
-    building = path.with_name(f".{path.name}-{_unused()}")
+        reap_folder(path)
+    building = path.with_name(f".{path.name}-{make_unique_name()}")
     try:
         owner = _built(building)
     except SharedMemoryFull:
@@ -373,7 +361,7 @@ def _create(path: Path, inherit: bool) -> int:
         return _create(path, inherit)
     try:
         if inherit:
-            _reap(path, heir=building)
+            reap_folder(path, heir=building)
         building.rename(path)
     except FileNotFoundError:  # `reap` had the lock first
         os.close(owner)
@@ -390,7 +378,7 @@ def _built(folder: Path) -> int | None:
     owner = None
     try:
         folder.mkdir(mode=0o700)
-        owner = os.open(folder / _OWNER, os.O_RDWR | os.O_CREAT, 0o600)
+        owner = os.open(folder / OWNER, os.O_RDWR | os.O_CREAT, 0o600)
         fcntl.flock(owner, fcntl.LOCK_EX)
         os.write(owner, f"{os.getpid()}\n".encode())
         (folder / _SPARE).mkdir()
@@ -415,45 +403,6 @@ def _size(size_bytes: int) -> str:
     return f"{size_bytes / 1e6:,.0f} MB" if size_bytes >= 1e7 else f"{size_bytes / 1e3:,.1f} kB"
 
 
-def _reap(path: Path, heir: Path | None = None) -> bool:
-    """heir: a folder that gets its values."""
-    try:
-        owner = os.open(path / _OWNER, os.O_RDWR)
-    except OSError:  # not such a folder, being made this instant, or another user's
-        return False
-    try:
-        fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if os.fstat(owner).st_ino != (path / _OWNER).stat().st_ino:  # another was quicker, and a new one may be there
-            return False
-        if heir is not None and path.stat().st_uid == os.geteuid():  # nobody else's are to be believed
-            for value in [entry for entry in _entries(path) if not entry.name.startswith(".")]:
-                os.rename(value.path, heir / value.name)
-        _remove(path)
-        return True
-    except (BlockingIOError, FileNotFoundError):
-        return False
-    finally:
-        os.close(owner)
-
-
-def _remove(path: Path) -> None:
-    """By who holds the owner's lock. It is gone at once for all who would still write into it, and the lock's file goes
-    last: what is left by one who is killed at this can be reaped."""
-    aside = path if path.name.startswith(".") else path.with_name(f".{path.name}-{_unused()}")
-    try:
-        path.rename(aside)
-        for entry in list(_entries(aside)):
-            if entry.is_dir():
-                shutil.rmtree(entry)
-            elif entry.name != _OWNER:
-                Path(entry).unlink()
-        (aside / _OWNER).unlink()
-        aside.rmdir()
-    except BaseException:  # a signal wants this process to end
-        shutil.rmtree(aside, ignore_errors=True)
-        raise
-
-
 def _new(path: str) -> int:
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
 
@@ -471,8 +420,3 @@ def _write_all(descriptor: int, views: Sequence[memoryview]) -> None:
                 view = view[os.write(descriptor, view) :]
     finally:
         os.close(descriptor)
-
-
-def _entries(folder: Path | str) -> Iterator[os.DirEntry[str]]:
-    with suppress(FileNotFoundError), os.scandir(folder) as entries:
-        yield from entries

@@ -13,7 +13,8 @@ from typing import Any
 
 import ray
 
-from cluster.shared_memory import SharedFolder, reap
+from cluster.reaping import reap
+from cluster.shared_memory import SharedFolder
 
 PREFIX = "ripieno-code-"
 

@@ -19,7 +19,8 @@ from ray.exceptions import AuthenticationError
 
 from cluster.launchers.errors import NoCluster, NotStarted, TokenRefused
 from cluster.launchers.head import read_environment, require_head
-from cluster.shared_memory import SharedFolder, reap
+from cluster.reaping import reap
+from cluster.shared_memory import SharedFolder
 
 SMALL: Mapping[str, Any] = {
     "object_store_memory": 100 << 20,  # no value ever goes through it

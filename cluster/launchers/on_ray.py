@@ -105,13 +105,15 @@ ACTOR = ray.remote(Host)  # once, for Ray hands its code over for each class tha
 @dataclass(slots=True)
 class Place:
     """A member with its bundles of a reservation, one a host, the first of which is `bundle`. elsewhere: looked for
-    while a node of it is about to go. was_slow: on a node that it has left."""
+    while a node of it is about to go. was_slow: on a node that it has left. stranded: its node is gone and the
+    reservation's lost bundles do not fit anywhere, so `elsewhere` is looked for."""
 
     member: Member
     reservation: Reservation
     bundle: int
     elsewhere: Reservation | None = None
     was_slow: bool = False
+    stranded: bool = False
     restarts: Restarts = field(init=False)
 
     def __post_init__(self) -> None:
@@ -143,9 +145,9 @@ class RayLauncher:
     of its members.
 
     A SIGKILLed member is noticed within 0.02 s. A dead node is as soon as Ray says so, and its members are started
-    again where there is room; from one that is about to go (`ray drain-node`, a spot instance's notice) they move as
-    soon as there is some elsewhere. While there is none for needed ones, others make it. Ray ends all members when this
-    process ends, however it ends.
+    again where there is room, one by one if there is none for all of them; from one that is about to go
+    (`ray drain-node`, a spot instance's notice) they move as soon as there is some elsewhere. While there is none for
+    needed ones, others make it. Ray ends all members when this process ends, however it ends.
 
     address: host:port of the cluster, or "auto"; None: a Ray of our own on this machine, where CPUs are only counted:
         as many as those need who are wanted first. There members share actors, see `shares`.
@@ -308,6 +310,7 @@ class RayLauncher:
                         self._ended(call_ref, watcher)
                 self._leave(watcher)
                 self._leave_slow(watcher)
+                self._split_off()
                 self._make_room(watcher)
                 self._run_due()
 
@@ -383,6 +386,28 @@ class RayLauncher:
             elif not place.elsewhere.homeless():
                 self._end(call_ref, "left its node, which is about to go", watcher)
 
+    def _split_off(self) -> None:
+        """Find room one by one for needed members whose node went and that do not fit elsewhere all together."""
+        for call_ref, running in list(self._running.items()) if self._moves else ():
+            place = running.place
+            hosts = place.member.hosts
+            if place.reservation.bundles == hosts or time.monotonic() - running.started_s < YIELD_S:
+                continue
+            if _nodes_of(running) or place.reservation.is_placed(range(place.bundle, place.bundle + hosts)):
+                if place.stranded and place.elsewhere is not None:
+                    place.elsewhere.close()
+                    place.elsewhere = None
+                place.stranded = False
+            elif place.elsewhere is None:
+                place.elsewhere, place.stranded = self._reserve(_needs(place.member)), True
+            elif not place.elsewhere.homeless():
+                log.warning("member_moved", member=place.member.name, because="its placement group does not fit")
+                del self._running[call_ref]
+                self._awaited = [other for other in self._awaited if other is not running]
+                running.kill()
+                self._give_up(place)
+                self._run(place)
+
     def _make_room(self, watcher: Watcher) -> None:
         """While needed members find no node, ends another member every YIELD_S; that one then waits for room anew."""
         self._awaited = [running for running in self._awaited if not _nodes_of(running)]
@@ -415,7 +440,7 @@ class RayLauncher:
 
     def _give_up(self, place: Place) -> None:
         """Its room, for what was looked for elsewhere."""
-        elsewhere, place.elsewhere = place.elsewhere, None
+        elsewhere, place.elsewhere, place.stranded = place.elsewhere, None, False
         self._give_back(place)
         if elsewhere is not None:
             place.reservation, place.bundle = elsewhere, 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Literal, TypeAlias
 
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
@@ -16,10 +16,10 @@ Placement: TypeAlias = Literal["pack", "spread", "strict_pack"]
 
 class Reservation:
     """One bundle for each of `needs`. Asked for at once, granted when there is room; what lies on a node that goes is
-    looked for elsewhere, by itself."""
+    looked for elsewhere, see `is_placed`."""
 
     def __init__(self, needs: Sequence[Needs], placement: Placement = "pack") -> None:
-        self.closed = False
+        self.closed, self.bundles = False, len(needs)
         labels = [dict(need.labels) for need in needs]
         self._group: Any = placement_group(
             [_bundle(need) for need in needs],
@@ -35,6 +35,11 @@ class Reservation:
     def homeless(self) -> bool:
         """Whether there is no room for it yet, or none any more: a node of it went."""
         return bool(placement_group_table(self._group)["state"] != "CREATED")
+
+    def is_placed(self, bundles: Iterable[int]) -> bool:
+        """Whether these bundles are on nodes. Ray places the bundles of lost nodes again all together or not at all."""
+        table = placement_group_table(self._group)
+        return table["state"] == "CREATED" or all(table["bundles_to_node_id"].get(bundle) for bundle in bundles)
 
     def strategy(self, bundle: int) -> PlacementGroupSchedulingStrategy:
         """For an actor that is to lie in that bundle, now or once it is granted."""

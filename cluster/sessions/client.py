@@ -15,12 +15,13 @@ from typing import Protocol, Self
 
 import grpc
 
+from cluster.reaping import reap
 from cluster.sessions.chunks import Damaged, Joiner, split
 from cluster.sessions.door import Door, Refused
 from cluster.sessions.frames import ClientFrames
 from cluster.sessions.ledger import Given, Ledger
 from cluster.sessions.transport import FRAMES_FILE, PROTOCOL, SERVER_NAME, TOKEN_FILE, connection_options, host_token
-from cluster.shared_memory import OtherBytes, SharedFolder, SharedMemoryFull, reap
+from cluster.shared_memory import OtherBytes, SharedFolder, SharedMemoryFull
 from protos import ripieno_pb2 as pb
 from protos.ripieno_pb2_grpc import SessionsStub
 
@@ -95,7 +96,7 @@ class WorkerSession:
         own = Path(f"{door.folder}-{worker}-{process.hex()}")
         reap(own.parent, f"{Path(door.folder).name}-")
         place = Path(door.folder) if self._shares else own
-        self.folder = SharedFolder(place, create=not self._shares, writer=process.hex())
+        self.folder = SharedFolder(place, create=not self._shares, writer=process.hex(), scratch=True)
         self._hello = pb.Hello(
             protocol=PROTOCOL,
             run=door.run,

@@ -8,12 +8,16 @@ import signal
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
+from cluster.reaping import reap_scratch
 from cluster.zygote.child import become
 from cluster.zygote.wire import HEAD, STREAMS, say
 
 LINGER_S = 5.0
 """How long a zygote waits for somebody to ask, when nobody is connected."""
+
+MEMORY = Path("/dev/shm")
 
 GONE = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
@@ -31,7 +35,8 @@ def serve(listener: socket.socket) -> None:
     """Until nobody has been connected for LINGER_S.
 
     A connection that asks for nothing keeps the zygote alive. One that asked for a child is told when that ends; the
-    child, and whatever it started, is killed when whoever asked closes it or dies.
+    child, and whatever it started, is killed when whoever asked closes it or dies. Then its scratch folders
+    in shared memory are removed.
     """
     poll = select.poll()
     poll.register(listener, select.POLLIN)
@@ -48,6 +53,7 @@ def serve(listener: socket.socket) -> None:
                 poll.unregister(number)
                 os.close(number)
                 _tell_end(child)
+                reap_scratch(MEMORY)
                 if child.asked_by.fileno() in connections:
                     _close(poll, connections, child.asked_by.fileno())
             elif number in connections and event & GONE:
@@ -64,6 +70,7 @@ def serve(listener: socket.socket) -> None:
                 children[process] = forked
                 poll.register(process, select.POLLIN)
                 poll.modify(number, GONE)  # the request itself is for the child to read
+    reap_scratch(MEMORY)  # a child's own children may have held a folder's lock a little longer
 
 
 def _fork(

@@ -7,7 +7,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.shared_memory import SharedFolder, reap
+from cluster.reaping import reap
+from cluster.shared_memory import SharedFolder
 from orchestrator.core.records import GIVEN, Ref
 from orchestrator.journal.file import FileJournal
 from orchestrator.journal.records import Started

@@ -13,7 +13,9 @@ from pathlib import Path
 import msgspec
 
 from cluster.further import callers, own_address
-from cluster.shared_memory import SharedFolder, reap
+from cluster.reaping import reap
+from cluster.shared_memory import SharedFolder
+from orchestrator.storage.folder import SHARED_PREFIX
 from orchestrator.workers.crew import Crew, GangEnded
 from orchestrator.workers.gang_wire import Answered, Part
 from orchestrator.workers.training import Training
@@ -29,9 +31,9 @@ def serve(argument: str) -> None:
     assert settings.training is not None, "a gang needs to know what to train"
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     of_engine = Path(settings.door.folder)
-    reap(of_engine.parent, f"{of_engine.name}-")  # of those before it, which were killed as this one will be
+    reap(of_engine.parent, SHARED_PREFIX)
     own = Path(f"{of_engine}-{settings.name}-{secrets.token_hex(8)}")
-    with socket.socket(fileno=os.dup(0)) as listener, closing(SharedFolder(own, create=True)) as folder:
+    with socket.socket(fileno=os.dup(0)) as listener, closing(SharedFolder(own, create=True, scratch=True)) as folder:
         for worker in callers(listener, settings.door.secret):
             with closing(worker), suppress(EOFError, OSError):
                 _hold(worker, settings.training, folder.path)

@@ -98,7 +98,7 @@ def apart(training: Training, values: Values, interrupted: Callable[[], bool] = 
 
     Its ranks and its memory go with what is returned. interrupted: see `Gang`.
     """
-    folder = SharedFolder(shared_memory_of(Path(f"gang-{secrets.token_hex(4)}")), create=True)
+    folder = SharedFolder(shared_memory_of(Path(f"gang-{secrets.token_hex(4)}")), create=True, scratch=True)
     shared, gang = SharedValues(folder), Gang(training, folder.path, interrupted=interrupted)
 
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:

@@ -7,9 +7,11 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
 from socket import gethostname
 from typing import Self, TypeAlias
 
+from cluster.reaping import reap
 from cluster.sessions import Door, WorkerSession
 from cluster.sessions.ledger import Given
 from cluster.shared_memory import SharedMemoryFull
@@ -32,6 +34,7 @@ from orchestrator.core.records import (
 from orchestrator.pools.execute import Execute, WorkFailed
 from orchestrator.pools.latency import Pareto, chance
 from orchestrator.pools.wire import assignment_from_proto, result_to_proto
+from orchestrator.storage.folder import SHARED_PREFIX
 from orchestrator.workers.pace import Pace, sleep
 from orchestrator.workers.training import Training, context_of
 
@@ -103,6 +106,7 @@ def serve(argument: str) -> None:
 
 def work_for_engine(settings: WorkerSettings, make_execute: MakeExecute) -> None:
     """Does all work that comes, one piece at a time, in this thread."""
+    reap(Path(settings.door.folder).parent, SHARED_PREFIX)  # what crashed runs left on this host
     labels = {HOST: gethostname(), **settings.labels}
     with WorkerSession(
         settings.door,

@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from cluster.launchers import Member, Needs, RayLauncher
 from orchestrator.core.records import AGGREGATOR, Actions, Cause, Counts, Joined, Left, Wake
 from orchestrator.errors import NoPlace
 from orchestrator.replay.verify import replay
@@ -17,6 +19,7 @@ from orchestrator.spec import Spec
 from orchestrator.workers.head_start import HeadStart
 from orchestrator.workers.launch import on_ray
 from tests.support.ray_cluster import drain, ray_cluster_of
+from tests.support.remote_worker import until
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Ray's own
 AGGREGATOR_0, WORKERS = f"{AGGREGATOR}-0", ("worker-0", "worker-1", "worker-2")
@@ -128,3 +131,21 @@ def test_a_run_waits_for_room_grows_loses_a_node_and_ends_with_the_bits_of_its_r
     again = replay(outcome.folder)
     assert again.same
     assert again.weights_sha256 == outcome.weights_sha256 != ""
+
+
+def test_a_small_member_finds_room_although_the_large_one_lost_with_it_finds_none(cluster: Any, tmp_path: Path) -> None:
+    def count_starts(name: str) -> int:
+        return len(list(tmp_path.glob(f"{name}-*")))
+
+    small = {"object_store_memory": 100 << 20, "include_log_monitor": False}
+    first, launcher = cluster.add_node(num_cpus=3, **small), RayLauncher(cluster.address)
+    entry, cpus = "tests.support.remote_worker:report_start", {"aggregator": 0.5, "worker": 2.0}
+    try:
+        launcher.want([Member(name, entry, str(tmp_path / name), Needs(cpu)) for name, cpu in cpus.items()], Mock())
+        until(lambda: count_starts("aggregator") == count_starts("worker") == 1)
+        cluster.add_node(num_cpus=1, **small)
+        cluster.remove_node(first, allow_graceful=False)
+        until(lambda: count_starts("aggregator") == 2)
+        assert count_starts("worker") == 1
+    finally:
+        launcher.close()

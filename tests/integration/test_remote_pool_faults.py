@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +12,13 @@ import psutil
 import pytest
 
 from cluster.launchers import LocalProcesses
+from cluster.reaping import OWNER
 from cluster.sessions.chunks import CHUNK_BYTES
 from cluster.sessions.transport import TOKEN_FILE
 from orchestrator.core.records import Assignment, Cause, Joined, Left, Place, Result, Work
 from orchestrator.errors import NoRoom
 from orchestrator.pools import remote
+from orchestrator.storage.folder import SHARED_PREFIX
 from protos import ripieno_pb2 as pb
 from tests.contract.test_pools import History
 from tests.support.remote import OwnedPool, Workplace, members
@@ -117,6 +120,25 @@ def test_what_a_killed_worker_was_writing_is_gone_with_it(
     os.kill(launcher.pids()["worker-0"], signal.SIGKILL)
     place.event(Left)
     assert (len(before), unfinished(place)) == (1, [])
+
+
+def test_a_killed_worker_on_another_host_leaves_no_shared_memory(launcher: LocalProcesses) -> None:
+    memory = Path(f"/dev/shm/test-{secrets.token_hex(4)}")
+    place = Workplace(memory, ["worker-0"], launcher=launcher, share=False)
+    try:
+        (own,) = memory.parent.glob(f"{memory.name}-*")
+        launcher.want([], place.pool)  # kills it, and starts no successor that would clean up
+        until(lambda: not own.exists())
+    finally:
+        place.pool.close()
+
+
+def test_a_worker_removes_what_crashed_runs_left_on_its_host(tmp_path: Path) -> None:
+    left = tmp_path / f"{SHARED_PREFIX}crashed"
+    left.mkdir()
+    (left / OWNER).touch()
+    Workplace(tmp_path / "shared", ["worker-0"], share=False).pool.close()
+    assert not left.exists()
 
 
 def unfinished(place: Workplace) -> list[Path]:

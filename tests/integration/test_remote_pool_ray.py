@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from cluster.launchers import CannotFit, Launcher, Member, Needs, RayLauncher, check_fits
-from cluster.shared_memory import reap
+from cluster.reaping import reap
 from orchestrator.core.records import Cause, Joined, Left
 from orchestrator.workers.launch import own_host
 from tests.contract.test_launchers import LauncherContract

@@ -18,6 +18,12 @@ def serve(argument: str) -> None:
     work_for_engine(WorkerSettings.from_json(argument), lambda session: simple(session.folder, session.interrupted))
 
 
+def report_start(prefix: str) -> None:
+    """An entry that creates the file `<prefix>-<pid>` and then waits to be ended."""
+    Path(f"{prefix}-{os.getpid()}").touch()
+    time.sleep(600)
+
+
 def simple(folder: SharedFolder, interrupted: Callable[[], bool] = lambda: False) -> Execute:
     """Kinds: nothing; pid; exit: of the process, with `status`; noop: writes a word; make: `size` bytes; join: its
     inputs one after another; wait: for

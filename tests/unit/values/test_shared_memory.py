@@ -15,7 +15,8 @@ from threading import Event, Thread
 import pytest
 
 from cluster.mappings import KEPT
-from cluster.shared_memory import OtherBytes, SharedFolder, SharedMemoryFull, reap
+from cluster.reaping import reap
+from cluster.shared_memory import OtherBytes, SharedFolder, SharedMemoryFull
 
 LARGE = 1 << 17  # large enough to become a spare
 
