@@ -162,6 +162,24 @@ class SharedFolder:
         finally:
             os.unlink(draft.aside)
 
+    def link(self, name: str, other: Path) -> bool:
+        """Share another folder's value without copying it. Returns False if that folder does not have it.
+
+        Raises:
+            OSError: The folders cannot share files.
+        """
+        source, aside = f"{other}/{name}", self._aside()
+        try:
+            os.link(source, aside)
+            if os.stat(source).st_ino != os.stat(aside).st_ino:  # it became a spare meanwhile, and may be written over
+                return False
+            os.rename(aside, self._file(name))
+            return True
+        except FileNotFoundError:
+            return False
+        finally:
+            _unlink(aside)
+
     def read(self, name: str) -> memoryview:
         """A read-only view of the bytes, not copied but for short ones; it stays good when the name is removed.
 
@@ -298,6 +316,9 @@ class SharedFolder:
         for spare in sorted(spares, key=lambda spare: spare.inode() not in self._to_write):
             with suppress(FileNotFoundError):  # another process was quicker
                 os.rename(spare.path, aside)
+                if os.stat(aside).st_nlink > 1:  # another folder has it still
+                    os.unlink(aside)
+                    continue
                 descriptor = os.open(aside, os.O_RDWR)
                 try:
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

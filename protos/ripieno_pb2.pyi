@@ -7,13 +7,15 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class FromWorker(_message.Message):
-    __slots__ = ("epoch", "hello", "result", "chunk", "heartbeat", "goodbye", "relay")
+    __slots__ = ("epoch", "hello", "result", "chunk", "heartbeat", "goodbye", "fetch", "segments", "relay")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
+    FETCH_FIELD_NUMBER: _ClassVar[int]
+    SEGMENTS_FIELD_NUMBER: _ClassVar[int]
     RELAY_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     hello: Hello
@@ -21,11 +23,13 @@ class FromWorker(_message.Message):
     chunk: Chunk
     heartbeat: Heartbeat
     goodbye: Goodbye
+    fetch: Fetch
+    segments: Segments
     relay: Relay
-    def __init__(self, epoch: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., relay: _Optional[_Union[Relay, _Mapping]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., fetch: _Optional[_Union[Fetch, _Mapping]] = ..., segments: _Optional[_Union[Segments, _Mapping]] = ..., relay: _Optional[_Union[Relay, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("epoch", "acknowledged", "welcome", "assignments", "cancel", "chunk", "release", "goodbye", "relay")
+    __slots__ = ("epoch", "acknowledged", "welcome", "assignments", "cancel", "chunk", "release", "goodbye", "segments", "heartbeat", "relay")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -34,6 +38,8 @@ class ToWorker(_message.Message):
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
+    SEGMENTS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     RELAY_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     acknowledged: int
@@ -43,11 +49,13 @@ class ToWorker(_message.Message):
     chunk: Chunk
     release: Release
     goodbye: Goodbye
+    segments: Segments
+    heartbeat: Heartbeat
     relay: Relay
-    def __init__(self, epoch: _Optional[int] = ..., acknowledged: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., relay: _Optional[_Union[Relay, _Mapping]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., acknowledged: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., segments: _Optional[_Union[Segments, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., relay: _Optional[_Union[Relay, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "run", "secret", "worker", "process", "role", "slots", "labels", "host_token", "last_epoch", "held", "values")
+    __slots__ = ("protocol", "run", "secret", "worker", "process", "role", "slots", "labels", "host_token", "last_epoch", "held", "values", "interleaves", "awaited", "host", "folder")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +75,10 @@ class Hello(_message.Message):
     LAST_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    INTERLEAVES_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    FOLDER_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run: str
     secret: str
@@ -79,19 +91,37 @@ class Hello(_message.Message):
     last_epoch: int
     held: _containers.RepeatedCompositeFieldContainer[Attempt]
     values: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., run: _Optional[str] = ..., secret: _Optional[str] = ..., worker: _Optional[str] = ..., process: _Optional[bytes] = ..., role: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., host_token: _Optional[bytes] = ..., last_epoch: _Optional[int] = ..., held: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., values: _Optional[_Iterable[str]] = ...) -> None: ...
+    interleaves: bool
+    awaited: _containers.RepeatedCompositeFieldContainer[Transfer]
+    host: str
+    folder: str
+    def __init__(self, protocol: _Optional[int] = ..., run: _Optional[str] = ..., secret: _Optional[str] = ..., worker: _Optional[str] = ..., process: _Optional[bytes] = ..., role: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., host_token: _Optional[bytes] = ..., last_epoch: _Optional[int] = ..., held: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., values: _Optional[_Iterable[str]] = ..., interleaves: _Optional[bool] = ..., awaited: _Optional[_Iterable[_Union[Transfer, _Mapping]]] = ..., host: _Optional[str] = ..., folder: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("resumed", "run", "settings", "heartbeat_s")
+    __slots__ = ("resumed", "run", "settings", "heartbeat_s", "interleaves", "received", "settled")
     RESUMED_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
+    INTERLEAVES_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
     resumed: bool
     run: str
     settings: bytes
     heartbeat_s: float
-    def __init__(self, resumed: _Optional[bool] = ..., run: _Optional[str] = ..., settings: _Optional[bytes] = ..., heartbeat_s: _Optional[float] = ...) -> None: ...
+    interleaves: bool
+    received: _containers.RepeatedCompositeFieldContainer[Transfer]
+    settled: _containers.RepeatedCompositeFieldContainer[Attempt]
+    def __init__(self, resumed: _Optional[bool] = ..., run: _Optional[str] = ..., settings: _Optional[bytes] = ..., heartbeat_s: _Optional[float] = ..., interleaves: _Optional[bool] = ..., received: _Optional[_Iterable[_Union[Transfer, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ...) -> None: ...
+
+class Transfer(_message.Message):
+    __slots__ = ("name", "offset")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    offset: int
+    def __init__(self, name: _Optional[str] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Attempt(_message.Message):
     __slots__ = ("work_id", "attempt")
@@ -126,19 +156,43 @@ class Assignment(_message.Message):
     def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., round: _Optional[int] = ..., kind: _Optional[str] = ..., inputs: _Optional[_Iterable[_Union[Input, _Mapping]]] = ..., params: _Optional[bytes] = ..., control: _Optional[bool] = ...) -> None: ...
 
 class Assignments(_message.Message):
-    __slots__ = ("items",)
+    __slots__ = ("items", "incoming")
     ITEMS_FIELD_NUMBER: _ClassVar[int]
+    INCOMING_FIELD_NUMBER: _ClassVar[int]
     items: _containers.RepeatedCompositeFieldContainer[Assignment]
-    def __init__(self, items: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ...) -> None: ...
+    incoming: _containers.RepeatedCompositeFieldContainer[Incoming]
+    def __init__(self, items: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., incoming: _Optional[_Iterable[_Union[Incoming, _Mapping]]] = ...) -> None: ...
+
+class Incoming(_message.Message):
+    __slots__ = ("name", "folder")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    FOLDER_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    folder: str
+    def __init__(self, name: _Optional[str] = ..., folder: _Optional[str] = ...) -> None: ...
+
+class Fetch(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class Segments(_message.Message):
+    __slots__ = ("digests",)
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    digests: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, digests: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Cancel(_message.Message):
-    __slots__ = ("attempts",)
+    __slots__ = ("attempts", "late")
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    LATE_FIELD_NUMBER: _ClassVar[int]
     attempts: _containers.RepeatedCompositeFieldContainer[Attempt]
-    def __init__(self, attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ...) -> None: ...
+    late: _containers.RepeatedCompositeFieldContainer[Attempt]
+    def __init__(self, attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., late: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("attempt", "outputs", "metrics", "computed_s", "failure")
+    __slots__ = ("attempt", "outputs", "metrics", "computed_s", "failure", "unsent_bytes")
     class OutputsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -158,12 +212,14 @@ class Result(_message.Message):
     METRICS_FIELD_NUMBER: _ClassVar[int]
     COMPUTED_S_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    UNSENT_BYTES_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     outputs: _containers.ScalarMap[str, str]
     metrics: _containers.ScalarMap[str, float]
     computed_s: float
     failure: Failure
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., outputs: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[_Mapping[str, float]] = ..., computed_s: _Optional[float] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    unsent_bytes: int
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., outputs: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[_Mapping[str, float]] = ..., computed_s: _Optional[float] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., unsent_bytes: _Optional[int] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("cause", "message", "traceback")
@@ -176,18 +232,29 @@ class Failure(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., message: _Optional[str] = ..., traceback: _Optional[str] = ...) -> None: ...
 
 class Chunk(_message.Message):
-    __slots__ = ("name", "offset", "size_bytes", "data", "crc32")
+    __slots__ = ("name", "offset", "size_bytes", "data", "crc32", "copy")
+    class Copy(_message.Message):
+        __slots__ = ("segment", "offset", "size_bytes")
+        SEGMENT_FIELD_NUMBER: _ClassVar[int]
+        OFFSET_FIELD_NUMBER: _ClassVar[int]
+        SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+        segment: bytes
+        offset: int
+        size_bytes: int
+        def __init__(self, segment: _Optional[bytes] = ..., offset: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
     NAME_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     CRC32_FIELD_NUMBER: _ClassVar[int]
+    COPY_FIELD_NUMBER: _ClassVar[int]
     name: str
     offset: int
     size_bytes: int
     data: bytes
     crc32: int
-    def __init__(self, name: _Optional[str] = ..., offset: _Optional[int] = ..., size_bytes: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32: _Optional[int] = ...) -> None: ...
+    copy: Chunk.Copy
+    def __init__(self, name: _Optional[str] = ..., offset: _Optional[int] = ..., size_bytes: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32: _Optional[int] = ..., copy: _Optional[_Union[Chunk.Copy, _Mapping]] = ...) -> None: ...
 
 class Release(_message.Message):
     __slots__ = ("names",)

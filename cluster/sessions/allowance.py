@@ -45,6 +45,10 @@ class Allowance:
         self._sent[work] = sent
         return ""
 
+    def list_sent(self) -> list[str]:
+        """Return the values that were begun for work that is owed."""
+        return [name for sent in self._sent.values() for name in sent]
+
     def settle(self, work_id: int, wanted: Collection[str]) -> list[str]:
         """The work is owed no longer; returns what was sent for it and is not wanted."""
         self._limit_bytes.pop(str(work_id), None)

@@ -1,12 +1,24 @@
 """Values as checksummed chunks, for workers that share no memory with the engine."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from time import monotonic
 from zlib import crc32
 
-from protos.ripieno_pb2 import Chunk
+from cluster.sessions.segments import Segment
+from cluster.shared_memory import Draft
+from protos.ripieno_pb2 import Chunk, Transfer
 
 CHUNK_BYTES = 1 << 19
-"""Between 256 KiB and 1 MiB a gRPC stream over TLS is fastest; half a MiB keeps a cancel from waiting long."""
+"""The largest chunk. Between 256 KiB and 1 MiB a gRPC stream over TLS is fastest."""
+
+SMALL_BYTES = 1 << 15
+"""The smallest chunk. A value up to this size is one chunk, and may be sent between the chunks of another."""
+
+CHUNK_S = 0.04
+"""How long a chunk should occupy its stream, and so delay a control message."""
+
+COPY_BYTES = 1 << 23
+"""The most that one chunk has its receiver copy from a segment."""
 
 
 class Damaged(Exception):
@@ -20,43 +32,116 @@ class Damaged(Exception):
         return f"value {self.name} arrived damaged: {self.reason}"
 
 
-def split(name: str, value: memoryview) -> Iterator[Chunk]:
-    """The chunks of a value, at least one. Cost: one copy and one crc32 of its bytes, made as they are asked for."""
-    for offset in range(0, max(len(value), 1), CHUNK_BYTES):
-        data = bytes(value[offset : offset + CHUNK_BYTES])
-        yield Chunk(name=name, offset=offset, size_bytes=len(value), data=data, crc32=crc32(data))
+class ChunkSize:
+    """The size of a stream's next chunk, adapted to how quickly the stream takes them."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 2 * SMALL_BYTES
+
+    def adapt(self, took_s: float) -> None:
+        """Take in how long the latest chunk took."""
+        if took_s > CHUNK_S:
+            self.size_bytes = max(int(self.size_bytes * CHUNK_S / took_s), self.size_bytes // 4, SMALL_BYTES)
+        elif took_s < CHUNK_S / 2:
+            self.size_bytes = min(self.size_bytes + self.size_bytes // 4, CHUNK_BYTES)
+
+
+def split(
+    name: str, value: memoryview, start: int = 0, known: Sequence[Segment] = (), size: ChunkSize | None = None
+) -> Iterator[Chunk]:
+    """Yield the chunks of a value, at least one, as they are asked for.
+
+    Args:
+        name: The value's name.
+        value: Its bytes.
+        start: How many of them the receiver has from an interrupted transfer.
+        known: Segments of the value that the receiver has, by rising offset. They are referred to, not sent.
+        size: Adapted to the time between two chunks. None: CHUNK_BYTES.
+    Cost: One copy and one crc32 of the bytes that are sent.
+    """
+    offset, total = min(start, len(value)), len(value)
+    while True:
+        ahead = next((segment for segment in known if offset < segment.end), None)
+        if ahead is not None and ahead.offset <= offset:
+            length = min(ahead.end - offset, COPY_BYTES)
+            copy = Chunk.Copy(segment=ahead.digest, offset=offset - ahead.offset, size_bytes=length)
+            yield Chunk(name=name, offset=offset, size_bytes=total, copy=copy)
+        else:
+            length = min((ahead.offset if ahead else total) - offset, size.size_bytes if size else CHUNK_BYTES)
+            data, began_s = bytes(value[offset : offset + length]), monotonic()
+            yield Chunk(name=name, offset=offset, size_bytes=total, data=data, crc32=crc32(data))
+            if size is not None and length == size.size_bytes:
+                size.adapt(monotonic() - began_s)
+        offset += length
+        if offset >= total:
+            return
 
 
 class Joiner:
-    """Puts the chunks of one stream together again. Holds one unfinished value at most."""
+    """Puts chunks together again, across broken streams. Holds one unfinished value at most.
 
-    def __init__(self) -> None:
-        self._name, self._size_bytes = "", 0
-        self._data = bytearray()
+    Args:
+        allocate: Returns room for a value of so many bytes.
+        segments: By digest, the bytes that chunks may refer to.
+    """
 
-    def add(self, chunk: Chunk) -> tuple[str, bytes] | None:
-        """The value that this chunk completes, with its name; None while it goes on.
+    def __init__(self, allocate: Callable[[int], Draft], segments: Mapping[bytes, memoryview] = {}) -> None:
+        self._allocate, self._segments = allocate, segments
+        self._name, self._offset = "", 0
+        self._draft: Draft | None = None
+
+    @property
+    def progress(self) -> list[Transfer]:
+        """How far the unfinished value has come, if there is one."""
+        return [Transfer(name=self._name, offset=self._offset)] if self._name else []
+
+    def add(self, chunk: Chunk) -> Draft | None:
+        """Return the value that this chunk completes, or None while it goes on.
 
         Raises:
-            Damaged: a checksum or the order is wrong. The rest of that value is damaged too, chunk by chunk.
+            Damaged: A checksum or the order is wrong. The rest of that value is damaged too, chunk by chunk.
+            SharedMemoryFull: There is no room for the value.
         """
+        try:
+            data = self._read(chunk)
+        except Damaged:
+            self.forget(chunk.name)
+            raise
+        if chunk.offset == 0 and len(data) == chunk.size_bytes:
+            draft = self._allocate(len(data))
+            draft.buffer[:] = data
+            return draft
         if chunk.offset == 0:
-            self._name, self._size_bytes, self._data = chunk.name, chunk.size_bytes, bytearray()
-        if chunk.name != self._name or chunk.offset != len(self._data):
-            raise self._damage(chunk, f"byte {chunk.offset} came when byte {len(self._data)} was due")
-        if chunk.size_bytes != self._size_bytes:
-            raise self._damage(chunk, f"{self._size_bytes} bytes were announced, and then {chunk.size_bytes}")
-        if chunk.offset + len(chunk.data) > self._size_bytes:
-            raise self._damage(chunk, f"it is longer than the {self._size_bytes} bytes that were announced")
-        if crc32(chunk.data) != chunk.crc32:
-            raise self._damage(chunk, f"the bytes from {chunk.offset} on fail their checksum")
-        self._data += chunk.data
-        if len(self._data) < self._size_bytes:
+            self.forget(self._name)
+            self._draft, self._name = self._allocate(chunk.size_bytes), chunk.name
+        assert self._draft is not None
+        draft, self._offset = self._draft, chunk.offset + len(data)
+        draft.buffer[chunk.offset : self._offset] = data
+        if self._offset < chunk.size_bytes:
             return None
-        name, data = self._name, bytes(self._data)
-        self._name, self._data = "", bytearray()
-        return name, data
+        self.forget(chunk.name)
+        return draft
 
-    def _damage(self, chunk: Chunk, reason: str) -> Damaged:
-        self._name, self._data = "", bytearray()
-        return Damaged(chunk.name, reason)
+    def forget(self, name: str | None = None) -> None:
+        """Free the unfinished value if it has this name, or whatever its name if none is given."""
+        if name is None or name == self._name:
+            self._name, self._offset, self._draft = "", 0, None
+
+    def _read(self, chunk: Chunk) -> bytes | memoryview:
+        """Return the bytes that a chunk stands for. Raises Damaged."""
+        if chunk.offset:
+            due = self._offset if chunk.name == self._name else 0
+            if self._draft is None or chunk.offset != due:
+                raise Damaged(chunk.name, f"byte {chunk.offset} came when byte {due} was due")
+            if chunk.size_bytes != (announced := len(self._draft.buffer)):
+                raise Damaged(chunk.name, f"{announced} bytes were announced, and then {chunk.size_bytes}")
+        data: bytes | memoryview = chunk.data
+        if crc32(data) != chunk.crc32:
+            raise Damaged(chunk.name, f"the bytes from {chunk.offset} on fail their checksum")
+        if chunk.HasField("copy"):
+            data = self._segments.get(chunk.copy.segment, b"")[chunk.copy.offset :][: chunk.copy.size_bytes]
+            if len(data) != chunk.copy.size_bytes:
+                raise Damaged(chunk.name, f"the bytes from {chunk.offset} on refer to a segment that is not here")
+        if chunk.offset + len(data) > chunk.size_bytes:
+            raise Damaged(chunk.name, f"it is longer than the {chunk.size_bytes} bytes that were announced")
+        return data

@@ -6,7 +6,6 @@ import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
-from itertools import chain
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Condition, Event, Thread
@@ -16,12 +15,22 @@ from typing import Protocol, Self
 import grpc
 
 from cluster.reaping import reap
-from cluster.sessions.chunks import Damaged, Joiner, split
+from cluster.sessions.chunks import SMALL_BYTES, ChunkSize, split
 from cluster.sessions.door import Door, Refused
+from cluster.sessions.downloads import Downloads, identify_host
 from cluster.sessions.frames import ClientFrames
 from cluster.sessions.ledger import Given, Ledger
-from cluster.sessions.transport import FRAMES_FILE, PROTOCOL, SERVER_NAME, TOKEN_FILE, connection_options, host_token
-from cluster.shared_memory import OtherBytes, SharedFolder, SharedMemoryFull
+from cluster.sessions.transport import (
+    FRAMES_FILE,
+    PROTOCOL,
+    REPLIES,
+    SERVER_NAME,
+    TOKEN_FILE,
+    connection_options,
+    host_token,
+)
+from cluster.sessions.uplink import Uplink
+from cluster.shared_memory import SharedFolder
 from protos import ripieno_pb2 as pb
 from protos.ripieno_pb2_grpc import SessionsStub
 
@@ -58,6 +67,7 @@ class WorkerSession:
 
     Work survives a broken stream: the engine is told what is held, and answers that it may not have got are sent again
     (it drops repeats). To an engine that does not know this process it is a newcomer: all that was held is forgotten.
+    A transfer resumes where it broke off, and messages without large values pass it in either direction.
 
     Threads: any may call anything; the streams and the heartbeats have threads of their own, so that a worker deep
     in its work is still heard.
@@ -107,6 +117,9 @@ class WorkerSession:
             slots=slots,
             labels=labels or {},
             host_token=token,
+            interleaves=True,
+            host="" if self._shares or door.own_files else identify_host(own),
+            folder="" if self._shares or door.own_files else str(own),
         )
         self.foreign = 0
         self.on_control: Callable[[Given], None] = lambda given: None
@@ -114,11 +127,15 @@ class WorkerSession:
         self._changed = Condition()  # guards all below
         self._ledger = Ledger()
         self._latest: Given | None = None  # of what was taken
-        self._outbox: Outbox = SimpleQueue()  # of the present stream; messages may be made as it is read
+        self._outbox: Outbox = Uplink()  # of the present stream
         self._epoch = 0  # of the present stream; 0 before its welcome
-        self._known: set[str] = set()  # values in the worker's own folder that the engine has too
+        self._greeting = pb.Welcome()  # of the present stream
+        self._downloads = Downloads(self.folder, self._changed, self._fetch, self._dispatch)
+        self._chunk_size = ChunkSize()
+        self._engine_segments: frozenset[bytes] = frozenset()
+        self._told_segments = 0  # how many of its own the engine was told of on this stream
+        self._beat_s = 0.0  # when the latest heartbeat was sent
         self._instead: dict[str, bytes] = {}  # what the engine gets for values that stay here, if it cannot read them
-        self._damage: dict[str, str] = {}
         self._ended: Exception | str = ""
         self._welcome: pb.Welcome | None = None  # the first
         self.replaced = False
@@ -147,7 +164,7 @@ class WorkerSession:
             Refused: the engine does not let this worker in. EngineGone: it cannot be reached.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._ended or self._ledger.pending)
+            self._changed.wait_for(lambda: self._ended or self._can_take())
             if isinstance(self._ended, Exception):
                 raise self._ended
             if self._ended:
@@ -169,13 +186,18 @@ class WorkerSession:
     def damage(self, name: str) -> str:
         """Why a value that the engine sent cannot be read; "" if nothing is known against it."""
         with self._changed:
-            return self._damage.get(name, "")
+            return self._downloads.damage.get(name, "")
 
     def answer(self, given: Given, result: pb.Result, instead: Mapping[str, bytes] = NOTHING) -> None:
         """Sends a result, whose values must be in `folder`, as often as it takes. Returns at once.
 
         instead: by name, what an engine that cannot read `folder` gets for a value that stays there until it is let go.
         """
+        for name in () if self._shares else result.outputs.values():
+            with suppress(KeyError):
+                self._downloads.segments.find(
+                    self.folder.read(name)
+                )  # hashes new ones here, not on the stream's thread
         with self._changed:
             if self._ledger.answer(given, result):
                 self._instead.update({} if self._shares else instead)
@@ -188,6 +210,7 @@ class WorkerSession:
         self._post(pb.FromWorker(relay=pb.Relay(workers=workers, key=key, value=value)))
 
     def send_heartbeat(self) -> None:
+        self._beat_s = monotonic()
         self._post(pb.FromWorker(heartbeat=pb.Heartbeat()))
 
     def _post(self, message: pb.FromWorker) -> None:
@@ -200,7 +223,7 @@ class WorkerSession:
         """Says goodbye, after all that was answered, and removes the worker's own folder. Takes CLOSE_S at most."""
         with self._changed:
             if self._epoch:
-                self._outbox.put([pb.FromWorker(epoch=self._epoch, goodbye=pb.Goodbye(reason=reason))])
+                self._put_in_order([pb.FromWorker(epoch=self._epoch, goodbye=pb.Goodbye(reason=reason))])
             self._outbox.put(None)
         self._end(reason)
         try:
@@ -261,20 +284,19 @@ class WorkerSession:
             with self._changed:
                 self._outbox = frames
                 frames.put([self._hello_now()])
-            joiner = Joiner()
             try:
                 for message in frames:
                     if not self._epoch and message.WhichOneof("body") == "goodbye":
                         self._end(Refused(self.worker, message.goodbye.reason))
                     else:
-                        self._receive(message, joiner)
+                        self._receive(message)
             finally:
                 with self._changed:
                     self._epoch = 0
         return "the engine ended the stream"
 
     def _converse_by_grpc(self) -> str:
-        outbox: SimpleQueue[Iterable[pb.FromWorker] | None] = SimpleQueue()
+        outbox = Uplink()
         try:
             channel = self._channel()
         except OSError as error:  # a site's certificate is just being replaced
@@ -283,11 +305,10 @@ class WorkerSession:
             self._outbox = outbox
             outbox.put([self._hello_now()])
         with channel:
-            call = SessionsStub(channel).Session(chain.from_iterable(iter(outbox.get, None)))
-            joiner = Joiner()
+            call = SessionsStub(channel).Session(iter(outbox))
             try:
                 for message in call:
-                    self._receive(message, joiner)
+                    self._receive(message)
                 return "the engine ended the stream"
             except grpc.RpcError as error:
                 if error.code() is grpc.StatusCode.PERMISSION_DENIED:
@@ -315,16 +336,19 @@ class WorkerSession:
         return grpc.secure_channel(door.address, credentials, options)
 
     def _hello_now(self) -> pb.FromWorker:
-        del self._hello.held[:], self._hello.values[:]
+        del self._hello.held[:], self._hello.values[:], self._hello.awaited[:]
         self._hello.held.extend(self._ledger.held())
         if not self._shares:
-            self._hello.values.extend(sorted(self._known))
+            self._hello.values.extend(sorted(self._downloads.known))
+            self._hello.awaited.extend(self._downloads.restart())
         return pb.FromWorker(hello=self._hello)
 
-    def _receive(self, message: pb.ToWorker, joiner: Joiner) -> None:
+    def _receive(self, message: pb.ToWorker) -> None:
         body = message.WhichOneof("body")
         if body == "chunk" and message.epoch == self._epoch:
-            self._keep(message.chunk, joiner)
+            if monotonic() - self._beat_s > self._heartbeat_s / REPLIES:
+                self.send_heartbeat()
+            self._downloads.add(message.chunk, announced=self._greeting.interleaves)
             return
         with self._changed:
             if body == "welcome":
@@ -334,9 +358,26 @@ class WorkerSession:
             else:
                 acknowledged = self._ledger.acknowledge(message.acknowledged)
                 if not self._shares:
-                    self._known.update(name for result in acknowledged for name in result.outputs.values())
+                    self._downloads.known.update(name for result in acknowledged for name in result.outputs.values())
                 self._obey(message, body)
-            self._changed.notify_all()
+            self._dispatch()
+
+    def _can_take(self) -> bool:
+        given = self._ledger.upcoming
+        return given is not None and self._downloads.is_ready(given.assignment)
+
+    def _dispatch(self) -> None:
+        """Hand on the work whose inputs are there, and tell the engine of new segments."""
+        digests = list(self._downloads.segments.kept)
+        if len(digests) > self._told_segments and self._greeting.interleaves:
+            self._told_segments = len(digests)
+            self._post(pb.FromWorker(segments=pb.Segments(digests=digests)))
+        for given in self._ledger.pop_control(self._downloads.is_ready):
+            self.on_control(given)
+        self._changed.notify_all()
+
+    def _fetch(self, name: str) -> None:
+        self._post(pb.FromWorker(fetch=pb.Fetch(name=name)))
 
     def _welcomed(self, message: pb.ToWorker) -> None:
         self._welcome = self._welcome or message.welcome
@@ -348,59 +389,99 @@ class WorkerSession:
             self._tell(f"the engine is there again, {known}")
         self._heartbeat_s = message.welcome.heartbeat_s or self._heartbeat_s
         self._epoch = self._hello.last_epoch = message.epoch
+        self._greeting, self._chunk_size = message.welcome, ChunkSize()
+        self._engine_segments, self._told_segments = frozenset(), 0
         if not message.welcome.resumed:
-            self._damage.clear()
+            self._downloads.clear()
             self._instead.clear()
-            self._known.clear()
             if not self._shares:
                 self.folder.remove(self.folder.names())
         for result in self._ledger.welcome(message.welcome.resumed):
-            self._send(result)
+            self._send(result, again=True)
 
     def _obey(self, message: pb.ToWorker, body: str | None) -> None:
         if body == "assignments":
-            for given in self._ledger.give(message.assignments.items):
-                self.on_control(given)
+            self._downloads.expect(message.assignments.incoming)
+            self._ledger.give(message.assignments.items)
+        elif body == "segments":
+            self._engine_segments = frozenset(message.segments.digests)
         elif body == "relay":
             self.on_relay(message.relay.key, message.relay.value)
         elif body == "cancel":
+            self._ledger.mark_late(message.cancel.late)
             for given in self._ledger.cancel(message.cancel.attempts):
                 self.answer(given, pb.Result(attempt=given.assignment.attempt, failure=CANCELLED))
         elif body == "release":
             self.folder.remove(message.release.names)
-            self._known.difference_update(message.release.names)
+            self._downloads.release(message.release.names)
             for name in message.release.names:
-                self._damage.pop(name, None)
                 self._instead.pop(name, None)
         elif body == "goodbye":
             self.replaced = message.goodbye.replaced
             self._end(message.goodbye.reason)
 
-    def _keep(self, chunk: pb.Chunk, joiner: Joiner) -> None:
-        try:
-            whole = joiner.add(chunk)
-            if whole is not None:
-                name, data = whole
-                self.folder.write(name, [data])
-                with self._changed:
-                    self._known.add(name)
-        except (Damaged, OtherBytes, SharedMemoryFull, OSError) as error:
-            with self._changed:
-                self._damage[chunk.name] = str(error)
+    def _put_in_order(self, messages: Iterable[pb.FromWorker]) -> None:
+        """Send messages after everything before them, values included."""
+        (self._outbox.put_bulk if isinstance(self._outbox, Uplink) else self._outbox.put)(messages)
 
-    def _send(self, result: pb.Result) -> None:
-        if self._epoch:
-            self._outbox.put(self._messages(self._epoch, result))
+    def _send(self, result: pb.Result, again: bool = False) -> None:
+        """Send a result, after its values where the engine cannot read them here. again: on a new stream."""
+        if not self._epoch:
+            return
+        values = {} if self._shares else self._read_outputs(result)
+        received = {progress.name: progress.offset for progress in self._greeting.received} if again else {}
+        if not self._shares and (not self._greeting.interleaves or sum(map(len, values.values())) > SMALL_BYTES):
+            self._put_in_order(self._upload(self._epoch, result, values, received))
+            return
+        for name, value in values.items():
+            self._outbox.put(pb.FromWorker(epoch=self._epoch, chunk=chunk) for chunk in split(name, value))
+        self._send_result(result)
 
-    def _messages(self, epoch: int, result: pb.Result) -> Iterator[pb.FromWorker]:
-        """A result, after its values where the engine cannot read them here. Made as the stream takes them."""
-        if not self._shares:
-            for name in result.outputs.values():
-                with suppress(KeyError):  # released meanwhile: nobody waits for it any more
-                    value = memoryview(self._instead[name]) if name in self._instead else self.folder.read(name)
-                    for chunk in split(name, value):
-                        yield pb.FromWorker(epoch=epoch, chunk=chunk)
-        yield pb.FromWorker(epoch=epoch, result=result)
+    def _send_result(self, result: pb.Result) -> None:
+        self._ledger.mark_sent(result)
+        self._outbox.put([pb.FromWorker(epoch=self._epoch, result=result)])
+
+    def _read_outputs(self, result: pb.Result) -> dict[str, memoryview]:
+        """Return the bytes that the engine is to get for each output."""
+        values = {}
+        for name in () if result.attempt in self._greeting.settled else sorted(result.outputs.values()):
+            with suppress(KeyError):  # released meanwhile: nobody waits for it any more
+                values[name] = memoryview(self._instead[name]) if name in self._instead else self.folder.read(name)
+        return values
+
+    def _upload(
+        self, epoch: int, result: pb.Result, values: Mapping[str, memoryview], received: Mapping[str, int]
+    ) -> Iterator[pb.FromWorker]:
+        """Yield the chunks that the engine lacks as the stream takes them, then send the result.
+
+        If the work turns out to be late, the rest of them is left out, and the result has no outputs.
+        """
+        unsent_bytes = sum(map(len, values.values()))
+        for chunk in self._split_outputs(values, received):
+            if self._ledger.is_late(result.attempt):
+                break
+            yield pb.FromWorker(epoch=epoch, chunk=chunk)
+            unsent_bytes -= len(chunk.data) + chunk.copy.size_bytes
+        else:
+            unsent_bytes = 0
+        with self._changed:
+            if epoch != self._epoch:
+                return
+            if unsent_bytes:
+                self.folder.remove(result.outputs.values())
+                for name in result.outputs.values():
+                    self._instead.pop(name, None)
+                result.ClearField("outputs")
+                result.unsent_bytes = unsent_bytes
+            self._send_result(result)
+
+    def _split_outputs(self, values: Mapping[str, memoryview], received: Mapping[str, int]) -> Iterator[pb.Chunk]:
+        for name, value in values.items():
+            start = received.get(name, 0)
+            if not start or start < len(value):
+                found = self._downloads.segments.find(value) if self._engine_segments else ()
+                known = [segment for segment in found if segment.digest in self._engine_segments]
+                yield from split(name, value, start, known, self._chunk_size)
 
 
 def _token_of(door: Door) -> bytes:

@@ -28,7 +28,7 @@ def unfit(hello: pb.Hello) -> str:
         return f"its process is named by more than {PROCESS_BYTES} bytes"
     if hello.slots > SLOTS:
         return f"it offers {hello.slots} slots, and {SLOTS} at a time are the most"
-    if max(len(hello.held), len(hello.values)) > HELD:
+    if max(len(hello.held), len(hello.values), len(hello.awaited)) > HELD:
         return f"it says that it has more than {HELD:,} pieces of work or values"
     if sum(len(key) + len(value) for key, value in hello.labels.items()) > LABELS_BYTES:
         return f"its labels are longer than {LABELS_BYTES} bytes"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
 from protos import ripieno_pb2 as pb
@@ -23,43 +23,57 @@ class Given(NamedTuple):
 
 
 class Ledger:
-    """Work is pending, then taken, then answered, and forgotten when the engine has acknowledged the answer."""
+    """Work is pending, then taken, then answered, then sent, and forgotten when the engine has acknowledged it."""
 
     def __init__(self) -> None:
         self._era = 0
         self._pending: deque[Given] = deque()
         self._taken: dict[Key, Given] = {}
         self._unwanted: set[Key] = set()  # of those: cancelled too late to be left undone
-        self._sent: deque[pb.Result] = deque()  # not acknowledged
+        self._control: deque[Given] = deque()  # of those: control items that wait for inputs
+        self._late: set[Key] = set()  # not yet sent, and nobody wants their outputs
+        self._unsent: dict[Key, pb.Result] = {}  # answered; their outputs go first
+        self._sent: deque[pb.Result] = deque()  # not acknowledged, in the order of the stream
         self._acknowledged = 0  # on this stream
 
     @property
-    def pending(self) -> int:
-        return len(self._pending)
+    def upcoming(self) -> Given | None:
+        """The oldest pending work."""
+        return self._pending[0] if self._pending else None
 
     def held(self) -> list[pb.Attempt]:
         """All that an engine need not give again."""
         given = [*self._pending, *self._taken.values()]
-        return [*(item.assignment.attempt for item in given), *(result.attempt for result in self._sent)]
+        results = [*self._sent, *self._unsent.values()]
+        return [*(item.assignment.attempt for item in given), *(result.attempt for result in results)]
 
     def welcome(self, resumed: bool) -> list[pb.Result]:
         """A new stream has begun: the results to be sent again on it. Not resumed: all is forgotten, a new era."""
         self._acknowledged = 0
+        self._unsent = {key_of(result.attempt): result for result in self._sent} | self._unsent
+        self._sent.clear()
         if not resumed:
             self._era += 1
             self._pending.clear()
             self._taken.clear()
             self._unwanted.clear()
-            self._sent.clear()
-        return list(self._sent)
+            self._control.clear()
+            self._late.clear()
+            self._unsent.clear()
+        return list(self._unsent.values())
 
-    def give(self, items: Iterable[pb.Assignment]) -> list[Given]:
-        """Queue work items. Returns the control items among them, which are taken at once instead."""
+    def give(self, items: Iterable[pb.Assignment]) -> None:
+        """Queue work items. The control items among them count as taken; see `pop_control`."""
         given = [Given(item, self._era) for item in items]
         self._pending.extend(item for item in given if not item.assignment.control)
         control = [item for item in given if item.assignment.control]
         self._taken.update((key_of(item.assignment.attempt), item) for item in control)
-        return control
+        self._control.extend(control)
+
+    def pop_control(self, is_ready: Callable[[pb.Assignment], bool]) -> Iterator[Given]:
+        """Yield control items in order, up to the first whose inputs are not there."""
+        while self._control and is_ready(self._control[0].assignment):
+            yield self._control.popleft()
 
     def take(self) -> Given:
         """The oldest pending work; there must be some."""
@@ -88,8 +102,22 @@ class Ledger:
             return False
         del self._taken[key]
         self._unwanted.discard(key)
-        self._sent.append(result)
+        self._unsent[key] = result
         return True
+
+    def mark_late(self, attempts: Iterable[pb.Attempt]) -> None:
+        """Nobody wants the outputs of these, as far as they are not sent yet."""
+        open_ = {*self._taken, *self._unsent, *(key_of(item.assignment.attempt) for item in self._pending)}
+        self._late.update(open_.intersection(map(key_of, attempts)))
+
+    def is_late(self, attempt: pb.Attempt) -> bool:
+        return key_of(attempt) in self._late
+
+    def mark_sent(self, result: pb.Result) -> None:
+        """This answer is the next result on the stream."""
+        del self._unsent[key_of(result.attempt)]
+        self._late.discard(key_of(result.attempt))
+        self._sent.append(result)
 
     def acknowledge(self, count: int) -> list[pb.Result]:
         """The engine has this many of the results sent on this stream; returns those that it was not known to have."""

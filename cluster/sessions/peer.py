@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Sequence
+import mmap
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from math import inf
 from typing import NamedTuple
 
 from cluster.plain import plain
 from cluster.sessions.allowance import Allowance
-from cluster.sessions.chunks import Damaged, Joiner
+from cluster.sessions.chunks import SMALL_BYTES, ChunkSize, Damaged, Joiner, split
 from cluster.sessions.hello import SHOWN
 from cluster.sessions.ledger import Key, key_of
-from cluster.shared_memory import OtherBytes, SharedFolder, SharedMemoryFull, can_name
+from cluster.sessions.segments import Segments, has_segments
+from cluster.sessions.upload_rate import UploadRate
+from cluster.shared_memory import Draft, OtherBytes, SharedFolder, SharedMemoryFull, can_name
 from protos import ripieno_pb2 as pb
 
 OUTBOX = 4096
@@ -31,9 +36,11 @@ RESULT_BYTES = 1 << 18
 class Stream:
     """One connection of a peer. Belongs to the server's thread.
 
-    outbox: messages, and names of values to be sent as chunks; None ends the stream. received: results, so far.
-    stopped: whether the worker's process is seen not to run. looks: how often in a row. write_now: sends a message if
-    that can be done at once, and says whether it did; never over gRPC, the only carrier of chunks, which it could pass.
+    outbox: messages and values; None ends the stream. transfers: values whose turn has come, and that later messages
+    may pass. received: results, so far. stopped: whether the worker's process is seen not to run. looks: how often in a
+    row. write_now: sends a message if that can be done at once, and says whether it did; never over gRPC, the only
+    carrier of chunks, which it could pass. replied_s: when the worker was last told that its chunks arrive.
+    told_segments: how many of the engine's segments it was told of.
     """
 
     def __init__(
@@ -41,17 +48,20 @@ class Stream:
     ) -> None:
         self.epoch, self.heard_s, self.stopped, self.looks = epoch, now_s, stopped, 0
         self._write_now = write_now
-        self.received = self.senseless = 0
-        self.outbox: asyncio.Queue[pb.ToWorker | str | None] = asyncio.Queue()
-        self.joiner = Joiner()
+        self.received = self.senseless = self.told_segments = 0
+        self.replied_s = -inf
+        self.outbox: asyncio.Queue[pb.ToWorker | pb.Transfer | None] = asyncio.Queue()
+        self.transfers: asyncio.Queue[pb.Transfer] = asyncio.Queue()
+        self.writing = asyncio.Lock()
+        self.chunk_size = ChunkSize()
         self.broken = asyncio.Event()
         self.reason = "its stream broke"
 
-    def put(self, item: pb.ToWorker | str) -> None:
+    def put(self, item: pb.ToWorker | pb.Transfer) -> None:
         """Sends it after all before it; without the way through the outbox, which costs 40 µs, where that is empty."""
-        if self.outbox.empty() and not isinstance(item, str) and self._write_now(self.stamped(item)):
+        if self.outbox.empty() and isinstance(item, pb.ToWorker) and self._write_now(self.stamped(item)):
             return
-        if self.outbox.qsize() >= OUTBOX:
+        if self.outbox.qsize() + self.transfers.qsize() >= OUTBOX:
             self.end(f"it left {OUTBOX} messages unread")
         else:
             self.outbox.put_nowait(item)
@@ -84,25 +94,47 @@ class Access(NamedTuple):
     site: bool
 
 
+class Store:
+    """The engine's values, as all its peers share them.
+
+    Attributes:
+        folder: Where the values are.
+        segments: Their recurring byte ranges.
+        hosts: The peers with folders of their own, by `Hello.host`.
+    """
+
+    def __init__(self, folder: SharedFolder) -> None:
+        self.folder, self.segments = folder, Segments()
+        self.hosts: defaultdict[str, list[Peer]] = defaultdict(list)
+
+
 class Peer:
     """One process of a worker, through all its streams.
 
-    `assign` and `cancel` may be called from any thread and return at once; the server does the rest.
-    shares, local, site: see Access.
+    `assign`, `cancel` and `discard` may be called from any thread and return at once; the server does the rest.
+    shares, local, site: see Access. interleaves: see `Hello`. segments: digests of those that it has.
     """
 
-    def __init__(self, hello: pb.Hello, folder: SharedFolder, loop: asyncio.AbstractEventLoop, access: Access) -> None:
+    def __init__(self, hello: pb.Hello, store: Store, loop: asyncio.AbstractEventLoop, access: Access) -> None:
         self.worker, self.role, self.slots, self.labels = hello.worker, hello.role, hello.slots, dict(hello.labels)
-        self.process = hello.process
+        self.process, self.interleaves = hello.process, hello.interleaves
         self.shares, self.local, self.site = access
         self.stream: Stream | None = None
         self.grace: asyncio.TimerHandle | None = None  # ends the wait for its next stream
         self.leaving = ""  # why it will not be back
-        self._folder, self._loop = folder, loop
+        self.segments: frozenset[bytes] = frozenset()
+        self._store, self._folder, self._loop = store, store.folder, loop
         self._given: dict[Key, pb.Assignment] = {}
         self._allowance = Allowance(limited=self.site)
-        self._has: set[str] = set()  # values in its own folder, if it does not share ours
+        self._has: set[str] = set()  # values in its own folder or on their way there, if it does not share ours
+        self._made: set[str] = set()  # of those: its own outputs
+        self._borrowed: set[str] = set()  # of those: it was told to take them from a neighbour
         self._damage: dict[str, str] = {}  # values that did not arrive as they were sent: why
+        self._joiner = Joiner(_allocate_lazily) if self.site else Joiner(store.folder.draft, store.segments.kept)
+        self._upload_rate = UploadRate()
+        self._own_folder = hello.folder
+        self._neighbours = store.hosts[hello.host] if hello.host and not (self.site or self.shares) else []
+        self._neighbours.append(self)
 
     def assign(self, items: Sequence[pb.Assignment]) -> None:
         """Gives work, with the inputs that the worker lacks before it. To a peer that is gone: nothing happens."""
@@ -112,6 +144,16 @@ class Peer:
         """Asks the worker to leave work undone; the answer may still be a finished result."""
         message = pb.ToWorker(cancel=pb.Cancel(attempts=[pb.Attempt(work_id=w, attempt=a) for w, a in attempts]))
         self._loop.call_soon_threadsafe(self._put, message)
+
+    def discard(self, attempts: Iterable[Key]) -> None:
+        """Tell the worker that this work is late: it is still timed, but its outputs need not be sent."""
+        if not (self.shares or self.site) and self._upload_rate.known:
+            late = [pb.Attempt(work_id=work_id, attempt=attempt) for work_id, attempt in attempts]
+            self._loop.call_soon_threadsafe(self._put, pb.ToWorker(cancel=pb.Cancel(late=late)))
+
+    def estimate_delay_s(self, result: pb.Result) -> float:
+        """The server's: how much later this result would have come with the outputs that were left out."""
+        return self._upload_rate.skip(result.unsent_bytes) if result.unsent_bytes and not self.site else 0.0
 
     def give_up(self, attempt: Key) -> None:
         """Cancels an attempt whose answer, and the values with it, will not be taken any more."""
@@ -135,10 +177,54 @@ class Peer:
         if self.grace is not None:
             self.grace.cancel()
         self.stream = stream
-        self._has = set(filter(can_name, hello.values)) if welcome.resumed else set()
-        self._put(pb.ToWorker(welcome=welcome))
+        self._has = set(filter(can_name, hello.values)) | self._made if welcome.resumed else set()
+        self._borrowed.clear()
+        self._upload_rate.interrupt()
         held = {key_of(attempt) for attempt in hello.held}
+        if self.interleaves:
+            welcome.interleaves = True
+        if self.interleaves and welcome.resumed:
+            arrived = filter(None, map(self._progress, self._allowance.list_sent()))
+            welcome.received.extend([*arrived, *self._joiner.progress])
+            welcome.settled.extend(attempt for attempt in hello.held if key_of(attempt) not in self._given)
+        self._put(pb.ToWorker(welcome=welcome))
+        self.fetch(hello.awaited if welcome.resumed else ())
         self._send([item for key, item in self._given.items() if key not in held])
+
+    def fetch(self, wanted: Iterable[pb.Transfer]) -> None:
+        """The server's: send these values from their offsets on, as far as they are inputs of the worker's work."""
+        inputs = {given.value for item in self._given.values() for given in item.inputs}
+        for progress in wanted:
+            name = progress.name
+            if name in self._has and name not in self._borrowed:
+                continue  # it is on its way
+            self._borrowed.discard(name)
+            if name in inputs:
+                self._has.add(name)
+                self._put(progress)
+            elif can_name(name):
+                self._release([name])
+
+    async def split(self, stream: Stream, progress: pb.Transfer) -> AsyncIterator[pb.Chunk]:
+        """The server's: yield the chunks of a value, without segments that the worker has, until it is released."""
+        name = progress.name
+        try:
+            value = self._folder.read(name)
+        except KeyError:  # let go meanwhile, so nobody waits for the work that was to read it
+            self._release([name])
+            return
+        found = await asyncio.to_thread(self._store.segments.find, value) if has_segments(value) else ()
+        self._tell_segments()
+        known = [segment for segment in found if segment.digest in self.segments]
+        for chunk in split(name, value, progress.offset, known, stream.chunk_size):
+            if self.interleaves and name not in self._has:
+                return
+            yield chunk
+
+    def close(self) -> None:
+        """The server's: it is gone."""
+        self._neighbours.remove(self)
+        self._joiner.forget()
 
     def leave(self, reason: str, replaced: bool = False) -> None:
         """The server's: says goodbye; nothing that comes from this process counts any more."""
@@ -165,14 +251,29 @@ class Peer:
         try:
             if chunk.offset == 0:
                 self._require_welcome(chunk)
-            whole = stream.joiner.add(chunk)
-            if whole is not None:
-                name, data = whole
-                await asyncio.to_thread(self._folder.write, name, [data])
-                self._has.add(name)
+            self._upload_rate.observe(chunk, self._loop.time())
+            draft = self._joiner.add(chunk)
+            if draft is not None:
+                if chunk.size_bytes <= SMALL_BYTES:
+                    self._folder.publish(chunk.name, draft)
+                else:
+                    await asyncio.to_thread(self._publish, chunk.name, draft)
+                self._has.add(chunk.name)
+                self._made.add(chunk.name)
         except (Damaged, OtherBytes, SharedMemoryFull, OSError) as error:
             if self._allowance.owed(chunk.name) and len(self._damage) < DAMAGED:
                 self._damage.setdefault(chunk.name, str(error))
+
+    def _publish(self, name: str, draft: Draft) -> None:
+        self._folder.publish(name, draft)
+        if not self.site and has_segments(draft.buffer):
+            with suppress(KeyError):
+                self._store.segments.find(self._folder.read(name))
+
+    def _progress(self, name: str) -> pb.Transfer | None:
+        """Of an output that has arrived whole."""
+        size_bytes = self._size_bytes(name)
+        return pb.Transfer(name=name, offset=size_bytes) if size_bytes else None
 
     def _require_welcome(self, chunk: pb.Chunk) -> None:
         """Raises Damaged, SharedMemoryFull: this value is not wanted here, or there is no room for it."""
@@ -197,6 +298,7 @@ class Peer:
             self._folder.remove(unwanted)
             for name in unwanted:
                 self._damage.pop(name, None)
+                self._joiner.forget(name)
 
     def _give_up(self, attempt: Key) -> None:
         if self._given.pop(attempt, None) is not None and not self.shares:
@@ -222,26 +324,52 @@ class Peer:
         self._send(items)
 
     def _send(self, items: Sequence[pb.Assignment]) -> None:
-        if not self.shares:
-            self._bring({given.value for item in items for given in item.inputs})
-        if items:
-            self._put(pb.ToWorker(assignments=pb.Assignments(items=items)))
+        """Give work. A worker that interleaves gets it before its inputs, any other after them."""
+        incoming = [] if self.shares else self._bring({given.value for item in items for given in item.inputs})
+        work = [pb.ToWorker(assignments=pb.Assignments(items=items, incoming=incoming))] if items else []
+        values = [pb.Transfer(name=value.name) for value in incoming if not value.folder]
+        ordered: list[pb.ToWorker | pb.Transfer] = [*work, *values] if self.interleaves else [*values, *work]
+        for item in ordered:
+            self._put(item)
 
-    def _bring(self, wanted: set[str]) -> None:
-        """Lets the worker's own folder follow ours: what we let go it may let go, what it lacks it gets."""
-        gone = [name for name in self._has if name not in self._folder]
-        if gone:
-            self._put(pb.ToWorker(release=pb.Release(names=gone)))
-            self._has.difference_update(gone)
-        for name in sorted(wanted - self._has):
-            self._put(name)
-            self._has.add(name)
+    def _bring(self, wanted: set[str]) -> list[pb.Incoming]:
+        """Lets the worker's own folder follow ours: what we let go it may let go. Returns what it lacks."""
+        if gone := [name for name in self._has if name not in self._folder]:
+            self._release(gone)
+        self._tell_segments()
+        incoming = [pb.Incoming(name=name, folder=self._find_lender(name)) for name in sorted(wanted - self._has)]
+        self._has.update(value.name for value in incoming)
+        self._borrowed.update(value.name for value in incoming if value.folder)
+        return incoming
+
+    def _tell_segments(self) -> None:
+        """Tell the worker what it need not upload, if there is news."""
+        digests = list(self._store.segments.kept)
+        if self.interleaves and not self.site and self.stream is not None and len(digests) > self.stream.told_segments:
+            self.stream.told_segments = len(digests)
+            self._put(pb.ToWorker(segments=pb.Segments(digests=digests)))
+
+    def _find_lender(self, name: str) -> str:
+        """Return the folder of a worker on the same host that has the value or is receiving it; "" if there is none."""
+        holders = [peer for peer in self._neighbours if name in peer._has and peer.stream is not None]
+        return min(holders, key=lambda peer: name in peer._borrowed)._own_folder if holders else ""
+
+    def _release(self, names: Collection[str]) -> None:
+        self._put(pb.ToWorker(release=pb.Release(names=names)))
+        self._has.difference_update(names)
+        self._borrowed.difference_update(names)
+        self._made.difference_update(names)
 
     def _size_bytes(self, name: str) -> int:
         with suppress(KeyError):  # let go meanwhile
             return self._folder.size_bytes(name)
         return 0
 
-    def _put(self, item: pb.ToWorker | str) -> None:
+    def _put(self, item: pb.ToWorker | pb.Transfer) -> None:
         if self.stream is not None:
             self.stream.put(item)
+
+
+def _allocate_lazily(size_bytes: int) -> Draft:
+    """Return room that costs nothing until it is written to: a site may announce bytes that it never sends."""
+    return Draft(memoryview(mmap.mmap(-1, size_bytes) if size_bytes > SMALL_BYTES else bytearray(size_bytes)), None)

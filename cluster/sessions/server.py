@@ -17,17 +17,18 @@ import structlog
 
 from cluster.plain import REASON, plain
 from cluster.sessions.certificate import make_certificate
-from cluster.sessions.chunks import split
 from cluster.sessions.door import Door
 from cluster.sessions.frames import ServerFrames, TurnedAway
 from cluster.sessions.gate import Gate
 from cluster.sessions.hello import SHOWN, unfit
 from cluster.sessions.pace import Pace
-from cluster.sessions.peer import Access, Peer, Stream
+from cluster.sessions.peer import Access, Peer, Store, Stream
+from cluster.sessions.segments import KEPT
 from cluster.sessions.sites import HEARTBEAT_S, Sites
 from cluster.sessions.transport import (
     FRAMES_FILE,
     PROTOCOL,
+    REPLIES,
     SERVER_NAME,
     SOCKET_FILE,
     TOKEN_FILE,
@@ -98,6 +99,7 @@ class SessionServer:
     ) -> None:
         self._listener, self._heartbeat_s, self._sites = listener, heartbeat_s, sites
         self._folder = SharedFolder(folder, create=False)
+        self._store = Store(self._folder)
         self._secret = secrets.token_hex(32)
         self._token = host_token(self._secret)
         (folder / TOKEN_FILE).write_bytes(self._token)
@@ -209,7 +211,8 @@ class SessionServer:
             self._listener.joined(peer)
         tasks = [
             asyncio.create_task(self._read(peer, stream, context)),
-            asyncio.create_task(self._write(stream, context)),
+            asyncio.create_task(self._write(peer, stream, context)),
+            asyncio.create_task(self._transfer(peer, stream, context)),
             asyncio.create_task(stream.broken.wait()),
         ]
         try:
@@ -285,7 +288,7 @@ class SessionServer:
         self._dismiss(hello.worker, f"another process came as {hello.worker}", replaced=True)
         shares = not site and hmac.compare_digest(hello.host_token, self._token)
         local = not site and context.peer().startswith("unix:")
-        return Peer(hello, self._folder, self._loop, Access(shares, local, site=bool(site))), False
+        return Peer(hello, self._store, self._loop, Access(shares, local, site=bool(site))), False
 
     async def _read(self, peer: Peer, stream: Stream, context: Any) -> None:
         if isinstance(context, ServerFrames):
@@ -294,6 +297,9 @@ class SessionServer:
         while (message := await context.read()) is not grpc.aio.EOF:
             if message.epoch == stream.epoch and message.WhichOneof("body") == "chunk":
                 stream.heard_s = self._loop.time()
+                if peer.interleaves and stream.heard_s - stream.replied_s > self._heartbeat_s / REPLIES:
+                    stream.replied_s = stream.heard_s
+                    stream.put(pb.ToWorker(heartbeat=pb.Heartbeat()))
                 await peer.take(stream, message.chunk)
             elif not self._hear(peer, stream, message):
                 return
@@ -310,8 +316,14 @@ class SessionServer:
         body = message.WhichOneof("body")
         if body == "result":
             damage = peer.answered(message.result)
-            if damage is not None:
+            if damage is not None and (delay_s := peer.estimate_delay_s(message.result)):
+                self._loop.call_later(delay_s, self._tell_late, peer, message.result, damage)
+            elif damage is not None:
                 self._listener.answered(peer, message.result, damage)
+        elif body == "fetch":
+            peer.fetch([pb.Transfer(name=message.fetch.name)])
+        elif body == "segments":
+            peer.segments = frozenset(message.segments.digests[:KEPT])
         elif body == "goodbye":
             peer.leaving = f"it said goodbye: {plain(message.goodbye.reason, REASON)}"
             return False
@@ -323,20 +335,30 @@ class SessionServer:
             stream.pass_over()
         return True
 
-    async def _write(self, stream: Stream, context: Any) -> None:
-        while (item := await stream.outbox.get()) is not None:
-            if isinstance(item, str):
-                await self._push(item, stream, context)
-            else:
-                await context.write(stream.stamped(item))
+    def _tell_late(self, peer: Peer, result: pb.Result, damage: str) -> None:
+        """Report a result whose outputs were left out when it would have come with them: the quorum goes by that."""
+        if self._peers.get(peer.worker) is peer:
+            self._listener.answered(peer, result, damage)
 
-    async def _push(self, name: str, stream: Stream, context: Any) -> None:
-        try:
-            value = self._folder.read(name)
-        except KeyError:  # let go meanwhile, so nobody waits for the work that was to read it
-            return
-        for chunk in split(name, value):
-            await context.write(pb.ToWorker(epoch=stream.epoch, acknowledged=stream.received, chunk=chunk))
+    async def _write(self, peer: Peer, stream: Stream, context: Any) -> None:
+        while (item := await stream.outbox.get()) is not None:
+            if isinstance(item, pb.Transfer) and peer.interleaves:
+                stream.transfers.put_nowait(item)
+            elif isinstance(item, pb.Transfer):
+                await self._push(item, peer, stream, context)
+            else:
+                async with stream.writing:
+                    await context.write(stream.stamped(item))
+
+    async def _transfer(self, peer: Peer, stream: Stream, context: Any) -> None:
+        """Send values beside `_write`, whose messages get the stream between two chunks."""
+        while True:
+            await self._push(await stream.transfers.get(), peer, stream, context)
+
+    async def _push(self, progress: pb.Transfer, peer: Peer, stream: Stream, context: Any) -> None:
+        async for chunk in peer.split(stream, progress):
+            async with stream.writing:
+                await context.write(stream.stamped(pb.ToWorker(chunk=chunk)))
 
     async def _watch_for_silence(self) -> None:
         while True:
@@ -370,6 +392,7 @@ class SessionServer:
     def _forget(self, peer: Peer, reason: str) -> None:
         if self._peers.get(peer.worker) is peer:
             del self._peers[peer.worker]
+            peer.close()
             self._listener.gone(peer, reason)
 
 

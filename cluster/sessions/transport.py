@@ -8,6 +8,12 @@ PROTOCOL = 2
 MESSAGE_BYTES = 4 << 20
 """The largest message; whatever is larger travels as chunks."""
 
+WINDOW_BYTES = 8 << 20
+"""Of a stream, in flight: 160 MB/s at a round trip of 50 ms."""
+
+REPLIES = 4
+"""How many times a heartbeat the receiver of a value says that it is there."""
+
 SERVER_NAME = "ripieno-engine"
 """What the engine's certificate is made out to, whatever its address."""
 
@@ -30,7 +36,10 @@ def host_token(secret: str) -> bytes:
 def connection_options(heartbeat_s: float) -> list[tuple[str, int]]:
     """A peer that is stopped or cut off is noticed after 1 to 1.5 heartbeats.
 
-    ping_timeout_ms is needed beside the keep-alive's own timeout: without it gRPC waits 60 s for the answer.
+    ping_timeout_ms is needed beside the keep-alive's own timeout: without it gRPC waits 60 s for the answer. That
+    limit holds for every ping, also for one that waits behind data on a slow link. So gRPC's bandwidth probes, which
+    are pings, are replaced by a fixed window. Keep-alive pings are sent only after a heartbeat of silence, and the
+    receiver of a value is never silent for that long.
     """
     heartbeat_ms = int(heartbeat_s * 1000)
     return [
@@ -41,6 +50,8 @@ def connection_options(heartbeat_s: float) -> list[tuple[str, int]]:
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", heartbeat_ms // 2),
         ("grpc.http2.max_ping_strikes", 0),
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
         ("grpc.max_receive_message_length", MESSAGE_BYTES),
         ("grpc.max_send_message_length", MESSAGE_BYTES),
     ]

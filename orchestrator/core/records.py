@@ -345,11 +345,13 @@ class Idle(NamedTuple):
 class Actions(Struct):
     """What the core wants done after a wake, and what it did: all re-derived on replay, none of it journalled.
 
+    late: ids of work that goes on only to be timed; nobody wants its outputs.
     waiting: why no quorum is asked at present: too few workers; "" in the normal case.
     """
 
     submit: list[Assignment] = []
     cancel: list[int] = []
+    late: list[int] = []
     told: list[Told] = []
     rows: list[Row] = []
     decided: list[Decided] = []

@@ -124,6 +124,7 @@ def _meet(round_: Round, state: State, decided: Decided) -> None:
     state.waited_for, state.troubles.begun = len(counted), True
     out = sorted(pending & state.placement.flights.keys())
     state.actions.cancel.extend(id_ for id_ in out if state.placement.flights[id_].work.late is Late.INTERRUPT)
+    state.actions.late.extend(id_ for id_ in out if state.placement.flights[id_].work.late is Late.DROP)
     if len(out) < len(pending):
         state.placement.drop(pending)
     pending.clear()

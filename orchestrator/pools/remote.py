@@ -198,6 +198,13 @@ class RemotePool:
                 self._cancelled.add(key)
                 self._peers[assignment.worker].cancel([key])
 
+    def discard(self, work_ids: Sequence[int]) -> None:
+        """Spare the network the outputs of late work. Each result is still reported when it would have come."""
+        late = set(work_ids)
+        for key, assignment in self._outstanding.items():
+            if key[0] in late:
+                self._peers[assignment.worker].discard([key])
+
     def wait(self, deadline_s: float | None) -> Wake:
         events, self._first = self._first, []
         interrupted = False

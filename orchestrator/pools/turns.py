@@ -18,9 +18,12 @@ def turns(core: Core, pool: Pool, handle: Callable[[Wake], Actions] | None = Non
     handle: the core's, with whatever else is to be done then. Raises RunFailed.
     """
     handle = handle or core.handle
+    discard = getattr(pool, "discard", lambda work_ids: None)  # only a pool that sends outputs has use for it
     while not core.finished:
         wake = pool.wait(core.deadline_s)
         actions = handle(wake)
         pool.cancel(actions.cancel)
+        if actions.late:
+            discard(actions.late)
         pool.submit(actions.submit)
         yield wake, actions

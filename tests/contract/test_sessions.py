@@ -275,7 +275,7 @@ class TestSite(SessionContract):
 
     def test_it_is_told_what_a_launched_worker_knows(self, session: WorkerSession) -> None:
         welcome = session.welcome()
-        assert welcome == pb.Welcome(run="r-test", settings=b'{"task": "t"}', heartbeat_s=1.0)
+        assert welcome == pb.Welcome(run="r-test", settings=b'{"task": "t"}', heartbeat_s=1.0, interleaves=True)
 
     def test_who_was_replaced_is_told_so(self, dial: Dial, heard: Recorder) -> None:
         older = dial()

@@ -6,6 +6,7 @@ import socket
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from threading import Condition, Lock, Thread
 
 RESET = struct.pack("ii", 1, 0)  # SO_LINGER: on, 0 s
@@ -19,6 +20,7 @@ class Proxy:
     """Listens on 127.0.0.1 and carries every connection to `target` (host:port), healthy until told otherwise.
 
     target: where it is to be asked for at each connection, a function. accepted: how many connections there were.
+    carried_bytes: so far, towards the target (True) and from it (False).
     """
 
     def __init__(self, target: str | Callable[[], str]) -> None:
@@ -31,6 +33,8 @@ class Proxy:
         self._delay_s = 0.0
         self._doomed: bool | None = None  # the next reply: is it delivered before the connection breaks?
         self.accepted = 0
+        self.carried_bytes = {True: 0, False: 0}
+        self._limit_bytes = inf
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         Thread(target=self._accept, daemon=True).start()
@@ -62,11 +66,15 @@ class Proxy:
         with self._flow:
             self._doomed = delivered
 
+    def stall_after(self, size_bytes: int) -> None:
+        """Stalls when so many bytes in all have gone in one direction."""
+        self._limit_bytes = size_bytes
+
     def heal(self) -> None:
         with self._lock:
             self._cut = self._failing = False
         with self._flow:
-            self._stalled, self._delay_s = False, 0.0
+            self._stalled, self._delay_s, self._limit_bytes = False, 0.0, inf
             self._flow.notify_all()
 
     def close(self) -> None:
@@ -112,6 +120,10 @@ class Proxy:
                     _reset(source)
                     break
                 sink.sendall(data)
+                self.carried_bytes[upwards] += len(data)
+                if self.carried_bytes[upwards] > self._limit_bytes:
+                    self._limit_bytes = inf
+                    self.stall()
         with suppress(OSError):
             sink.shutdown(socket.SHUT_WR)
 

@@ -1,24 +1,33 @@
 """A value comes back from its chunks as it was, or not at all."""
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.sessions.chunks import CHUNK_BYTES, Damaged, Joiner, split
+from cluster.sessions.chunks import CHUNK_BYTES, SMALL_BYTES, ChunkSize, Damaged, Joiner, split
+from cluster.sessions.segments import Segments
 from cluster.sessions.transport import MESSAGE_BYTES
+from cluster.shared_memory import Draft
 from protos.ripieno_pb2 import Chunk, ToWorker
+from trainers.numbers.tensors import encode
+from trainers.weights.layout import FROZEN, PARAMETERS
 
 VALUE = bytes(number % 251 for number in range(2 * CHUNK_BYTES + 5))
 
 
+def allocate(size_bytes: int) -> Draft:
+    return Draft(memoryview(bytearray(size_bytes)), None)
+
+
 def joined(joiner: Joiner, chunks: list[Chunk]) -> list[tuple[str, bytes]]:
-    return [whole for chunk in chunks if (whole := joiner.add(chunk)) is not None]
+    return [(chunk.name, bytes(whole.buffer)) for chunk in chunks if (whole := joiner.add(chunk)) is not None]
 
 
 @given(st.integers(0, 2 * CHUNK_BYTES + 2))
 def test_whatever_its_size_a_value_comes_back_once_and_whole(size_bytes: int) -> None:
     value = VALUE[:size_bytes]
-    assert joined(Joiner(), list(split("1.out", memoryview(value)))) == [("1.out", value)]
+    assert joined(Joiner(allocate), list(split("1.out", memoryview(value)))) == [("1.out", value)]
 
 
 def test_every_chunk_fits_into_a_message() -> None:
@@ -33,7 +42,7 @@ def test_one_changed_bit_damages_the_value_and_not_the_next(part: int, bit: int,
     changed = bytearray(chunks[part].data)
     changed[at] ^= 1 << bit
     chunks[part].data = bytes(changed)
-    joiner = Joiner()
+    joiner = Joiner(allocate)
     with pytest.raises(Damaged, match=r"value 1\.out arrived damaged: the bytes from \d+ on fail their checksum"):
         joined(joiner, chunks)
     for rest in chunks[part + 1 :]:
@@ -46,18 +55,63 @@ def test_one_changed_bit_damages_the_value_and_not_the_next(part: int, bit: int,
 def test_lost_repeated_and_swapped_chunks_are_noticed(order: list[int]) -> None:
     chunks = list(split("1.out", memoryview(VALUE)))
     with pytest.raises(Damaged, match="came when byte"):
-        joined(Joiner(), [chunks[part] for part in order])
+        joined(Joiner(allocate), [chunks[part] for part in order])
 
 
 def test_a_value_that_begins_again_is_taken_from_its_beginning() -> None:
     chunks = list(split("1.out", memoryview(VALUE)))
-    assert joined(Joiner(), [*chunks[:2], *chunks]) == [("1.out", VALUE)]
+    assert joined(Joiner(allocate), [*chunks[:2], *chunks]) == [("1.out", VALUE)]
 
 
 def test_a_value_cannot_grow_beyond_what_its_first_chunk_announced() -> None:
     first, second, *_ = split("1.out", memoryview(VALUE))
     second.size_bytes += CHUNK_BYTES
-    joiner = Joiner()
+    joiner = Joiner(allocate)
     assert joiner.add(first) is None
     with pytest.raises(Damaged, match=rf"{len(VALUE)} bytes were announced, and then {len(VALUE) + CHUNK_BYTES}"):
         joiner.add(second)
+
+
+def test_a_value_resumes_at_the_joiners_offset_and_a_small_one_may_come_between() -> None:
+    joiner = Joiner(allocate)
+    assert joiner.add(next(split("1.out", memoryview(VALUE)))) is None
+    assert joined(joiner, list(split("2.out", memoryview(b"small")))) == [("2.out", b"small")]
+    (progress,) = joiner.progress
+    rest = list(split("1.out", memoryview(VALUE), progress.offset))
+    assert sum(len(chunk.data) for chunk in rest) == len(VALUE) - CHUNK_BYTES
+    assert joined(joiner, rest) == [("1.out", VALUE)]
+
+
+def test_chunks_shrink_on_a_slow_stream_and_grow_on_a_fast_one() -> None:
+    size = ChunkSize()
+    for bytes_per_s, expected in ((1e9, CHUNK_BYTES), (1e5, SMALL_BYTES)):
+        for _ in range(20):
+            size.adapt(size.size_bytes / bytes_per_s)
+        assert size.size_bytes == expected
+
+
+def make_weights(trained: float, frozen: float = 1.0) -> memoryview:
+    tensors = {
+        PARAMETERS: torch.full((100,), trained),
+        f"{FROZEN}.0.weight": torch.full((20_000,), frozen),
+        f"{FROZEN}.2.weight": torch.arange(20_000.0),
+        f"{FROZEN}.4.weight": torch.ones(40_000, dtype=torch.bfloat16),
+    }
+    return memoryview(b"".join(encode(tensors)))
+
+
+@pytest.mark.parametrize(("frozen", "most_bytes"), [(1.0, 1_000), (2.0, 161_000)], ids=["the same", "some differ"])
+def test_frozen_parameters_that_the_receiver_has_are_not_sent(frozen: float, most_bytes: int) -> None:
+    receiver, value = Segments(), make_weights(0.5, frozen)
+    receiver.find(make_weights(0.0))
+    known = [segment for segment in Segments().find(value) if segment.digest in receiver.kept]
+    chunks = list(split("1.weights", value, known=known))
+    assert sum(len(chunk.data) for chunk in chunks) < most_bytes
+    assert joined(Joiner(allocate, receiver.kept), chunks) == [("1.weights", bytes(value))]
+    with pytest.raises(Damaged, match="segment"):
+        joined(Joiner(allocate), chunks)
+
+
+@pytest.mark.parametrize("header", [b'["frozen.a"]', b'{"frozen.a": 1}', b'{"frozen.a": {"data_offsets": [0, 1e9]}}'])
+def test_a_value_with_a_strange_header_has_no_segments(header: bytes) -> None:
+    assert Segments().find(memoryview(len(header).to_bytes(8, "little") + header + VALUE)) == []

@@ -197,6 +197,17 @@ def test_two_living_owners_cannot_have_one_folder(folder: SharedFolder, path: Pa
     assert reap(path.parent, "ripieno-") == []
 
 
+def test_a_linked_value_is_not_written_over_when_its_first_folder_removes_it(folder: SharedFolder, path: Path) -> None:
+    size_bytes = 1 << 17
+    with closing(SharedFolder(path.with_name("neighbour"), create=True)) as neighbour:
+        assert not neighbour.link("a", path)
+        folder.write("a", [b"a" * size_bytes])
+        assert neighbour.link("a", path)
+        folder.remove(["a"])
+        folder.write("b", [b"b" * size_bytes])
+        assert neighbour.read("a") == b"a" * size_bytes
+
+
 def test_who_joins_needs_a_folder(path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         SharedFolder(path, create=False)

@@ -1,0 +1,133 @@
+"""Values on their way into a worker's own folder: from the engine in chunks, or from a neighbour on its host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from threading import Condition, Thread
+from time import monotonic, sleep
+
+from cluster.sessions.chunks import Damaged, Joiner
+from cluster.sessions.segments import Segments
+from cluster.shared_memory import OtherBytes, SharedFolder, SharedMemoryFull
+from protos import ripieno_pb2 as pb
+
+RECEIVING = ".receiving"
+"""In a worker's folder: name and offset of the latest chunk that arrived, for neighbours that wait for the value."""
+
+STALLED_S = 2.0
+"""How long a neighbour's download may stand still before the engine is asked for the value."""
+
+POLL_S = 0.002
+
+
+def identify_host(folder: Path) -> str:
+    """Return a name that is equal for processes whose folders can share files by hard links."""
+    try:
+        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}-{folder.stat().st_dev}-{os.geteuid()}"
+    except OSError:
+        return ""
+
+
+class Downloads:
+    """The values that a worker has or awaits.
+
+    Args:
+        folder: The worker's own.
+        changed: The session's lock. It must be held for every call but `add`.
+        fetch: Asks the engine for a value; called with the lock held.
+        arrived: Called with the lock held whenever a value is no longer awaited.
+    Attributes:
+        known: Values in the folder that the engine has too.
+        damage: Why a value cannot be read, by name.
+        segments: What this process need not be sent again.
+    """
+
+    def __init__(
+        self, folder: SharedFolder, changed: Condition, fetch: Callable[[str], None], arrived: Callable[[], None]
+    ) -> None:
+        self._folder, self._changed, self._fetch, self._arrived = folder, changed, fetch, arrived
+        self.known: set[str] = set()
+        self.damage: dict[str, str] = {}
+        self.segments = Segments()
+        self._awaited: dict[str, str] = {}  # the folder of the neighbour that it comes from; "": from the engine
+        self._joiner = Joiner(folder.draft, self.segments.kept)
+
+    def is_ready(self, assignment: pb.Assignment) -> bool:
+        """Whether none of its inputs is still on its way."""
+        return not any(given.value in self._awaited for given in assignment.inputs)
+
+    def expect(self, incoming: Iterable[pb.Incoming]) -> None:
+        """Await values that the engine has announced."""
+        for value in incoming:
+            self._awaited[value.name] = value.folder
+            self.damage.pop(value.name, None)
+            if value.folder:
+                Thread(target=self._borrow, args=(value.name, Path(value.folder)), daemon=True).start()
+
+    def restart(self) -> list[pb.Transfer]:
+        """Return what a new stream is to bring, the unfinished value first. Neighbours are no longer waited for."""
+        self._awaited = dict.fromkeys(self._awaited, "")
+        begun = [progress for progress in self._joiner.progress if progress.name in self._awaited]
+        return begun + [pb.Transfer(name=name) for name in self._awaited if not begun or name != begun[0].name]
+
+    def release(self, names: Iterable[str]) -> None:
+        """Forget values, including those that are still on their way."""
+        for name in names:
+            self.known.discard(name)
+            self.damage.pop(name, None)
+            self._awaited.pop(name, None)
+            self._joiner.forget(name)
+
+    def clear(self) -> None:
+        """Forget all values: they are another engine's."""
+        self.release([*self.known, *self.damage, *self._awaited])
+        self._joiner.forget()
+
+    def add(self, chunk: pb.Chunk, announced: bool) -> None:
+        """Take in a chunk, on the stream's thread. announced: the engine announces all that it sends."""
+        if announced and chunk.name not in self._awaited:
+            return
+        try:
+            draft = self._joiner.add(chunk)
+            if draft is None:
+                (self._folder.path / RECEIVING).write_text(f"{chunk.name}/{chunk.offset}")
+                return
+            self._folder.publish(chunk.name, draft)
+        except (Damaged, OtherBytes, SharedMemoryFull, OSError) as error:
+            self._finish(chunk.name, str(error))
+        else:
+            self._finish(chunk.name)
+
+    def _finish(self, name: str, damage: str = "") -> None:
+        with suppress(KeyError):
+            self.segments.find(self._folder.read(name))
+        with self._changed:
+            self._awaited.pop(name, None)
+            if damage:
+                self.damage[name] = damage
+            else:
+                self.known.add(name)
+            self._arrived()
+
+    def _borrow(self, name: str, neighbour: Path) -> None:
+        """Link a value as soon as the neighbour has it, or else ask the engine for it."""
+        seen, moved_s = "", monotonic()
+        while True:
+            with self._changed:
+                if not self._awaited.get(name):
+                    return
+                with suppress(OSError):
+                    if self._folder.link(name, neighbour):
+                        break
+                    mark = (neighbour / RECEIVING).read_text()
+                    if mark != seen and mark.startswith(f"{name}/"):
+                        seen, moved_s = mark, monotonic()
+                if monotonic() - moved_s > STALLED_S or not os.access(neighbour, os.R_OK):
+                    self._awaited[name] = ""
+                    self._fetch(name)
+                    return
+            sleep(POLL_S)
+        self._finish(name)

@@ -1,0 +1,90 @@
+"""Byte ranges that recur in value after value, and therefore cross a link once: frozen parameters."""
+
+from __future__ import annotations
+
+import json
+import struct
+from hashlib import sha256
+from threading import Lock
+from typing import NamedTuple
+
+import numpy
+
+FROZEN = "frozen."
+"""Prefix of the tensors that every version of a model's weights repeats."""
+
+LEAST_BYTES = 1 << 16
+HEADER_BYTES = 1 << 24
+BLOCK_BYTES = 1 << 20
+
+KEPT = 8
+"""Segments that a process keeps. A model has one for each element size of its frozen parameters."""
+
+
+class Segment(NamedTuple):
+    """The bytes `value[offset:end]` and their SHA-256."""
+
+    offset: int
+    end: int
+    digest: bytes
+
+
+class Segments:
+    """The segments that this process has seen in values. Thread-safe.
+
+    Attributes:
+        kept: By digest, a view into the first value that had the segment. Entries are never removed, so a peer that
+            was told of one can rely on it.
+    """
+
+    def __init__(self) -> None:
+        self.kept: dict[bytes, memoryview] = {}
+        self._lock = Lock()
+
+    def find(self, value: memoryview) -> list[Segment]:
+        """Return the segments of a value by rising offset, and keep the new ones while there is room.
+
+        Cost: 0.5 s a GB for a new segment and 0.1 s a GB for a known one; microseconds for a value without any.
+        """
+        found = []
+        for offset, end in _find_frozen_ranges(value):
+            view = value[offset:end]
+            with self._lock:
+                digest = next((digest for digest, kept in self.kept.items() if _equal(view, kept)), None)
+                if digest is None and len(self.kept) < KEPT:
+                    digest = sha256(view).digest()
+                    self.kept[digest] = view
+            if digest is not None:
+                found.append(Segment(offset, end, digest))
+        return found
+
+
+def has_segments(value: memoryview) -> bool:
+    """Whether `Segments.find` would have anything to compare. Reads only the header."""
+    return bool(_find_frozen_ranges(value))
+
+
+def _find_frozen_ranges(value: memoryview) -> list[tuple[int, int]]:
+    """Return the runs of adjacent frozen tensors in a safetensors file; none if the value is anything else."""
+    if len(value) < LEAST_BYTES:
+        return []
+    start = 8 + struct.unpack_from("<Q", value)[0]
+    header = bytes(value[8:start]) if start <= HEADER_BYTES else b""
+    if f'"{FROZEN}'.encode() not in header:
+        return []
+    runs: list[tuple[int, int]] = []
+    try:
+        frozen = (entry for name, entry in json.loads(header).items() if name.startswith(FROZEN))
+        for first, last in sorted(tuple(start + int(at) for at in entry["data_offsets"]) for entry in frozen):
+            runs.append((runs.pop()[0] if runs and runs[-1][1] == first else first, last))
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return []
+    return [(first, last) for first, last in runs if start <= first <= last - LEAST_BYTES and last <= len(value)]
+
+
+def _equal(one: memoryview, other: memoryview) -> bool:
+    if len(one) != len(other):
+        return False
+    left, right = numpy.frombuffer(one, numpy.uint8), numpy.frombuffer(other, numpy.uint8)
+    blocks = (slice(at, at + BLOCK_BYTES) for at in range(0, len(one), BLOCK_BYTES))
+    return all(numpy.array_equal(left[block], right[block]) for block in blocks)
