@@ -18,7 +18,16 @@ from orchestrator.errors import ValueConflict, ValueMissing
 from orchestrator.pools.execute import Execute, WorkFailed
 from trainers import Context, Tensors, run_kind
 from trainers.determinism import determinism, refused_operation
-from trainers.errors import ClientTooSmall, Interrupted, NonFinite, ValueDamaged, WeightsMismatch
+from trainers.errors import (
+    BackwardTimeout,
+    ClientTooSmall,
+    ExchangeAborted,
+    Interrupted,
+    NonFinite,
+    OverlapUnsafe,
+    ValueDamaged,
+    WeightsMismatch,
+)
 from trainers.exits import asked_to_end, exits_told
 from trainers.kinds.kind import Outputs
 
@@ -75,7 +84,11 @@ def _meaning(error: BaseException) -> Failure:
             return error.failure
         case NonFinite():
             return Failure(Cause.NON_FINITE, str(error))
-        case ClientTooSmall():
+        case ExchangeAborted():
+            return Failure(Cause.NETWORK, str(error))
+        case BackwardTimeout():
+            return Failure(Cause.TIMEOUT, str(error))
+        case ClientTooSmall() | OverlapUnsafe():
             return Failure(Cause.UNFIT, str(error))
         case Interrupted():
             return Failure(Cause.CANCELLED, str(error))

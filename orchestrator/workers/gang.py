@@ -22,7 +22,7 @@ from orchestrator.values.shared import SharedValues
 from orchestrator.workers.crew import LEAST_S, Crew, GangEnded
 from orchestrator.workers.gang_wire import LOOPBACK, Asked, Meeting, Part
 from orchestrator.workers.training import Training
-from trainers.gangs import RANKS, TRAINER
+from trainers.gangs import RANKS, SHARDED, TRAINER
 
 
 class Gang:
@@ -43,15 +43,16 @@ class Gang:
     ) -> None:
         self._training, self._values = training, values
         self._further, self._secret = further_hosts(), secret
-        self._crew, self._least_s = Crew(training, values, slow_factor, interrupted, least_s), least_s
-        self._ranks = 0  # that are there
+        self.interrupted, self._least_s = interrupted, least_s
+        self._crew = Crew(training, values, slow_factor, lambda: self.interrupted(), least_s)
+        self.ranks = 0  # that are there
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         """As an `Execute`. Raises GangEnded too."""
         ranks = msgspec.convert(work.params.get(RANKS, self._training.ranks), int)
         asked = msgspec.msgpack.encode(Asked(work.id, work.kind, dict(work.inputs), dict(work.params)))
         try:
-            if self._ranks != ranks:
+            if self.ranks != ranks:
                 self.close()
                 self._begin(ranks)
             answers = self._crew.do(asked)
@@ -59,7 +60,9 @@ class Gang:
             self.close()
             raise
         if failure := next((answered.failure for answered in answers if answered.failure is not None), None):
-            self.close()  # who knows where each was when it failed
+            in_step = all(one.failure and one.failure.cause in (Cause.CANCELLED, Cause.NETWORK) for one in answers)
+            if not (SHARDED in work.params and in_step):  # which keeps their shards of the replica
+                self.close()  # who knows where each was when it failed
             if work.kind == "trial" and failure.cause is Cause.OUT_OF_MEMORY:
                 return {}, {"out_of_memory": 1.0}  # which is a result there
             raise WorkFailed(failure)
@@ -68,7 +71,7 @@ class Gang:
 
     def close(self) -> None:
         """Ends them all at once."""
-        self._ranks = 0
+        self.ranks = 0
         self._crew.close()
 
     def _begin(self, ranks: int) -> None:
@@ -84,7 +87,7 @@ class Gang:
         for host, other in enumerate(others.values(), start=1):
             other.send_bytes(msgspec.msgpack.encode(Part(meeting, host, self._least_s)))
         self._crew.begin(meeting, address=address, others=others)
-        self._ranks = ranks
+        self.ranks = ranks
 
     def _dialled(self, address: str) -> Connection:
         try:

@@ -17,7 +17,7 @@ from orchestrator.workers.hashing import HASH_SEED, hash_seed
 MODULES = ("torch", "trainers.exports", "orchestrator.workers.member", "orchestrator.values.shared")
 """What every worker imports."""
 
-OF_GANGS = ("trainers.gangs.together", "torch._dynamo")
+OF_GANGS = ("trainers.gangs.sharded_replica", "torch._dynamo")
 """What workers of several processes import besides. Each trainer needs torch's compiler to be there, though not what it
 does: 0.8 s in each process."""
 

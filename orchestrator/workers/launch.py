@@ -192,7 +192,7 @@ def _member(
         spec.deterministic,
         spec.evaluation_precision,
     )
-    settings = replace(settings, training=training)
+    settings = replace(settings, training=training, gang=spec.trainer is not None and settings.role == WORKER)
     environment = environment_for(spec, started.hash_seed)
     restarts = inf if spec.section.independent else RESTARTS  # a work may have ended it, and others will not
     return Member(settings.name, ENTRY, settings.to_json(), needs, environment, needed, hosts, FURTHER, restarts)

@@ -6,20 +6,16 @@ late worker holds nobody up and is never behind.
 
 from __future__ import annotations
 
-import os
-import socket
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
 from threading import Event, Thread
 from time import perf_counter, sleep
 from typing import Any, TypeAlias
-from zlib import crc32
 
 import msgspec
-import psutil
 import torch
 
 from cluster.sessions import Address, Door, WorkerSession
@@ -32,12 +28,12 @@ from orchestrator.pools.silence import HEARTBEATS_PER_LIMIT, silence_limit_s
 from orchestrator.pools.wire import assignment_from_proto, result_to_proto
 from orchestrator.workers.compute import failure_of
 from orchestrator.workers.pace import Pace
-from trainers import Context, Tensors, machine
-from trainers.errors import BackwardTimeout, ExchangeAborted, OverlapUnsafe
+from trainers import Context, Tensors
+from trainers.errors import ExchangeAborted, OverlapUnsafe
 from trainers.exchange.gradient import LocalGradient
 from trainers.exchange.group import Group
 from trainers.exchange.mean import Mean, average
-from trainers.exchange.rendezvous import Mailbox, RelayedStore, find_unreachable
+from trainers.exchange.rendezvous import Mailbox, RelayedStore, describe_machine, find_own_address, find_unreachable
 from trainers.exits import asked_to_end, exits_told
 from trainers.gangs import TRAINER
 from trainers.kinds.gradient import Gradient
@@ -48,7 +44,6 @@ from trainers.weights.layout import PARAMETERS
 Metrics: TypeAlias = Mapping[str, float]
 Outcome: TypeAlias = tuple[Mapping[str, Ref], Metrics]
 
-INTERFACE = "GLOO_SOCKET_IFNAME"
 ABORTED = Failure(Cause.CANCELLED, "the attempt was given up")
 
 
@@ -110,7 +105,7 @@ class Member:
             if isinstance(error, SharedMemoryFull) or asked_to_end(error):
                 raise
             self._may_overlap &= not isinstance(error, OverlapUnsafe)
-            gradient.fail(failed := WorkFailed(_classify(error)))
+            gradient.fail(failed := WorkFailed(failure_of(error)))
             raise failed from error
 
     def _compute_gradient(self, work: Work, weights: Tensors, gradient: LocalGradient, overlap: bool) -> Metrics:
@@ -172,7 +167,9 @@ class Member:
                 with exits_told(), self._own_stream():
                     outcome: Outcome | Failure = operations[work.kind](work, work.params)
             except BaseException as error:  # the user's optimizer may raise anything
-                outcome = _classify(error)
+                outcome = (
+                    Failure(Cause.NO_ROOM, str(error)) if isinstance(error, SharedMemoryFull) else failure_of(error)
+                )
             self._answer(given, outcome, started_s)
 
     def _answer(self, given: Given, outcome: Outcome | Failure, started_s: float) -> None:
@@ -220,12 +217,16 @@ class Member:
         if stream is not None:
             stream.synchronize()
 
+    def _require_version(self, version: int) -> None:
+        if version < self._version:
+            raise WorkFailed(Failure(Cause.CANCELLED, "the weights have been stepped since it was asked"))
+        if version > self._version:
+            raise WorkFailed(Failure(Cause.BAD_REPLY, f"{self._session.worker} has no replica of step {version}"))
+
     def _require_replica(self, version: int) -> Replica:
         replica = self._replica
-        if replica is not None and version < self._version:
-            raise WorkFailed(Failure(Cause.CANCELLED, "the weights have been stepped since it was asked"))
-        if replica is None or version != self._version:
-            raise WorkFailed(Failure(Cause.BAD_REPLY, f"{self._session.worker} has no replica of step {version}"))
+        self._require_version(version if replica else self._version + 1)
+        assert replica is not None
         return replica
 
     def _replace_replica(self, replica: Replica | None, version: int) -> None:
@@ -236,13 +237,9 @@ class Member:
 
     def _join(self, work: Work, params: Any) -> Outcome:
         if not self._address:
-            self._address = _find_own_address(self._door)
+            self._address = find_own_address(Address.from_text(self._door.address or "127.0.0.1:0").host)
             Thread(target=self._send_heartbeats, name="heartbeats", daemon=True).start()
-        here = machine(self._context.device)
-        vectorized = here["cpu_capability"].startswith("AVX")  # AVX2 and AVX-512 step alike, scalar kernels do not
-        device = f"{here['architecture']} {vectorized}" if here["device"] == "cpu" else here["device"]
-        described = {"processor type": device, "torch version": here["torch"]}
-        return {}, {f"machine.{name}": float(crc32(text.encode())) for name, text in described.items()}
+        return {}, describe_machine(self._context.device)
 
     def _send_heartbeats(self) -> None:
         while True:
@@ -297,8 +294,7 @@ class Member:
             gradient.dropped |= gradient not in own.values()
             gradient.timeout_s = params["timeout_s"] / 2  # before the peers time out, so that the culprit is known
         layout, samples = self._context.model(_model_of(work)).layout, params["samples"]
-        loss_weights = params["weights"] if any(params["weights"]) else samples
-        reduce = partial(average, layout, weights, own, loss_weights, samples, wire_dtype=params["dtype"])
+        reduce = partial(average, layout, weights, own, params["weights"], samples, wire_dtype=params["dtype"])
         self._mean = self._block_on(reduce, params["timeout_s"])
         metrics = {f"{name}.{at}": value for at, gradient in own.items() for name, value in gradient.metrics.items()}
         return {}, {**metrics, "gradient_bytes": float(weights[PARAMETERS].nbytes)}
@@ -311,7 +307,8 @@ class Member:
         for ref in self._inner.keys() - set(params["inner"]):
             del self._inner[ref]
         try:
-            return {}, replica.step(mean, msgspec.convert(params, Step), self._context)
+            asked = msgspec.convert(params, Step)
+            return {}, replica.step(mean, asked, self._context.stepper(asked.model, asked.optimizer), self._context)
         except BaseException:
             self._replace_replica(None, -1)  # it is half stepped
             raise
@@ -328,37 +325,3 @@ class Member:
 def _model_of(work: Work) -> Mapping[str, Any]:
     arguments: Any = work.params["model"]
     return dict(arguments)
-
-
-def _classify(error: BaseException) -> Failure:
-    for kind, cause in (
-        (ExchangeAborted, Cause.NETWORK),
-        (OverlapUnsafe, Cause.UNFIT),
-        (SharedMemoryFull, Cause.NO_ROOM),
-    ):
-        if isinstance(error, kind):
-            return Failure(cause, str(error))
-    return Failure(Cause.TIMEOUT, str(error)) if isinstance(error, BackwardTimeout) else failure_of(error)
-
-
-def _find_own_address(door: Door) -> str:
-    """Return the IP address that peers reach this worker at: that of GLOO_SOCKET_IFNAME, else its route to the engine.
-
-    Raises:
-        WorkFailed: The variable names no interface with an address.
-    """
-    if name := os.environ.get(INTERFACE, "").partition(",")[0]:
-        interfaces = psutil.net_if_addrs()
-        for family in (socket.AF_INET, socket.AF_INET6):
-            with suppress(StopIteration):
-                return next(one.address for one in interfaces.get(name, ()) if one.family == family)
-        known = ", ".join(sorted(interfaces))
-        raise WorkFailed(Failure(Cause.NETWORK, f"{INTERFACE} is {name!r}, but this host's interfaces are {known}"))
-    if not door.address:
-        return "127.0.0.1"
-    engine = Address.from_text(door.address)
-    (family, kind, _, _, target), *_ = socket.getaddrinfo(engine.host, engine.port, type=socket.SOCK_DGRAM)
-    with socket.socket(family, kind) as probe:
-        probe.connect(target)  # sends nothing
-        address: str = probe.getsockname()[0]
-    return address

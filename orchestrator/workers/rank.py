@@ -27,8 +27,10 @@ from orchestrator.workers.hang import WRITES
 from orchestrator.workers.pace import Pace
 from orchestrator.workers.training import context_of
 from trainers import Context, Tensors, decode
+from trainers.gangs import SHARDED
 from trainers.gangs.gang import Gang
 from trainers.gangs.ranks import Ranks
+from trainers.gangs.sharded_replica import ShardedReplica
 from trainers.gangs.together import TOGETHER
 from trainers.kinds.kind import Outputs
 from trainers.numbers.tensors import header
@@ -47,9 +49,13 @@ def serve(argument: str) -> None:
     values = GangValues(SharedFolder(Path(settings.folder), create=False), ranks)
     context = replace(context_of(settings.training), device=ranks.device)
     gang = Gang(ranks)
+    replica = ShardedReplica(gang)
 
     def run(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
-        outputs, metrics = TOGETHER[kind](inputs, params, context, gang)
+        if SHARDED in params:
+            outputs, metrics = replica.run(kind, inputs, params, context)
+        else:
+            outputs, metrics = TOGETHER[kind](inputs, params, context, gang)
         return (outputs if ranks.rank == 0 else {}), metrics
 
     stop = Stop(connection)

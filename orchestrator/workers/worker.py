@@ -56,7 +56,7 @@ class WorkerSettings:
     delay: and so much longer, drawn for each work by its id; getting ready and transfers are neither.
     share: False: as if the engine's shared memory were on another host. slots: pieces of work that it is given at a
     time, of which it does one after the other. training: None: for entries that do something
-        else.
+        else. gang: it is several processes.
     """
 
     door: Door
@@ -68,6 +68,7 @@ class WorkerSettings:
     share: bool = True
     slots: int = 1
     training: Training | None = None
+    gang: bool = False
 
     def extra_s(self, work: Work, computed_s: float) -> float:
         """How long to sleep after a work that took so long."""
@@ -191,9 +192,12 @@ def prepare(
     slow_factor: of work that is done in steps. secret: of the run, for its further hosts. launched: of a worker
     that may become a member of the collective exchange.
     """
+    import torch
+
     from orchestrator.values.shared import SharedValues
     from orchestrator.workers.compute import executor, failure_of
     from orchestrator.workers.gang import Gang, or_gang
+    from orchestrator.workers.gang_member import GangMember
     from orchestrator.workers.member import Member
     from trainers.exits import asked_to_end
 
@@ -213,7 +217,10 @@ def prepare(
         execute = or_gang(alone, gang.execute)
         if launched is None:
             return execute
-        return Member(session, launched.door, context, values, execute, slow_factor, launched.extra_s).execute
+        if not launched.gang:
+            return Member(session, launched.door, context, values, execute, slow_factor, launched.extra_s).execute
+        on_cpu = replace(context, device=torch.device("cpu"))  # the devices are its ranks'
+        return GangMember(gang, session, launched.door, on_cpu, values, execute, slow_factor, launched.extra_s).execute
 
     return make
 

@@ -69,6 +69,11 @@ class Watcher:
             assert by_version.setdefault(version, result.metrics["checksum"]) == result.metrics["checksum"]
 
 
+class StopAfterRounds(StopAfter):
+    def seen(self, wake, actions):
+        self.left -= len(actions.closed)
+
+
 def make_spec(state, task="tests.support.digits_task:MotleyDigits", times=None, **train):
     spec = digits_spec(state, **{"workers": 3, "exchange": "collective", "epochs": 1, "batch_size": 50, **train})
     return spec.model_copy(update={"task": task, "times": spec.times.model_copy(update=times or {})})
@@ -119,10 +124,6 @@ def test_overlapped_steps_survive_a_kill_and_a_freeze_with_the_bits_of_their_rep
     ],
 )
 def test_a_resumed_run_has_its_steps_recomputed_by_workers_and_ends_as_a_replay(tmp_path, options):
-    class StopAfterRounds(StopAfter):
-        def seen(self, wake, actions):
-            self.left -= len(actions.closed)
-
     spec, stop = make_spec(tmp_path, times={"snapshot_s": 0.01}, **options), StopAfterRounds(4)
     first = start(spec, open_pool=Workers().open_pool, observers=[stop], stop=stop)
     assert first.outcome == "interrupted"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -49,7 +48,7 @@ class Group:
             store: Where they meet. Used by this group alone.
             rank: This member's index, in [0, size).
             size: Number of members.
-            address: The local IP address for gloo, unless GLOO_SOCKET_IFNAME names interfaces.
+            address: The local IP address for gloo.
         """
         self.rank, self.size, self._store = rank, size, store
         if size == 1:
@@ -66,6 +65,10 @@ class Group:
         if self._closed:  # while it was connecting
             self.close()
         self.gather(b"")  # NCCL connects at its first collective
+
+    @property
+    def connected(self) -> bool:
+        return self._store is not None and not self._closed
 
     def close(self) -> None:
         """Break all connections, which makes pending operations fail here and on the peers. Returns at once."""
@@ -192,10 +195,8 @@ class Group:
 
 def _make_gloo(store: Store, rank: int, size: int, address: str) -> Any:
     gloo: Any = dist.ProcessGroupGloo
-    interfaces = filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(","))
     options = gloo._Options()  # the only way to choose the address without the environment
-    options._devices = [gloo.create_device(interface=name) for name in interfaces] or [gloo.create_device(address)]
-    options._timeout, options._threads = TIMEOUT, 2 * len(options._devices)
+    options._devices, options._timeout = [gloo.create_device(address)], TIMEOUT
     return gloo(store, rank, size, options)
 
 

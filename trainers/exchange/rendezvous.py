@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from threading import Condition
+from zlib import crc32
 
+import psutil
+import torch
 from torch._C._distributed_c10d import Store  # as in torch.distributed, which hides it from mypy
 
+from trainers.determinism import machine
 from trainers.errors import ExchangeAborted
+
+INTERFACE = "GLOO_SOCKET_IFNAME"
 
 CONNECT_S = 3.0
 """A peer that accepts no TCP connection within this time is unreachable."""
@@ -76,6 +83,41 @@ class RelayedStore(Store):
         return all(self._mailbox.has(self._generation, key) for key in keys)
 
 
+def describe_machine(device: torch.device) -> dict[str, float]:
+    """Return hashes of what the bits of an optimizer step depend on, as metrics "machine.<what>"."""
+    here = machine(device)
+    vectorized = here["cpu_capability"].startswith("AVX")  # AVX2 and AVX-512 step alike, scalar kernels do not
+    processor = f"{here['architecture']} {vectorized}" if device.type == "cpu" else here["device"]
+    described = {"processor type": processor, "torch version": here["torch"]}
+    return {f"machine.{name}": float(crc32(text.encode())) for name, text in described.items()}
+
+
+def find_own_address(towards: str) -> str:
+    """Return the IP address at which peers reach this process: that of GLOO_SOCKET_IFNAME, else of its route to a host.
+
+    Raises:
+        ExchangeAborted: The variable names no interface with an address.
+    """
+    if name := os.environ.get(INTERFACE, "").partition(",")[0]:
+        interfaces = psutil.net_if_addrs()
+        families = (socket.AF_INET, socket.AF_INET6)
+        for address in (one.address for family in families for one in interfaces.get(name, ()) if one.family == family):
+            return address
+        raise ExchangeAborted(
+            f"{INTERFACE} is {name!r}, but this host's interfaces are {', '.join(sorted(interfaces))}"
+        )
+    (family, kind, _, _, target), *_ = socket.getaddrinfo(towards, 1, type=socket.SOCK_DGRAM)
+    with socket.socket(family, kind) as probe:
+        probe.connect(target)  # sends nothing
+        return str(probe.getsockname()[0])
+
+
+def listen(address: str) -> socket.socket:
+    """Return a TCP socket that listens on a free port of this address only."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    return socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
+
+
 def find_unreachable(store: RelayedStore, rank: int, size: int, address: str) -> list[tuple[int, int]]:
     """Try a TCP connection from every member to every other. All members call this and get the same answer.
 
@@ -86,8 +128,7 @@ def find_unreachable(store: RelayedStore, rank: int, size: int, address: str) ->
     Raises:
         ExchangeAborted: The rendezvous was given up.
     """
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.create_server((address, 0), family=family, backlog=size) as listener, ThreadPoolExecutor(32) as pool:
+    with listen(address) as listener, ThreadPoolExecutor(32) as pool:
         store.set(f"port/{rank}", f"{address} {listener.getsockname()[1]}")
         peers = [store.get(f"port/{peer}").decode() for peer in range(size)]
         failed = [peer for peer, accepted in enumerate(pool.map(_accepts, peers)) if not accepted]

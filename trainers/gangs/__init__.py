@@ -5,3 +5,6 @@ TRAINER = "trainer"
 
 RANKS = "ranks"
 """The metric of how many processes did it; as a parameter, how many are to: else all that the worker has."""
+
+SHARDED = "sharded"
+"""The parameter of work that ranks do on their own shards of a replica; see `sharded_replica`."""

@@ -37,6 +37,7 @@ class Delivery:
     """
 
     def __init__(self, ranks: Ranks, owners: Iterable[Owner], *, alike: bool = False) -> None:
+        owners = self.given = tuple(owners)
         self._told = alike and bool(ranks.far)
         self.owners = tuple(_without_ranges(owners) if alike and not ranks.is_near else owners)
         ranges = [one for owner in self.owners for one in owner.ranges]

@@ -18,12 +18,14 @@ class Ranks:
     """Of the default process group, which is there. device: of this one, where it computes and talks.
 
     near: how many of them, the first ones, are on the host where values lie; the others are far, on other hosts.
+    local: a flat vector is not shared, but has only this rank's elements.
     """
 
     rank: int
     size: int
     device: torch.device
     near: int
+    local: bool = False
 
     @property
     def is_near(self) -> bool:
@@ -39,6 +41,8 @@ class Ranks:
 
     def near_share(self, vector: Tensor) -> Tensor:
         """What of a vector that lies in memory is for this rank to compute: nothing, where it is far."""
+        if self.local:
+            return vector
         return torch.tensor_split(vector, self.near)[self.rank] if self.is_near else vector[:0]
 
     def most(self, samples: int) -> int:

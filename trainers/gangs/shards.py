@@ -22,7 +22,7 @@ class Shards:
     """The weights of this rank and what its optimizer remembers of them. Every method is called in all ranks at once.
 
     optimizer: the one of torch that steps them. size: P, numbers of the flat vector.
-    publish: has the next forward pass see what lies in the parts.
+    owners: with their ranges of the whole vector. publish: has the next forward pass see what lies in the parts.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class Shards:
         publish: Callable[[], None] = lambda: None,
     ) -> None:
         self.optimizer, self._delivery, self._size = optimizer, delivery, size
-        self.publish = publish
+        self.publish, self.owners = publish, delivery.given
 
     def write(self, flat: Tensor) -> None:
         """The weights, into this rank's ranges of the vector [P]."""

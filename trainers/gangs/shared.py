@@ -10,6 +10,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from trainers.errors import Interrupted
 from trainers.gangs import TRAINER
 from trainers.gangs.gang import GangModel
 from trainers.gangs.ranks import Ranks
@@ -47,21 +48,26 @@ def room_for(model: GangModel, like: Tensors, context: Context, ranks: Ranks) ->
 
 def norm2_of(value: Tensors, ranks: Ranks) -> float:
     """Of its parameters, which all ranks have written."""
+    if ranks.local:
+        return float(ranks.total(torch.tensor(squared_norm(value[PARAMETERS]), dtype=torch.float64)))
     return float(ranks.told(squared_norm(value[PARAMETERS]) if ranks.rank == 0 else None))
 
 
-def step(model: GangModel, batch: Tensor, how: Backward, scale: float, context: Context, ranks: Ranks) -> Tensor:
+def step(
+    model: GangModel, batch: Tensor, how: Backward, scale: float, context: Context, ranks: Ranks, abandon: bool = False
+) -> Tensor:
     """One step along the gradient of the mean loss over the batch; scale: of the loss, meanwhile.
 
     Returns the loss times its weight, the weight, and whether a rank has heard that it is to be the last step: above 0,
     it has.
 
     Each rank makes as many passes as the others, the last ones maybe of a sample that does not count.
+    abandon: once a rank has heard that, leave out the remaining micro-batches and raise Interrupted.
     """
     own, engine = ranks.share(batch), model.engine
     passes = -(-ranks.most(len(batch)) // (how.micro_batch_size or len(batch)))
     usual, total = 0.0, torch.zeros(3, dtype=torch.float64)
-    for part in torch.tensor_split(own, passes):
+    for done, part in enumerate(torch.tensor_split(own, passes), start=1):
         with engine.passes():
             counted = part if len(part) else batch[:1]
             samples = context.batch(Split.TRAIN, counted)
@@ -72,6 +78,9 @@ def step(model: GangModel, batch: Tensor, how: Backward, scale: float, context: 
         usual = usual or float(whole[1])  # one for all passes keeps the factors near 1
         engine.backward(loss * (weight * ranks.size / usual * scale if usual else 0.0))
         total += whole
+        if abandon and total[2] and done < passes:
+            engine.step()  # which forgets the gradient
+            raise Interrupted(done, passes)
     engine.step(scale * float(total[1]) / usual if usual else 1.0)
     return total
 

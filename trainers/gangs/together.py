@@ -18,6 +18,7 @@ import torch
 from trainers.compression import make_codec
 from trainers.errors import ModelUnsupported
 from trainers.gangs.gang import Gang, GangModel
+from trainers.gangs.local_view import can_shard, list_cuts
 from trainers.gangs.optimizer import GRADIENT
 from trainers.gangs.ranks import Ranks
 from trainers.gangs.shared import chance, collect_together, norm2_of, room_for, step, training_of
@@ -30,6 +31,7 @@ from trainers.kinds.gradient import Gradient, fits, require_finite, scaled, weig
 from trainers.kinds.kind import Json, Outputs
 from trainers.kinds.local_steps import LocalSteps, reach
 from trainers.kinds.prepare import Prepare
+from trainers.kinds.replica import CUTS
 from trainers.numbers.tensors import Tensors
 from trainers.optimizing.optimizers import set_options
 from trainers.training.backward import scales
@@ -57,7 +59,7 @@ def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     for scale in scales(asked):
         model.load(inputs["weights"])
         with chance(asked.drawing(context), ranks):
-            loss, weight, _ = step(model, batch, asked, scale, context, ranks).tolist()
+            loss, weight, _ = step(model, batch, asked, scale, context, ranks, abandon=ranks.local).tolist()
         value = room_for(model, moving(inputs["weights"]), context, ranks)
         model.engine.shards.write_memory({GRADIENT: value[PARAMETERS]})
         ranks.meet()
@@ -142,6 +144,10 @@ def sending(kind: Together) -> Together:
             model = partial(gang.model, params["model"], training_of(params), context, inputs["weights"])
             codec = make_codec(params[COMPRESSION]).fitted(lambda: model().layout.shapes)
             outputs, metrics = compressed((outputs, metrics), "gradient", inputs, codec, own_room)
+        if "resident" in params and not gang.ranks.local:  # a replay, which has to know where the shards end
+            whole = gang.model(params["model"], training_of(params), context, inputs["weights"])
+            if can_shard(whole, params["resident"]["optimizer"], gang.ranks):
+                outputs = {**outputs, "gradient": {**outputs["gradient"], CUTS: list_cuts(whole, gang.ranks)}}
         return outputs, {**metrics, **lacked}
 
     return do

@@ -7,6 +7,8 @@ for pools that compute in one process.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
+from itertools import accumulate, pairwise
 from typing import Self
 
 import msgspec
@@ -20,12 +22,17 @@ from trainers.kinds.aggregate import Aggregate, average_weights, step_options
 from trainers.kinds.kind import Json, Outputs
 from trainers.numbers.mean import CHUNK
 from trainers.numbers.tensors import Tensors
+from trainers.optimizing.stepper import Stepper
 from trainers.training.context import Context
-from trainers.weights.layout import PARAMETERS, moving, others_frozen
+from trainers.weights.layout import PARAMETERS, Piece, moving, others_frozen
 
 WEIGHTS, STATE = "resident_weights", "resident_state"
 """The outputs that stand for a replica: its weights, and its other parts."""
 
+CUTS = "cuts"
+"""In a replayed gradient of a sharded worker: the offsets at which its ranks' shards begin. Blocks restart there."""
+
+SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
 SHARD = "shard."
 CHECKSUM_BITS = 52  # a metric is a float64
 
@@ -34,11 +41,13 @@ class Step(Aggregate, frozen=True, kw_only=True):
     """The parameters of `Aggregate`, and for the member of rank `rank` of `size`.
 
     keep: how many versions of the weights the next LAWA average needs, if this step makes one.
+    mean_norm2: squared norm of the whole mean gradient, where each rank has only a shard of it to clip.
     """
 
     rank: int = 0
     size: int = 1
     keep: int = 0
+    mean_norm2: float | None = None
 
 
 class Replica:
@@ -58,7 +67,7 @@ class Replica:
         """Copy a replica to a device: from its parts, or from the inputs "shard.<n>" and, for frozen parameters
         that are not those of `Task.model`, any "weights"."""
         shards = [inputs[f"{SHARD}{number}"] for number in range(sum(name.startswith(SHARD) for name in inputs))]
-        tensors = _join_names({"weights": others_frozen(inputs.get("weights", {}))} if shards else inputs)
+        tensors = join_names({"weights": others_frozen(inputs.get("weights", {}))} if shards else inputs)
         for name in shards[0] if shards else ():
             pieces = [shard[name] for shard in shards if name in shard]
             tensors[name] = torch.cat(pieces) if len(pieces) > 1 else pieces[0]
@@ -79,7 +88,7 @@ class Replica:
 
     def tensors(self) -> Tensors:
         """Return all parts as one value, not copied."""
-        return _join_names(self.parts)
+        return join_names(self.parts)
 
     def shard(self, number: int, count: int) -> Tensors:
         """Return one of `count` shards of a snapshot, not copied. Frozen parameters are left out."""
@@ -100,7 +109,7 @@ class Replica:
             total += int.from_bytes(data[aligned:].cpu().numpy().tobytes(), "little")
         return float(total % 2**64 % (2**CHECKSUM_BITS - 1))
 
-    def step(self, mean: Mean, asked: Step, context: Context) -> dict[str, float]:
+    def step(self, mean: Mean, asked: Step, stepper: Stepper, context: Context) -> dict[str, float]:
         """Clip the mean gradient and take one optimizer step, in place. Overwrites `mean`.
 
         Returns:
@@ -109,8 +118,8 @@ class Replica:
             `effective_learning_rate`.
         Exact: The same update as the kind "aggregate" takes along the same mean.
         """
-        flat, stepper = self.weights[PARAMETERS], context.stepper(asked.model, asked.optimizer)
-        metrics = {"norm2": _dot(mean.gradient, mean.gradient)}
+        flat, clip_norm = self.weights[PARAMETERS], asked.clip_norm
+        metrics = {"norm2": dot(mean.gradient, mean.gradient)}
         mine = slice(len(flat) * asked.rank // asked.size, len(flat) * (asked.rank + 1) // asked.size)
         if asked.keep_mean:
             metrics |= self._compare_with_previous(mean.gradient[mine], mine)
@@ -120,7 +129,10 @@ class Replica:
             )
         options, state = step_options(asked, stepper, context), self.parts["optimizer"]
         in_place = {name: tensor if tensor.dim() else tensor.clone() for name, tensor in state.items()}
-        state = stepper.step(flat, mean.gradient, state, asked.clip_norm, options, in_place, mean.unused)
+        if clip_norm is not None and asked.mean_norm2 is not None:
+            mean.gradient.mul_(min(1.0, clip_norm / (asked.mean_norm2**0.5 + 1e-6)))  # as clip_grad_norm_ does
+            clip_norm = None
+        state = stepper.step(flat, mean.gradient, state, clip_norm, options, in_place, mean.unused)
         weights = {**self.weights, **{name: buffer.to(flat.device) for name, buffer in mean.buffers.items()}}
         self.parts |= {"weights": weights, "optimizer": state, **average_weights(asked, self.parts, weights)}
         if asked.lawa is not None:
@@ -133,16 +145,17 @@ class Replica:
         return metrics | {"learning_rate": float(options["lr"]), "checksum": self.checksum(), "members": asked.size}
 
     def _compare_with_previous(self, mean: Tensor, mine: slice) -> dict[str, float]:
-        metrics = {"slice_norm2": _dot(mean, mean)}
+        metrics = {"slice_norm2": dot(mean, mean)}
         if self._previous and mine == self._previous_slice:
             change, update = self._previous["mean"].sub_(mean), self._previous["update"]
-            metrics["change_norm2"] = _dot(change, change)
-            metrics |= {"step_norm2": _dot(update, update), "step_dot_gradient": _dot(update, mean)}
+            metrics["change_norm2"] = dot(change, change)
+            metrics |= {"step_norm2": dot(update, update), "step_dot_gradient": dot(update, mean)}
         self._previous = {}
         return metrics
 
 
-def _join_names(parts: Mapping[str, Tensors]) -> dict[str, Tensor]:
+def join_names(parts: Mapping[str, Tensors]) -> dict[str, Tensor]:
+    """Return several values as one, with names "<part>/<name>"."""
     return {f"{part}/{name}": tensor for part, tensors in parts.items() for name, tensor in tensors.items()}
 
 
@@ -152,7 +165,7 @@ def _copy_to(device: torch.device, key: str, tensor: Tensor) -> Tensor:
     return tensor.to("cpu" if on_cpu else device, copy=True)
 
 
-def _dot(one: Tensor, other: Tensor) -> float:
+def dot(one: Tensor, other: Tensor) -> float:
     """On the tensors' device, with one synchronization. Partial sums are at least float32."""
     dtype = torch.promote_types(one.dtype, torch.float32)
     chunk = CHUNK if one.is_cpu else CHUNK << 7
@@ -169,11 +182,11 @@ def export(replica: Replica, params: Mapping[str, Json]) -> dict[str, Tensors]:
 
 def _as_outputs(replica: Replica) -> Mapping[str, Tensors]:
     others = {name: part for name, part in replica.parts.items() if name != "weights"}
-    return {WEIGHTS: replica.weights, STATE: _join_names(others)}
+    return {WEIGHTS: replica.weights, STATE: join_names(others)}
 
 
 def _from_inputs(inputs: Mapping[str, Tensors]) -> Replica:
-    tensors = {**_join_names({"weights": inputs["weights"]}), **inputs["state"]}
+    tensors = {**join_names({"weights": inputs["weights"]}), **inputs["state"]}
     return Replica.from_tensors({name: tensor.clone() for name, tensor in tensors.items()})
 
 
@@ -185,12 +198,18 @@ def load_replica(inputs: Mapping[str, Tensors], params: Mapping[str, Json], cont
 def step_replica(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Average the inputs "gradient.<position>" as an all-reduce does, and step the replica "weights" and "state"."""
     asked, replica = msgspec.convert(params, Step), _from_inputs(inputs)
+    values = [dict(inputs[f"gradient.{position}"]) for position in range(len(asked.samples))]
+    cuts = {offset for value in values if CUTS in value for offset in value.pop(CUTS).tolist()}
     layout = context.model(asked.model).layout
-    own = {position: LocalGradient(len(layout.pieces)) for position in range(len(asked.samples))}
+    if cuts:
+        bounds = sorted(cuts.union(accumulate((piece.size for piece in layout.pieces), initial=0)))
+        pieces = (Piece("", (end - start,), end - start, (1,)) for start, end in pairwise(bounds))
+        layout = replace(layout, pieces=tuple(pieces))
+    own = {position: LocalGradient(len(layout.pieces)) for position in range(len(values))}
     for position, gradient in own.items():
-        gradient.finish_from(layout, inputs[f"gradient.{position}"])
+        gradient.finish_from(layout, values[position])
     mean = average(layout, replica.weights, own, asked.loss_weights, asked.samples, Group(torch.device("cpu")))
-    metrics = replica.step(mean, asked, context)
+    metrics = replica.step(mean, asked, context.stepper(asked.model, asked.optimizer), context)
     return _as_outputs(replica), metrics
 
 

@@ -93,7 +93,7 @@ class Stepper:
         self._own = own_options(settings, [piece.name for piece in layout.pieces])
         self._borders = {number for number in range(1, len(self._own)) if self._own[number] != self._own[number - 1]}
         self._starts = list(accumulate((piece.size for piece in layout.pieces), initial=0))
-        self._joined = _joinable(layout, settings)
+        self._joined = is_elementwise(layout, settings)
         self._divide(_spans(self._starts, {}, frozenset(), self._borders) if self._joined else self._each())
         self._first = self._memory(None)
         self._options = dict(self._shares[0][0].defaults)
@@ -174,7 +174,7 @@ class Stepper:
             number for number in options if f"{STATE}{number}.exp_avg_sq" in memory and "betas" in options[number]
         }
         if not adaptive and len({*plain.values()}) == 1:
-            return plain[0]
+            return next(iter(plain.values()))
         pushed = total = 0.0
         for number, span in self._spans.items():
             first, last = max(span.start, start), min(span.start + span.size, start + len(gradient))
@@ -193,7 +193,7 @@ class Stepper:
                 squares = part.double().square()
                 total += float(squares.sum())
                 pushed += lr * float((squares / root).sum())
-        return pushed / total if total > 0 else plain[0]
+        return pushed / total if total > 0 else next(iter(plain.values()))
 
     def _norm(self, gradient: Tensor, unused: frozenset[int]) -> Tensor:
         """As `clip_grad_norm_` has it: that of the norms of parameters with a gradient, whatever is stepped as one."""
@@ -245,7 +245,8 @@ def _long_run(options: Mapping[str, Any]) -> float:
     return lr * (1 - dampening) / (1 - momentum)
 
 
-def _joinable(layout: Layout, settings: Mapping[str, Any]) -> bool:
+def is_elementwise(layout: Layout, settings: Mapping[str, Any]) -> bool:
+    """Whether an element's step has the same bits whichever elements are stepped with it."""
     known = settings["name"].lower() in ELEMENTWISE and layout.dtype in EXACT
     alone = not any(NAME in group for group in settings.get(GROUPS, ()))
     return known and alone and not any(settings.get(option) for option in OTHER_CODE)

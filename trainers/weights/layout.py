@@ -219,8 +219,9 @@ class Layout:
 
 def in_parts(name: str, tensor: Tensor) -> bool:
     """Whether it has a number for each that is trained, as weights have and what an optimizer remembers of them; ranks
-    of a gang have a part of it each."""
-    return tensor.dim() == 1 and name != FROZEN and "." not in name
+    of a gang have a part of it each. name: in a value, or in a replica, where it is "<part>/<name in a value>"."""
+    name = name.rpartition("/")[2]
+    return tensor.dim() == 1 and name != FROZEN and ("." not in name or name.startswith("state."))
 
 
 def moving(value: Tensors) -> dict[str, Tensor]:

@@ -92,6 +92,12 @@ class CollectiveTraining(SyncTraining):
     def _active(self) -> bool:
         return self.state.exchange.path == "collective"
 
+    @property
+    def _of_gangs(self) -> Mapping[str, Json]:
+        """What the processes of a worker need to know to decide whether each can step its own shard."""
+        trainer = self.settings.trainer
+        return {} if trainer is None else {"gang": trainer, "optimizer": self.settings.stepped_by}
+
     def ask(self, idle: Idle) -> Sequence[Work]:
         state = self.state
         if not state.exchange.path and state.phase is Phase.GRADIENTS and not state.blocks.out:
@@ -99,7 +105,9 @@ class CollectiveTraining(SyncTraining):
         if not self._active or state.phase not in TRAINING:
             return super().ask(idle)
         self._membership.drop_absent(idle)
-        asked = [self._control(JOIN, worker, Counts.BACKGROUND) for worker in self._membership.invite(idle)]
+        asked = [
+            self._control(JOIN, worker, Counts.BACKGROUND, self._of_gangs) for worker in self._membership.invite(idle)
+        ]
         asked += self._abort() if state.exchange.batch else self._next_batch()
         return [*asked, *super().ask(idle)]
 
@@ -205,7 +213,7 @@ class CollectiveTraining(SyncTraining):
             inputs["inner"] = inner.ref
         resident_inner = {"inner": inputs["inner"]} if is_resident(inputs.get("inner", "")) else {}
         self._exchange.asked[self.state.next_id] = question.place.worker
-        params = {**question.params, RESIDENT: {**options, **resident_inner}}
+        params = {**question.params, RESIDENT: {**options, **resident_inner, **self._of_gangs}}
         return self._work(question._replace(inputs=inputs, params=params))
 
     @property
@@ -425,9 +433,10 @@ class CollectiveTraining(SyncTraining):
         return self._open("recompute", asked)
 
     def _reduce(self, step: LoggedStep) -> list[Work]:
+        samples, weights = [one.samples for one in step.contributions], [one.weight for one in step.contributions]
         common = {
-            "samples": [one.samples for one in step.contributions],
-            "weights": [one.weight for one in step.contributions],
+            "samples": samples,
+            "weights": weights if any(weights) else samples,
             "dtype": self.collective.dtype,
         }
         own: dict[str, list[Json]] = {worker: [] for worker in self._exchange.members.hosts}
@@ -449,6 +458,7 @@ class CollectiveTraining(SyncTraining):
         state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
         step.params = dict(works.aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params)
         step.params["keep"] = settings.lawa.checkpoints - 1 if settings.lawa else 0
+        step.params["mean_norm2"] = metrics.get("mean_norm2")
         exchange.gradient_bytes = metrics.get("gradient_bytes", 0.0)
         exchange.backward_s = [value for name, value in metrics.items() if name.startswith("backward_s.")]
         self._membership.watch_links(took_s)

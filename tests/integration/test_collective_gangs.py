@@ -1,0 +1,81 @@
+"""FSDP and DeepSpeed workers in the collective exchange: rank with rank, each on its own shard."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from dataclasses import asdict
+
+import pytest
+
+from cluster.launchers import LocalProcesses
+from cluster.zygote import ZYGOTE
+from orchestrator.running.lifecycle import resume, start
+from orchestrator.spec.common import Resources
+from orchestrator.workers.launch import open_pool_of
+from tests.integration.test_collective_processes import StopAfterRounds, Watcher, require_replay
+from tests.integration.test_gangs import forked, spec_of
+from tests.support.runs import inline
+from tests.support.warm import warm
+
+GROUPS = {"name": "adamw", "lr": 0.01, "groups": [{"match": "*bias*", "lr": 0.003}]}
+
+
+@pytest.fixture(autouse=True)
+def _forked_ranks(monkeypatch):
+    monkeypatch.setenv(ZYGOTE, json.dumps(asdict(warm())))
+
+
+def soak(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
+@pytest.mark.parametrize(
+    ("trainer", "more", "sharded"),
+    [
+        ("fsdp", {"clip_norm": 0.3, "optimizer": GROUPS, "average": "ema", "quorum": "dynamic"}, True),
+        soak({"deepspeed": {"stage": 3}}, {"clip_norm": 0.3, "hosts": 2}, True),
+        soak({"deepspeed": {"stage": 1}}, {"local_steps": 2}, True),
+        soak("fsdp", {"optimizer": {"name": "adamw", "lr": 0.01, "foreach": True}}, False),
+        soak("ddp", {}, False),
+    ],
+)
+def test_sharded_workers_train_as_plain_ones_and_replay_bit_for_bit(tmp_path, trainer, more, sharded):
+    train, watcher = {"workers": 2, "batch_size": 5, "quorum": "full", **more}, Watcher()
+    spec = spec_of(tmp_path, "Tiny", trainer=trainer, exchange="collective", **train)
+    together = start(spec, open_pool=forked, observers=[watcher])
+    require_replay(together)
+    watcher.require_equal_replicas()
+    assert {result.metrics["sharded"] for result in watcher.answers("join")} == {float(sharded)}
+    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
+
+
+@pytest.mark.parametrize("trainer", ["fsdp", soak({"deepspeed": {"stage": 3}})])
+def test_a_single_sharded_worker_sends_only_snapshots_and_resumes_with_another_number_of_ranks(tmp_path, trainer):
+    train, stop, watcher = {"workers": 1, "batch_size": 6, "epochs": 2}, StopAfterRounds(5), Watcher()
+    spec = spec_of(tmp_path, "Tiny", trainer=trainer, exchange="collective", **train)
+    spec = spec.model_copy(update={"times": spec.times.model_copy(update={"snapshot_s": 0.01})})
+    first = start(spec, open_pool=forked, observers=[stop, watcher], stop=stop)
+    assert {watcher.works[result.work_id].kind for result in watcher.results if result.outputs} == {"init", "export"}
+    done = resume(first.folder, Resources.model_validate({"per_worker": {"cpu": 3, "hosts": 3}}), open_pool=forked)
+    require_replay(done)
+    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    assert done.metrics["test_loss"] == pytest.approx(whole.metrics["test_loss"], rel=1e-4)
+
+
+@pytest.mark.soak
+def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from_a_peer(tmp_path):
+    processes, killed = LocalProcesses(warm()), []
+
+    def kill(round_):
+        if round_ == 3 and not killed:
+            killed.append(os.kill(processes.pids()["worker-1"], signal.SIGKILL))
+
+    train = {"workers": 3, "min_workers": 3, "batch_size": 6, "micro_batch_size": 1, "quorum": {"static": {"k": 2}}}
+    spec, watcher = spec_of(tmp_path, "Tiny", trainer="fsdp", exchange="collective", epochs=2, **train), Watcher(kill)
+    require_replay(start(spec, open_pool=lambda *given: open_pool_of(*given, processes), observers=[watcher]))
+    watcher.require_equal_replicas()
+    assert (watcher.left, len(watcher.answers("load"))) == (["worker-1"], 1)
+    assert len(watcher.answers("transfer")) >= 6
