@@ -162,6 +162,11 @@ class SharedFolder:
         finally:
             os.unlink(draft.aside)
 
+    def replace(self, name: str, draft: Draft) -> None:
+        """Give a draft the name of a placeholder, atomically. The draft must have been made with a file of its own."""
+        assert draft.aside is not None
+        os.rename(draft.aside, self._file(name))
+
     def link(self, name: str, other: Path) -> bool:
         """Share another folder's value without copying it. Returns False if that folder does not have it.
 

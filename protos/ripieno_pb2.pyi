@@ -29,7 +29,7 @@ class FromWorker(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., fetch: _Optional[_Union[Fetch, _Mapping]] = ..., segments: _Optional[_Union[Segments, _Mapping]] = ..., relay: _Optional[_Union[Relay, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("epoch", "acknowledged", "welcome", "assignments", "cancel", "chunk", "release", "goodbye", "segments", "heartbeat", "relay")
+    __slots__ = ("epoch", "acknowledged", "welcome", "assignments", "cancel", "chunk", "release", "goodbye", "segments", "fetch", "heartbeat", "relay")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class ToWorker(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     SEGMENTS_FIELD_NUMBER: _ClassVar[int]
+    FETCH_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     RELAY_FIELD_NUMBER: _ClassVar[int]
     epoch: int
@@ -50,9 +51,10 @@ class ToWorker(_message.Message):
     release: Release
     goodbye: Goodbye
     segments: Segments
+    fetch: Fetch
     heartbeat: Heartbeat
     relay: Relay
-    def __init__(self, epoch: _Optional[int] = ..., acknowledged: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., segments: _Optional[_Union[Segments, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., relay: _Optional[_Union[Relay, _Mapping]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., acknowledged: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., segments: _Optional[_Union[Segments, _Mapping]] = ..., fetch: _Optional[_Union[Fetch, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., relay: _Optional[_Union[Relay, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol", "run", "secret", "worker", "process", "role", "slots", "labels", "host_token", "last_epoch", "held", "values", "interleaves", "awaited", "host", "folder")
@@ -192,7 +194,7 @@ class Cancel(_message.Message):
     def __init__(self, attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., late: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("attempt", "outputs", "metrics", "computed_s", "failure", "unsent_bytes")
+    __slots__ = ("attempt", "outputs", "metrics", "computed_s", "failure", "unsent_bytes", "deferred")
     class OutputsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -213,13 +215,15 @@ class Result(_message.Message):
     COMPUTED_S_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     UNSENT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DEFERRED_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     outputs: _containers.ScalarMap[str, str]
     metrics: _containers.ScalarMap[str, float]
     computed_s: float
     failure: Failure
     unsent_bytes: int
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., outputs: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[_Mapping[str, float]] = ..., computed_s: _Optional[float] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., unsent_bytes: _Optional[int] = ...) -> None: ...
+    deferred: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., outputs: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[_Mapping[str, float]] = ..., computed_s: _Optional[float] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., unsent_bytes: _Optional[int] = ..., deferred: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("cause", "message", "traceback")

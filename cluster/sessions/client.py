@@ -7,7 +7,6 @@ import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
-from queue import SimpleQueue
 from threading import Condition, Event, Thread
 from time import monotonic
 from typing import Protocol, Self
@@ -192,7 +191,11 @@ class WorkerSession:
         """Sends a result, whose values must be in `folder`, as often as it takes. Returns at once.
 
         instead: by name, what an engine that cannot read `folder` gets for a value that stays there until it is let go.
+        The engine can fetch the real bytes of those that `result.deferred` names; small ones are sent at once.
         """
+        if small := {name for name in result.deferred if self.folder.size_bytes(name) <= SMALL_BYTES}:
+            instead = {name: value for name, value in instead.items() if name not in small}
+            result.deferred[:] = [name for name in result.deferred if name not in small]
         for name in () if self._shares else result.outputs.values():
             with suppress(KeyError):
                 self._downloads.segments.find(
@@ -403,6 +406,8 @@ class WorkerSession:
         if body == "assignments":
             self._downloads.expect(message.assignments.incoming)
             self._ledger.give(message.assignments.items)
+        elif body == "fetch":
+            self._put_in_order(self._upload_deferred(self._epoch, message.fetch.name))
         elif body == "segments":
             self._engine_segments = frozenset(message.segments.digests)
         elif body == "relay":
@@ -474,6 +479,11 @@ class WorkerSession:
                 result.ClearField("outputs")
                 result.unsent_bytes = unsent_bytes
             self._send_result(result)
+
+    def _upload_deferred(self, epoch: int, name: str) -> Iterator[pb.FromWorker]:
+        with suppress(KeyError):  # released meanwhile, which ends the engine's wait too
+            for chunk in split(name, self.folder.read(name), size=self._chunk_size):
+                yield pb.FromWorker(epoch=epoch, chunk=chunk)
 
     def _split_outputs(self, values: Mapping[str, memoryview], received: Mapping[str, int]) -> Iterator[pb.Chunk]:
         for name, value in values.items():

@@ -10,6 +10,8 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
+import structlog
+
 from cluster.plain import plain
 from cluster.sessions.allowance import Allowance
 from cluster.sessions.chunks import SMALL_BYTES, ChunkSize, Damaged, Joiner, split
@@ -19,6 +21,8 @@ from cluster.sessions.segments import Segments, has_segments
 from cluster.sessions.upload_rate import UploadRate
 from cluster.shared_memory import Draft, OtherBytes, SharedFolder, SharedMemoryFull, can_name
 from protos import ripieno_pb2 as pb
+
+log = structlog.get_logger(__name__)
 
 OUTBOX = 4096
 """Messages that may wait for a worker; one that lets more pile up does not read, and is let go."""
@@ -128,9 +132,11 @@ class Peer:
         self._allowance = Allowance(limited=self.site)
         self._has: set[str] = set()  # values in its own folder or on their way there, if it does not share ours
         self._made: set[str] = set()  # of those: its own outputs
+        self._deferred: set[str] = set()  # of its outputs: we have only a placeholder
+        self._collecting: dict[str, asyncio.Future[None]] = {}  # of those: asked for
         self._borrowed: set[str] = set()  # of those: it was told to take them from a neighbour
         self._damage: dict[str, str] = {}  # values that did not arrive as they were sent: why
-        self._joiner = Joiner(_allocate_lazily) if self.site else Joiner(store.folder.draft, store.segments.kept)
+        self._joiner = Joiner(_allocate_lazily) if self.site else Joiner(self._allocate, store.segments.kept)
         self._upload_rate = UploadRate()
         self._own_folder = hello.folder
         self._neighbours = store.hosts[hello.host] if hello.host and not (self.site or self.shares) else []
@@ -189,6 +195,8 @@ class Peer:
             welcome.settled.extend(attempt for attempt in hello.held if key_of(attempt) not in self._given)
         self._put(pb.ToWorker(welcome=welcome))
         self.fetch(hello.awaited if welcome.resumed else ())
+        for name in self._collecting:
+            self._put(pb.ToWorker(fetch=pb.Fetch(name=name)))
         self._send([item for key, item in self._given.items() if key not in held])
 
     def fetch(self, wanted: Iterable[pb.Transfer]) -> None:
@@ -221,10 +229,20 @@ class Peer:
                 return
             yield chunk
 
+    def collect(self, names: Collection[str]) -> list[asyncio.Future[None]]:
+        """The server's: ask for its deferred outputs among these. Each future ends when one has come or cannot come."""
+        wanted = sorted(name for name in self._deferred if name in names)
+        for name in wanted:
+            if name not in self._collecting:
+                self._collecting[name] = self._loop.create_future()
+                self._put(pb.ToWorker(fetch=pb.Fetch(name=name)))
+        return [self._collecting[name] for name in wanted]
+
     def close(self) -> None:
         """The server's: it is gone."""
         self._neighbours.remove(self)
         self._joiner.forget()
+        self._end_deferral(list(self._deferred))
 
     def leave(self, reason: str, replaced: bool = False) -> None:
         """The server's: says goodbye; nothing that comes from this process counts any more."""
@@ -246,6 +264,9 @@ class Peer:
 
     async def take(self, stream: Stream, chunk: pb.Chunk) -> None:
         """The server's: keeps a value that came in chunks, or why it cannot be kept, for the result that names it."""
+        if chunk.name in self._collecting:
+            self._take_deferred(chunk)
+            return
         if chunk.offset == 0 and not self._allowance.owed(chunk.name):  # of an answer that was counted, as a rule
             stream.pass_over()
         try:
@@ -263,6 +284,24 @@ class Peer:
         except (Damaged, OtherBytes, SharedMemoryFull, OSError) as error:
             if self._allowance.owed(chunk.name) and len(self._damage) < DAMAGED:
                 self._damage.setdefault(chunk.name, str(error))
+
+    def _allocate(self, size_bytes: int) -> Draft:
+        return self._folder.draft(size_bytes, together=size_bytes > SMALL_BYTES)  # with a file, for `replace`
+
+    def _take_deferred(self, chunk: pb.Chunk) -> None:
+        """Put the real bytes in the placeholder's place. If they cannot be had, the placeholder stays."""
+        try:
+            if (draft := self._joiner.add(chunk)) is None:
+                return
+            self._folder.replace(chunk.name, draft)
+        except (Damaged, SharedMemoryFull, OSError) as error:
+            log.warning("value_not_collected", worker=self.worker, value=chunk.name, reason=str(error))
+        self._end_deferral([chunk.name])
+
+    def _end_deferral(self, names: Collection[str]) -> None:
+        self._deferred.difference_update(names)
+        for name in self._collecting.keys() & names:
+            self._collecting.pop(name).set_result(None)
 
     def _publish(self, name: str, draft: Draft) -> None:
         self._folder.publish(name, draft)
@@ -289,6 +328,8 @@ class Peer:
         if self.site and result.ByteSize() > RESULT_BYTES:
             wrong.append(f"the result itself has {result.ByteSize():,} bytes, and {RESULT_BYTES:,} are allowed")
         self._settle(work_id, () if any(wrong) else wanted)
+        if not (any(wrong) or self.site):
+            self._deferred.update(name for name in result.deferred if name in wanted)
         return "; ".join(filter(None, wrong))
 
     def _settle(self, work_id: int, wanted: Collection[str]) -> None:
@@ -359,6 +400,7 @@ class Peer:
         self._has.difference_update(names)
         self._borrowed.difference_update(names)
         self._made.difference_update(names)
+        self._end_deferral(names)
 
     def _size_bytes(self, name: str) -> int:
         with suppress(KeyError):  # let go meanwhile

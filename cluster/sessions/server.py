@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -125,6 +125,16 @@ class SessionServer:
         """Says goodbye to a worker, which is then gone for good, whatever it still does. From any thread."""
         with suppress(RuntimeError):  # closed meanwhile: it has been said
             self._loop.call_soon_threadsafe(self._dismiss, worker, reason)
+
+    def collect(self, names: Collection[str]) -> None:
+        """Replace the placeholders of deferred outputs among these values by their bytes. From any other thread.
+
+        Returns when each has arrived or its worker is gone; then its placeholder stays.
+        """
+        asyncio.run_coroutine_threadsafe(self._collect(names), self._loop).result()
+
+    async def _collect(self, names: Collection[str]) -> None:
+        await asyncio.gather(*(future for peer in self._peers.values() for future in peer.collect(names)))
 
     def close(self) -> None:
         """Says goodbye to all workers and stops listening. Takes CLOSE_S at most."""

@@ -205,6 +205,10 @@ class RemotePool:
             if key[0] in late:
                 self._peers[assignment.worker].discard([key])
 
+    def collect(self, refs: Collection[Ref]) -> None:
+        """Fetch those of these values that workers keep until a snapshot needs them. From any thread; blocks."""
+        self._server.collect(refs)
+
     def wait(self, deadline_s: float | None) -> Wake:
         events, self._first = self._first, []
         interrupted = False

@@ -104,8 +104,10 @@ class Engine:
         state = to_json((self.core.state, self.core.strategy.state))
         self._kept.append(set(needed))
         self._rest(needed)
+        collect = getattr(self.pool, "collect", lambda refs: None)  # values that stay on other hosts until now
 
         def write_values() -> float:
+            collect(needed)
             self.values.persist(needed)
             self.journal.sync()
             return monotonic() - began_s

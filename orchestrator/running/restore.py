@@ -22,6 +22,7 @@ from orchestrator.tracking import Tracker
 from orchestrator.values.needed import held
 from orchestrator.verbs.core_of import core_of
 from trainers import changed
+from trainers.weights.elsewhere import is_elsewhere
 
 FORGOTTEN = "figures that its journal has let go of (keep_journal: since_snapshot)"
 SAME_SO_FAR = "all that was decided comes out the same; what is computed from here on may differ in bits"
@@ -58,6 +59,8 @@ def _from(run: OpenRun, points: Sequence[Point], tracker: Tracker | None) -> Cor
             _log.warning("data_changed", splits=", ".join(splits), so=OTHER_DATA)
         needed = {ref for ref in held(core) if not is_resident(ref)}  # workers recompute the resident ones
         run.shared.remove(set(run.shared.names()) - needed)  # of a killed engine: what is not held is made anew
+        placeholders = [ref for ref in needed if ref in run.shared and is_elsewhere(run.values.get(ref))]
+        run.shared.remove(placeholders)  # read from storage if they were persisted, else computed again
         if lost := sum(ref not in run.values for ref in needed):
             _log.info("values_are_made_again", values=lost, because="the engine that had them is gone")
         lineage.rebuild(needed, run.values, local.execute(run.values))

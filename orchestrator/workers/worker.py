@@ -37,6 +37,7 @@ from orchestrator.pools.wire import assignment_from_proto, result_to_proto
 from orchestrator.storage.folder import SHARED_PREFIX
 from orchestrator.workers.pace import Pace, sleep
 from orchestrator.workers.training import Training, context_of
+from trainers.gangs import TRAINER
 
 ENTRY = "orchestrator.workers.worker:serve"
 """For a launcher's `Member`; its argument is `WorkerSettings.to_json()`."""
@@ -141,6 +142,7 @@ def answers(
         except ValueError as error:
             result = _failed(assignment, Failure(Cause.USER_ERROR, str(error)), result.computed_s)
             message = result_to_proto(result)
+        message.deferred.extend(_find_deferred(work, result))
         session.answer(given, message, _marks(work, result))
         yield work, result
 
@@ -157,11 +159,17 @@ def _do(assignment: Assignment, execute: Execute) -> Result:
     return Result(work.id, attempt, worker, outputs, metrics, time.perf_counter() - started_s, NOT_YET_S)
 
 
+def _find_deferred(work: Work, result: Result) -> list[Ref]:
+    """Return the outputs that leave this host only for a snapshot: the inner optimizer's state of local steps."""
+    plain = SENT_LATER not in work.params and RESIDUAL not in result.outputs and TRAINER not in work.params
+    return [result.outputs["inner"]] if plain and "inner" in result.outputs else []
+
+
 def _marks(work: Work, result: Result) -> Mapping[str, bytes]:
     """What a worker remembers for its next answer stays with it, for it would be as long as an answer uncompressed;
-    and all of what is sent later."""
+    all of what is sent later; and deferred outputs."""
     later = SENT_LATER in work.params
-    if not later and RESIDUAL not in result.outputs:
+    if not later and RESIDUAL not in result.outputs and not _find_deferred(work, result):
         return {}
     from trainers.numbers.tensors import encode
     from trainers.weights.elsewhere import mark

@@ -15,6 +15,7 @@ import pytest
 
 from cluster.launchers import LocalProcesses, Member
 from cluster.launchers.member import Watcher
+from cluster.sessions.peer import Peer, Stream
 from cluster.shared_memory import SharedFolder
 from orchestrator.core.protocols import Pool
 from orchestrator.core.records import AGGREGATOR, Actions, Joined, Left, Result, Wake
@@ -29,6 +30,7 @@ from orchestrator.storage.folder import shared_memory_of
 from orchestrator.workers.launch import open_pool_of
 from orchestrator.workers.open_pool import OpenPool
 from orchestrator.workers.worker import WorkerSettings
+from protos.ripieno_pb2 import Chunk
 from tests.support.runs import StopAfter, digits_spec, inline
 from tests.support.warm import warm
 
@@ -127,6 +129,30 @@ def test_ways_that_are_still_on_other_hosts_are_lost_with_the_engine_and_the_run
     require_the_bits_of_its_replay(outcome)
     results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
     assert any("lacked.inner" in result.metrics for result in results)
+
+
+def test_inner_optimizers_stay_on_other_hosts_and_a_resume_has_their_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_pool_of(started, spec, values, OtherHosts(warm()), host="127.0.0.1")
+
+    async def note(peer: Peer, stream: Stream, chunk: Chunk) -> None:
+        if chunk.name.endswith(".inner") and chunk.size_bytes > 1000:
+            uploaded.add(chunk.name)
+        await take(peer, stream, chunk)
+
+    uploaded, take = set[str](), Peer.take
+    monkeypatch.setattr(Peer, "take", note)
+    train = {"workers": 2, "epochs": 3, "local_steps": 2, "exchange": "central", "model": {"width": 256}}
+    stop = StopAfter(30)
+    stopped = start(digits_spec(tmp_path, **train), open_pool=open_pool, observers=[stop], stop=stop)
+    assert stopped.outcome == "interrupted"
+    assert 2 <= len(uploaded) < stopped.rounds
+    outcome = resume(stopped.folder, open_pool=open_pool)
+    require_the_bits_of_its_replay(outcome)
+    results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
+    assert not any("lacked.inner" in result.metrics for result in results)
 
 
 def records(outcome: Outcome) -> list[Wake]:

@@ -232,3 +232,35 @@ def test_a_late_gradient_is_answered_and_not_sent(link: Link, heard: Recorder, f
     until(lambda: "2.out" not in link.session.folder)
     assert "2.out" not in folder
     assert link.proxy.carried_bytes[UP] < 1.1 * SIZE
+
+
+def defer(link: Link, heard: Recorder) -> None:
+    link.peer.assign([assignment(1)])
+    given = link.take()
+    link.session.folder.write("1.inner", [VALUE])
+    result = pb.Result(attempt=given.assignment.attempt, outputs={"inner": "1.inner"}, deferred=["1.inner"])
+    link.session.answer(given, result, {"1.inner": b"a mark"})
+    assert heard.next().damage == ""
+
+
+def test_a_deferred_output_travels_when_it_is_collected_and_only_once(
+    link: Link, heard: Recorder, server: SessionServer, folder: SharedFolder
+) -> None:
+    defer(link, heard)
+    assert bytes(folder.read("1.inner")) == b"a mark"
+    link.proxy.cut()
+    link.proxy.heal()
+    for _ in range(2):
+        server.collect({"0.weights", "1.inner"})
+        assert folder.read("1.inner") == VALUE
+    assert link.proxy.carried_bytes[UP] < 1.1 * SIZE
+
+
+def test_collecting_ends_with_the_placeholder_if_the_worker_is_lost(
+    link: Link, heard: Recorder, server: SessionServer, folder: SharedFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.sessions.server.GRACE_S", 0.3)
+    defer(link, heard)
+    link.proxy.cut()
+    server.collect({"1.inner"})
+    assert bytes(folder.read("1.inner")) == b"a mark"
