@@ -34,9 +34,12 @@ class Recorded(NamedTuple):
     def latency(self, workers: int) -> Latency:
         """Round trips drawn from those recorded, worker by worker; more workers than there were are like the first."""
         traces: list[Model] = [Trace(of_one) for of_one in self.timings.drawn_from().values()]
+        others_s = self.timings.others_s
+        if "reduce" in others_s:  # a collective exchange: one work item stands for all that follows the quorum
+            others_s = {**others_s, "aggregate": self.timings.tails_s}
         return Latency(
             by_worker={number: traces[number % len(traces)] for number in range(workers)},
-            by_kind={kind: Trace(elapsed) for kind, elapsed in self.timings.others_s.items()},
+            by_kind={kind: Trace(elapsed) for kind, elapsed in others_s.items()},
         )
 
     def steps(self, spec: Spec) -> list[Step]:

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.core.records import Wake
+from orchestrator.replay.recorded_run import read_run
 from orchestrator.running.lifecycle import start
 from orchestrator.simulation import CannotSimulate, Simulated
 from orchestrator.spec import Spec
@@ -69,3 +71,10 @@ def test_a_run_whose_late_gradients_were_interrupted_is_no_trace(spec: Spec) -> 
 def test_a_trace_of_other_batches_is_refused(spec: Spec, folder: Path) -> None:
     with pytest.raises(CannotSimulate, match=r"train.batch_size 50, this spec 20"):
         simulate(digits_spec(Path(spec.state), batch_size=20), trace=folder)
+
+
+def test_a_collective_run_is_traced_with_the_time_of_its_exchange(spec: Spec) -> None:
+    collective = digits_spec(Path(spec.state), quorum="full", epochs=2, exchange="collective")
+    folder = start(collective, open_pool=virtual()).folder
+    wakes = [record for record in read_run(folder).journal.records() if isinstance(record, Wake)]
+    assert simulate(collective, trace=folder).row("full").finish_s == pytest.approx(wakes[-1].now_s, rel=0.25)
