@@ -55,7 +55,7 @@ test: $(STAMP)   ## run all tests but the long ones of `make soak`
 	$(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 
 # First what is quick.
-SOAKED := $(addprefix tests/,unit zoo simulation chaos contract integration e2e)
+SOAKED := $(addprefix tests/,compat unit zoo simulation chaos contract integration e2e)
 soak: $(STAMP)   ## long tests, then sweeps and thousands of examples with new seeds, as long as FOR says (600 seconds)
 	@seed=$$(date +%s); half=$$(($(or $(FOR),600) / 2)); end=$$((SECONDS + 2 * half)); \
 	  timeout --signal=INT $$((2 * half)) $(BIN)/python -m pytest -q -x -m soak $(SOAKED) || (($$? == 124)) || exit 1; \

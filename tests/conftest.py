@@ -37,6 +37,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: item.nodeid.startswith("tests/unit/"))
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List what was skipped for `.ci/run`, which runs it again once the optional programs are installed."""
+    if file := os.environ.get("RIPIENO_TEST_SKIPPED"):
+        skipped = {report.nodeid for report in terminalreporter.stats.get("skipped", ())}
+        Path(file).write_text("".join(f"{test}\n" for test in sorted(skipped)))
+
+
 def pytest_collection_finish() -> None:
     """What all tests' imports left is walked by no collection of garbage: that took a tenth of the suite's time."""
     gc.freeze()

@@ -1,5 +1,6 @@
 """A CNN for Fashion-MNIST, or for the signals of MNIST-1D where Fashion-MNIST is not installed."""
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +21,10 @@ class FashionMnist(Task):
     The loss is cross entropy and the metrics are accuracy and loss, unless you define `loss` and `metrics` too.
 
     folder: holds Fashion-MNIST's four IDX files; Debian's package dataset-fashion-mnist puts them here. Without them
-    the task is MNIST-1D, made by its recipe. For another folder: `class Mine(FashionMnist): folder = Path("…")`.
+    the task is MNIST-1D, made by its recipe. For another folder, set FASHION_MNIST, or `folder` in a subclass.
     """
 
-    folder = Path("/usr/share/datasets/fashion-mnist")
+    folder = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashion-mnist"))
 
     def model(self, width: int = 32, activation: str = "relu") -> nn.Module:
         """Two or three convolutions and two layers, for 28x28 images or for signals of 40.

@@ -26,7 +26,7 @@ from ripieno.plugins import KINDS, plugins
 
 GIB = 1 << 30
 TESTED_PYTHONS = ("3.11", "3.12", "3.13")
-FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
+FASHION_MNIST = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashion-mnist"))
 SEVERAL = "For more: `ray start --head` here, `ray start --address=HOST:6379` there, then RAY_ADDRESS=HOST:6379"
 LONGEST_RAY_FOLDER = 40
 """Characters: Ray adds some 60 to it, and a socket's path may have 107."""

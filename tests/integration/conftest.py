@@ -1,11 +1,15 @@
 from __future__ import annotations
 
+import os
+
 import pytest
 
 
 @pytest.fixture
 def hub(monkeypatch: pytest.MonkeyPatch) -> None:
     """The Hugging Face Hub, which no other test asks; skips the test where it cannot be reached."""
+    if os.environ.get("RIPIENO_TEST_NEWCOMER"):
+        pytest.skip("the Hub is hidden by .ci/newcomer")
     from huggingface_hub import constants, hf_hub_download
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)

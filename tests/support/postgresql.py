@@ -14,6 +14,8 @@ def found() -> Path | None:
     """Its programs, where they are installed."""
     if there := shutil.which("initdb"):
         return Path(there).parent
+    if os.environ.get("RIPIENO_TEST_NEWCOMER"):  # see .ci/newcomer
+        return None
     return next((path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/initdb")), None)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache, reduce
 from itertools import product
 from typing import Any
@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from examples.fashion_mnist.task import FashionMnist
+from examples.fashion_mnist.task import cnn, cnn_1d
 from ripieno.testing.tasks import Digits
 from trainers import Context, Split, Tensors, fingerprint, run_kind
 from trainers.models.flat import FlatModel
@@ -135,19 +135,21 @@ def test_a_narrow_network_computes_what_the_wide_one_does_with_its_further_chann
     torch.testing.assert_close(wide.module(x), narrow.module(x))
 
 
-def test_flattened_channels_of_the_examples_network_are_leading_columns() -> None:
-    task = FashionMnist()
-    models = [FlatModel(task.model(width=width), CPU) for width in (16, 32, 64)]
+@pytest.mark.parametrize(("network", "sample"), [(cnn, (1, 28, 28)), (cnn_1d, (1, 40))])
+def test_flattened_channels_of_the_examples_networks_are_leading_columns(
+    network: Callable[..., nn.Module], sample: tuple[int, ...]
+) -> None:
+    models = [FlatModel(network(width, nn.ReLU), CPU) for width in (16, 32, 64)]
     shared = shared_of(models)
     narrow, wide = with_shared(models[0], shared).module, models[-1].module
     assert isinstance(narrow, nn.Sequential)
     assert isinstance(wide, nn.Sequential)
-    images, _ = Context(task, seed=0).batch(Split.TRAIN, torch.arange(4))
+    flatten = [type(layer) for layer in narrow].index(nn.Flatten)
     with torch.no_grad():
-        channels = narrow[:6](images)  # [4, 32, side, side], before the flattening
+        channels = narrow[:flatten](torch.randn(4, *sample))  # [4, 32, ...]
         silent = torch.zeros(4, 96, *channels.shape[2:])  # the wide network's further channels
         flat = torch.cat([channels, silent], dim=1).flatten(1)
-        torch.testing.assert_close(wide[7](flat), narrow[7](channels.flatten(1)))
+        torch.testing.assert_close(wide[flatten + 1](flat), narrow[flatten + 1](channels.flatten(1)))
 
 
 @given(st.permutations(EVERY), st.integers(1, 4))
