@@ -54,6 +54,8 @@ def find_row(result: str, fields: Row) -> Row:
 
 
 def format_value(value: object) -> str:
+    if value is None:
+        return "–"
     if isinstance(value, float):
         return f"{value:,.0f}" if abs(value) >= 100 else f"{value:#.3g}" if value else "0"
     return f"{value:,}" if isinstance(value, int) else LABELS.get(str(value), str(value))
@@ -90,6 +92,8 @@ class Table:
 
     def __call__(self) -> str:
         files = [file for pattern in self.results.split() for file in sorted(RESULTS.glob(f"{pattern}.json"))]
+        if not files:
+            return f"No result is stored yet. `python -m benchmarks {self.command}` measures it."
         reports = [load_report(file.stem) for file in files]
         rows = [{**report["settings"], **row} for report in reports for row in report["rows"]]
         rows = [row for row in rows if (not self.having or self.having in row) and self.where(row)]
@@ -147,7 +151,8 @@ def format_headlines() -> str:
 
     def line(text: str, page: str, ours: float, theirs: float, unit: str, peer: str) -> list[str]:
         link = f"[{text}](docs/pages/benchmarks/{page}.md)"
-        return [link, f"{format_value(ours)}{unit}", f"{format_value(theirs)}{unit} ({peer})"]
+        cells = [format_value(value) + (unit if isinstance(value, float) else "") for value in (ours, theirs)]
+        return [link, cells[0], f"{cells[1]} ({peer})"]
 
     def pair(result: str, name: str, systems: Sequence[str], fields: Row) -> tuple[float, float]:
         ours, theirs = (find_row(result, {"system": system, **fields})[name] for system in systems)
@@ -168,6 +173,16 @@ def format_headlines() -> str:
         line("Simulated federated clients per second, MLP", "federated-simulation", *clients, "", "pfl-research"),
         line("TIES merge of two 0.75 GB models", "merging", ties["ours, s"], ties["mergekit, s"], " s", "mergekit"),
     ]
+    if (RESULTS / "multi_node.json").exists():
+        across_hosts = {
+            "Step time on four hosts, 1 Gbit/s links": ("step, s", " s", "DDP"),
+            "Samples per second on four hosts, one 3× slower": ("samples/s, straggler", "", "DDP"),
+            "Time to the next step after a host is killed": ("after SIGKILL, s", " s", "torchft"),
+        }
+        lines[:0] = [
+            line(text, "multi-node", *pair("multi_node", name, ("Ripieno", peer), {}), unit, peer)
+            for text, (name, unit, peer) in across_hosts.items()
+        ]
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
 
 
@@ -194,10 +209,47 @@ TABLES: Mapping[str, Callable[[], str]] = {
          **{f"`{name}`": ratio(name, "best static") for name in ("dynamic", "adasync", "rate", "dbw", "full")}},
         "ratio",
     ),
+    "hosts_step": Table(
+        "multi_node", "multi_node",
+        {"System": "system", "Step, s": "step, s", "Range": "step, range", "Busiest link, MB": "busiest link, MB",
+         "Engine link, kB": "engine link, kB", "Worker memory, MB": "worker peak, MB"},
+        "system",
+    ),
+    "hosts_faults": Table(
+        "multi_node", "multi_node",
+        {"System": "system", "Samples/s": "samples/s", "With a straggler": "samples/s, straggler",
+         "After SIGSTOP, s": "after SIGSTOP, s", "After SIGKILL, s": "after SIGKILL, s"},
+        "system", lambda row: row["samples/s, straggler"] is not None,
+    ),
+    "hosts_traffic": Table(
+        "multi_node", "multi_node",
+        {"Hosts": "hosts", "Workers per host": "workers a host", "Busiest link, MB": "Ripieno's busiest link, MB",
+         "DDP, MB": "DDP's busiest link, MB", "Ratio": "Ripieno / DDP"},
+        "Ripieno / DDP",
+    ),
+    "hosts_memory": Table(
+        "multi_node", "multi_node",
+        {"Parameters": "parameters", "Peak in training, MB": "engine peak until the last step, MB",
+         "Overall peak, MB": "engine peak, MB", "Host's shared memory, MB": "/dev/shm of its host, MB"},
+        "engine peak, MB",
+    ),
+    "hosts_agreement": Table(
+        "multi_node", "multi_node",
+        {"Case": "case", "Measured samples/s": "measured samples/s", "Simulated": "simulated samples/s",
+         "Relative error": "relative error"},
+        "case",
+    ),
+    "hosts_projection": Table(
+        "multi_node", "multi_node",
+        {"Parameters": "parameters", "Nodes": "nodes", "Gradient, s": "mean gradient, s",
+         "Collective step, s": "collective step, s", "Central step, s": "central step, s"},
+        "collective step, s",
+    ),
     "step_overhead": Table(
         "step_overhead", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Compute, ms": "compute, ms", "Ripieno, ms": "ours, ms",
-         "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range"},
+         "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range",
+         "Ratio, collective": lambda row: row.get("collective / DDP")},
         "ours / DDP",
     ),
     "step_stages": Table(

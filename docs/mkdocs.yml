@@ -73,6 +73,7 @@ nav:
   - Benchmarks:
       - benchmarks/index.md
       - benchmarks/backup-workers.md
+      - benchmarks/multi-node.md
       - benchmarks/overhead.md
       - benchmarks/fault-tolerance.md
       - benchmarks/elastic.md
