@@ -173,8 +173,9 @@ def invoke(*words: str, status: int = 0) -> str:
             os.dup2(saved, 1)
             os.close(saved)
         direct.seek(0)
-        assert result.exit_code == status, result.output
-        return direct.read() + (result.output if status else result.stdout)
+        printed = direct.read()
+        assert result.exit_code == status, printed + result.output
+        return printed + (result.output if status else result.stdout)
 
 
 def _list_json_keys(label: str, *words: str) -> Iterator[str]:

@@ -25,17 +25,22 @@ from orchestrator.spec.models import BEHAVIOR
 from tests.compat.stored import RELEASES, SECOND, Unpack, describe_cpu, list_interrupted, list_runs, read_json
 from tests.compat.surface import invoke
 from tests.support.warm import warm
+from trainers import make_deterministic
+
+
+def is_same_machine(folder: Path) -> bool:
+    same_cpu = describe_cpu() == (RELEASES / SECOND / "cpu.txt").read_text()
+    return same_cpu and read_run(folder).started.fingerprint == this_machine()
 
 
 def check_replay(folder: Path) -> None:
     """Decisions are the same everywhere, and weights on the kind of machine that stored the run."""
-    same_cpu = describe_cpu() == (RELEASES / SECOND / "cpu.txt").read_text()
     for part in runs_of(folder):
         replayed = replay(part)
         assert (replayed.differing, replayed.unmade, replayed.ended) == ((), "", True)
         assert replayed.decisions
         assert replayed.weights_sha256
-        if same_cpu and read_run(part).started.fingerprint == this_machine():
+        if is_same_machine(part):
             assert replayed.weights_sha256 == replayed.journalled_sha256
 
 
@@ -51,6 +56,10 @@ def test_a_finished_run_explains_itself_and_replays(unpack: Unpack, name: str) -
 def test_an_interrupted_run_resumes(unpack: Unpack, name: str) -> None:
     folder = unpack(SECOND, name) / name
     assert read_json("show", name, "--why")
+    if name.startswith("frozen"):
+        make_deterministic(1)  # the thread count is part of the machine
+        if not is_same_machine(folder):
+            pytest.skip("a snapshot holds a hash of the frozen parameters' initial bits, which differ between CPUs")
     assert read_json("resume", name)[-1]["outcome"] == "done"
     assert {read_run(part).spec.behavior for part in runs_of(folder)} == {1}
     check_replay(folder)
