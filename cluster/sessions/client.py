@@ -193,14 +193,13 @@ class WorkerSession:
         instead: by name, what an engine that cannot read `folder` gets for a value that stays there until it is let go.
         The engine can fetch the real bytes of those that `result.deferred` names; small ones are sent at once.
         """
-        if small := {name for name in result.deferred if self.folder.size_bytes(name) <= SMALL_BYTES}:
-            instead = {name: value for name, value in instead.items() if name not in small}
-            result.deferred[:] = [name for name in result.deferred if name not in small]
         for name in () if self._shares else result.outputs.values():
-            with suppress(KeyError):
-                self._downloads.segments.find(
-                    self.folder.read(name)
-                )  # hashes new ones here, not on the stream's thread
+            with suppress(KeyError):  # of an engine that is no more
+                value = self.folder.read(name)
+                self._downloads.segments.find(value)  # hashes new ones here, not on the stream's thread
+                if name in result.deferred and len(value) <= SMALL_BYTES:
+                    result.deferred.remove(name)
+                    instead = {other: data for other, data in instead.items() if other != name}
         with self._changed:
             if self._ledger.answer(given, result):
                 self._instead.update({} if self._shares else instead)

@@ -337,6 +337,8 @@ class Peer:
         if all(key[0] != work_id for key in self._given):
             unwanted = self._allowance.settle(work_id, wanted)
             self._folder.remove(unwanted)
+            if stale := self._has.intersection(unwanted):  # another attempt may give other bytes under these names
+                self._release(stale)
             for name in unwanted:
                 self._damage.pop(name, None)
                 self._joiner.forget(name)
