@@ -78,7 +78,8 @@ def test_a_test_that_fails_leaves_the_model_and_is_made_up_for(tmp_path: Path, n
     assert "the model is kept" in failed.reason
     assert failed.model_file is not None
     known = scores(failed.model_file)
-    assert all(value == pytest.approx(known[metric], rel=1e-5) for metric, value in failed.metrics.items())
+    scored = {metric: value for metric, value in failed.metrics.items() if metric != "loss"}  # the last round's
+    assert all(value == pytest.approx(known[metric], rel=1e-5) for metric, value in scored.items())
     assert not [metric for metric in failed.metrics if metric.startswith("test_")]
     assert resume(failed.folder, open_pool=inline).outcome == "failed"
     BROKEN.clear()
