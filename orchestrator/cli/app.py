@@ -323,9 +323,11 @@ with_examples(app)
 def _go_on(run: RecordedRun, ahead: HeadStart, show: Show) -> Outcome:
     """With the run or the chain that it is."""
     import_from(Path.cwd())  # where the run's own folders are not there any more, the task is looked for here
+    from orchestrator.cli.events import log_to_stderr
     from orchestrator.cli.foreground import in_foreground
     from orchestrator.running.carry import go_on
 
+    log_to_stderr("warning")  # what is logged before the run is shown must not mix with --json
     return _told(run.spec, go_on(run, ahead, watch=partial(in_foreground, show=show)), show)
 
 

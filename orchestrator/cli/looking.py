@@ -26,10 +26,12 @@ MOST = 50
 def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
     """Recompute a run from its journal and compare decisions and final weights. Exits with 1 if they differ."""
     import_from(Path.cwd())
+    from orchestrator.cli.events import log_to_stderr
     from orchestrator.cli.reports import replayed
     from orchestrator.replay.stages import runs_of
     from orchestrator.replay.verify import replay as do_again
 
+    log_to_stderr("warning")
     same = True
     for part in runs_of(find_to_read(run, state)):
         result = do_again(part)

@@ -5,6 +5,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+import structlog
 
 from tests.compat.stored import RELEASES, Unpack
 from tests.support.runs import virtual
@@ -13,6 +14,7 @@ from tests.support.runs import virtual
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty working directory in which commands run on virtual workers."""
+    structlog.reset_defaults()  # as in a new process, which logs to standard output until it is told otherwise
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
     monkeypatch.delitem(sys.modules, "compat_task", raising=False)

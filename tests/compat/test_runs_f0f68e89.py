@@ -65,6 +65,12 @@ def test_an_interrupted_run_resumes(unpack: Unpack, name: str) -> None:
     check_replay(folder)
 
 
+def test_warnings_about_a_moved_run_stay_out_of_the_json(unpack: Unpack) -> None:
+    unpack(SECOND, "merge-stopped")
+    (replayed,) = read_json("replay", "merge-stopped")
+    assert replayed["differing"] == []
+
+
 def test_the_command_that_began_a_run_resumes_it(unpack: Unpack) -> None:
     folder = unpack(SECOND, "train-stopped") / "train-stopped"
     shutil.copy(folder / "spec.json", "spec.json")
