@@ -26,7 +26,7 @@ from cluster.launchers.labels import NODE_ID, none_of
 from cluster.launchers.member import Member, Needs, Restarts, Watcher, reason_of
 from cluster.launchers.nodes import Node, answers, own_node
 from cluster.launchers.processes import fork, fork_further
-from cluster.launchers.reservation import Placement, Reservation
+from cluster.launchers.reservation import Placement, Reservation, Unreserved
 from cluster.zygote import Child, Zygote
 
 READY_S = 60.0
@@ -109,9 +109,9 @@ class Place:
     reservation's lost bundles do not fit anywhere, so `elsewhere` is looked for."""
 
     member: Member
-    reservation: Reservation
+    reservation: Reservation | Unreserved
     bundle: int
-    elsewhere: Reservation | None = None
+    elsewhere: Reservation | Unreserved | None = None
     was_slow: bool = False
     stranded: bool = False
     restarts: Restarts = field(init=False)
@@ -277,9 +277,7 @@ class RayLauncher:
             self._awaited.append(running)
 
     def _actor(self, place: Place, host: int) -> Any:
-        needs = place.member.needs
-        where = place.reservation.strategy(place.bundle + host)
-        return ACTOR.options(num_cpus=needs.cpu, num_gpus=needs.gpu, scheduling_strategy=where).remote()
+        return place.reservation.start(ACTOR, place.member.needs, place.bundle + host)
 
     def _shared_actor(self) -> Any:
         """One that has a thread left for another member."""
@@ -399,7 +397,8 @@ class RayLauncher:
                     place.elsewhere = None
                 place.stranded = False
             elif place.elsewhere is None:
-                place.elsewhere, place.stranded = self._reserve(_needs(place.member)), True
+                place.elsewhere, place.stranded = Unreserved(ACTOR, _needs(place.member)), True
+                self._stack.callback(place.elsewhere.close)
             elif not place.elsewhere.homeless():
                 log.warning("member_moved", member=place.member.name, because="its placement group does not fit")
                 del self._running[call_ref]

@@ -133,17 +133,28 @@ def test_a_run_waits_for_room_grows_loses_a_node_and_ends_with_the_bits_of_its_r
     assert again.weights_sha256 == outcome.weights_sha256 != ""
 
 
+@pytest.mark.soak
 def test_a_small_member_finds_room_although_the_large_one_lost_with_it_finds_none(cluster: Any, tmp_path: Path) -> None:
+    """The large one would fit the other node if that were empty, so Ray keeps trying and grants no other group."""
+
     def count_starts(name: str) -> int:
         return len(list(tmp_path.glob(f"{name}-*")))
 
-    small = {"object_store_memory": 100 << 20, "include_log_monitor": False}
-    first, launcher = cluster.add_node(num_cpus=3, **small), RayLauncher(cluster.address)
-    entry, cpus = "tests.support.remote_worker:report_start", {"aggregator": 0.5, "worker": 2.0}
+    def add_node(name: str) -> Any:
+        return cluster.add_node(
+            num_cpus=3, labels={"name": name}, object_store_memory=100 << 20, include_log_monitor=False
+        )
+
+    def make_member(name: str, needs: Needs) -> Member:
+        return Member(name, "tests.support.remote_worker:report_start", str(tmp_path / name), needs)
+
+    first, launcher = add_node("first"), RayLauncher(cluster.address)
+    lost = [make_member("aggregator", Needs(0.5)), make_member("worker", Needs(2.0))]
     try:
-        launcher.want([Member(name, entry, str(tmp_path / name), Needs(cpu)) for name, cpu in cpus.items()], Mock())
-        until(lambda: count_starts("aggregator") == count_starts("worker") == 1)
-        cluster.add_node(num_cpus=1, **small)
+        launcher.want(lost, Mock())
+        add_node("second")
+        launcher.want([*lost, make_member("survivor", Needs(2.0, labels={"name": "second"}))], Mock())
+        until(lambda: count_starts("aggregator") == count_starts("worker") == count_starts("survivor") == 1)
         cluster.remove_node(first, allow_graceful=False)
         until(lambda: count_starts("aggregator") == 2)
         assert count_starts("worker") == 1
