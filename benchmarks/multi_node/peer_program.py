@@ -83,11 +83,11 @@ def train_torchft(model: nn.Module, settings: dict[str, Any], rank: int) -> Iter
     class Replica(torchft.DistributedDataParallel):  # type: ignore[misc]
         @staticmethod
         def _comm_hook(state: Any, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-            """That of torchft 0.2.0 fails an assertion for each bucket that follows a failed one."""
-            work = state.allreduce(bucket.buffer())
-            work.wait()
-            future: torch.futures.Future[torch.Tensor] = work.get_future()
-            return getattr(future, "_fut", None) or future
+            """Wait for the bucket as the hook of torchft 0.2.0 does, without its assertion that fails after a fault."""
+            state.allreduce(bucket.buffer()).wait()
+            done: torch.futures.Future[torch.Tensor] = torch.futures.Future()
+            done.set_result(bucket.buffer())
+            return done
 
     replica, guarded = Replica(manager, model), torchft.Optimizer(manager, optimizer)
     for inputs, labels in _draw_batches(rank, ranks):
