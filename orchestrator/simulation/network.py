@@ -51,14 +51,14 @@ class Network:
     def estimate_central_s(self, size_bytes: float, state_bytes: float) -> float:
         """Estimate the transfers of a round over the engine's link, with the aggregator on a worker's host.
 
-        They follow each other: all gradients to the engine, and from there to the aggregator; new weights and optimizer
-        state back to the engine; the weights to each host.
+        They follow each other: all gradients to the engine, and those of other hosts from there to the aggregator; new
+        weights and optimizer state back to the engine; the weights to each other host.
 
         Args:
             size_bytes: Of a gradient, and of the weights.
             state_bytes: Of the optimizer state.
         """
-        copies = 2 * self.workers + 1 + self.hosts
+        copies = self.workers + self.workers * (1 - 1 / self.hosts) + 1 + (self.hosts - 1)
         return self._estimate_transfer_s(copies * size_bytes + state_bytes) + CONTROL_HOPS * self.latency_s
 
     def _estimate_transfer_s(self, size_bytes: float) -> float:
