@@ -182,6 +182,7 @@ def format_headlines() -> str:
         lines[:0] = [
             line(text, "multi-node", *pair("multi_node", name, ("Ripieno", peer), {}), unit, peer)
             for text, (name, unit, peer) in across_hosts.items()
+            if any(row.get("system") == peer for row in load_report("multi_node")["rows"])  # --quick omits torchft
         ]
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
 
