@@ -2,7 +2,8 @@
 
 Both do the same job: n processes take the gradient of a batch each, the mean is taken, SGD with momentum steps, and
 everybody has the new weights; the models of both are compared at the end. Ours is the whole engine as `ripieno run`
-drives it, with quorum `full` and its journal, on local processes, tracking off.
+drives it, with quorum `full` and its journal, on local processes, tracking off. `ours` has the default exchange,
+which is the central one on one host; `collective` is the same with `train.exchange: collective`.
 
     overhead = a step's time - that of forward and backward alone, n processes at it at once, on the same cores
 
@@ -39,7 +40,7 @@ TARGETS = {"0.1M": 0.6, "1M": 0.6, "10M": 0.9}  # ours / DDP, 4 processes
 STEPS = {"0.1M": 200, "1M": 80, "10M": 16}  # of a window
 QUICK_STEPS = {"0.1M": 60, "1M": 25, "10M": 6}
 REPETITIONS, QUICK_REPETITIONS = 7, 3
-SIDES = ("compute", "ddp", "ours")
+SIDES = ("compute", "ddp", "ours", "collective")
 
 Windows = Mapping[str, Sequence[float]]  # seconds of a step, by side, one a repetition
 
@@ -69,11 +70,16 @@ def _side_by_side(size: str, processes: int, steps: int, repetitions: int) -> tu
     shuffled = random.Random(processes)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        with Ddp(folder, size, processes, samples) as ddp, Ours(folder, size, processes, samples) as ours:
+        with (
+            Ddp(folder, size, processes, samples) as ddp,
+            Ours(folder, size, processes, samples) as ours,
+            Ours(folder, size, processes, samples, exchange="collective") as collective,
+        ):
+            engines = {"ours": ours, "collective": collective}
             ddp.window("compute", WARM_UP)
             for _ in range(repetitions):
                 for side in shuffled.sample(SIDES, len(SIDES)):
-                    windows[side].append(ours.window(steps) if side == "ours" else ddp.window(side, steps))
+                    windows[side].append(engines[side].window(steps) if side in engines else ddp.window(side, steps))
             ddp.save(folder / "ddp.safetensors")
             model_file = ours.finish().model_file
         assert model_file is not None, "the run came to its end"
@@ -84,9 +90,12 @@ def _side_by_side(size: str, processes: int, steps: int, repetitions: int) -> tu
 def _row(size: str, processes: int, windows: Windows, difference: float) -> dict[str, Any]:
     overheads = {
         side: [(step - compute) * 1e3 for step, compute in zip(windows[side], windows["compute"], strict=True)]
-        for side in ("ours", "ddp")
+        for side in ("ours", "collective", "ddp")
     }
-    ratios = [ours / ddp for ours, ddp in zip(overheads["ours"], overheads["ddp"], strict=True)]
+    ratios, collective_ratios = (
+        [ours / ddp for ours, ddp in zip(overheads[side], overheads["ddp"], strict=True)]
+        for side in ("ours", "collective")
+    )
     return {
         "parameters": size,
         "processes": processes,
@@ -97,6 +106,8 @@ def _row(size: str, processes: int, windows: Windows, difference: float) -> dict
         "DDP, range": _range(overheads["ddp"]),
         "ours / DDP": statistics.median(ratios),
         "ours / DDP, range": _range(ratios),
+        "collective, ms": statistics.median(overheads["collective"]),
+        "collective / DDP": statistics.median(collective_ratios),
         "difference of models": difference,
     }
 

@@ -79,6 +79,7 @@ class Ours:
         observers: Sequence[Observer] = (),
         wrap: Wrap = lambda pool: pool,
         entry: str = "",
+        exchange: str = "auto",
     ) -> None:
         os.environ[SAMPLES] = str(samples)  # for its processes, and for this one
         self._spec = Spec.model_validate(
@@ -89,6 +90,7 @@ class Ours:
                     "min_workers": workers,
                     "batch_size": BATCH_SIZE,
                     "quorum": "full",
+                    "exchange": exchange,
                     "optimizer": {"name": "sgd", **OPTIMIZER},
                     "epochs": 1.0,
                     "model": {"width": WIDTHS[size]},
