@@ -36,16 +36,18 @@ class Bucket(NamedTuple):
 
     def pack(self, gradients: Sequence[Tensor | None], dtype: torch.dtype, device: torch.device) -> Tensor:
         """Copy its part of the one-dimensional gradients into a new tensor [blocks, BLOCK]. None counts as zeros."""
-        packed = torch.zeros(self.blocks * BLOCK, dtype=dtype, device=device)
-        for parameter, size, in_parameter, _, in_bucket in self.segments:
-            if (gradient := gradients[parameter]) is not None:
-                packed[in_bucket : in_bucket + size] = gradient[in_parameter : in_parameter + size]
-        return packed.view(-1, BLOCK)
+        zero, parts = torch.zeros(1, dtype=dtype, device=device), list[Tensor]()
+        for parameter, size, in_parameter, _, _ in self.segments:
+            gradient = gradients[parameter]
+            own = zero.expand(size) if gradient is None else gradient[in_parameter : in_parameter + size]
+            parts += [own.to(device, dtype), zero.expand(-size % BLOCK)]
+        return torch.cat(parts).view(-1, BLOCK)
 
     def unpack(self, packed: Tensor, flat: Tensor) -> None:
         """Copy a packed tensor to its places in the flat vector."""
-        for _, size, _, in_flat, in_bucket in self.segments:
-            flat[in_flat : in_flat + size] = packed.view(-1)[in_bucket : in_bucket + size]
+        targets = [flat[one.in_flat : one.in_flat + one.size] for one in self.segments]
+        sources = [packed.view(-1)[one.in_bucket : one.in_bucket + one.size] for one in self.segments]
+        torch._foreach_copy_(targets, sources)
 
 
 @lru_cache(maxsize=1)

@@ -33,6 +33,10 @@ from trainers.weights.layout import Layout
 EXACT = frozenset((torch.float32, torch.float64))
 """Of these torch computes a number alike wherever it lies in a tensor; of half ones the last few of a row otherwise."""
 
+CACHED = 1 << 18
+"""Elements that an elementwise optimizer steps at a time on the CPU: its passes over them stay in the cache, and its
+temporaries stay small."""
+
 OTHER_CODE = frozenset(("foreach", "fused"))
 """Options that have torch compute with other code, which is left to its own ways."""
 
@@ -49,7 +53,7 @@ class Span(NamedTuple):
 
 
 class Portion(NamedTuple):
-    """What one core steps of a span, `number` by name: its numbers from `first` up to `last`."""
+    """What one share has of a span, `number` by name: its numbers from `first` up to `last`."""
 
     number: int
     span: Span
@@ -70,11 +74,11 @@ class Portion(NamedTuple):
 
 
 Share: TypeAlias = Mapping[Portion, nn.Parameter]
-"""What one core steps."""
+"""What one optimizer object steps."""
 
 
 class Stepper:
-    """One optimizer over one layout of parameters on the CPU, made once; what it remembers comes and goes as a value.
+    """One optimizer over one layout of parameters, made once; what it remembers comes and goes as a value.
 
     The state's tensors are named "state.<number>.<torch's name>", by the index in the layout of a parameter. Where an
     optimizer is ELEMENTWISE, parameters that lie one after another and have had the same steps are one, called by the
@@ -86,10 +90,10 @@ class Stepper:
         OptimizerInvalid: see `check_optimizer`, or the class does not take these parameters.
     """
 
-    def __init__(self, layout: Layout, settings: Mapping[str, Any]) -> None:
+    def __init__(self, layout: Layout, settings: Mapping[str, Any], *, on_cpu: bool = True) -> None:
         if not layout.pieces:
             raise OptimizerInvalid(settings["name"], "the model has no parameter that requires a gradient")
-        self._layout, self._settings = layout, settings
+        self._layout, self._settings, self._on_cpu = layout, settings, on_cpu
         self._own = own_options(settings, [piece.name for piece in layout.pieces])
         self._borders = {number for number in range(1, len(self._own)) if self._own[number] != self._own[number - 1]}
         self._starts = list(accumulate((piece.size for piece in layout.pieces), initial=0))
@@ -142,7 +146,8 @@ class Stepper:
             nn.utils.clip_grads_with_norm_(parameters.values(), clip_norm, self._norm(gradient, unused))
         now = {**self._options, **(options or {})}
         try:
-            at_once([partial(_step, optimizer, share, state, now, room) for optimizer, share in self._shares])
+            cores = min(parts_of(len(flat)), len(self._shares))
+            at_once([partial(_step, self._shares[core::cores], state, now, room) for core in range(cores)])
             new_state = self._memory(room)
         finally:
             for optimizer, _ in self._shares:
@@ -190,9 +195,9 @@ class Stepper:
             second = second.reshape(-1)[first - span.start : last - span.start]
             for part, mean in zip(torch.split(numbers, CHUNK), torch.split(second, CHUNK), strict=True):
                 root = (mean / (1 - beta ** float(steps))).sqrt_().add_(eps)
-                squares = part.double().square()
-                total += float(squares.sum())
-                pushed += lr * float((squares / root).sum())
+                wide = part.to(torch.promote_types(part.dtype, torch.float32))
+                total += float(torch.dot(wide, wide))
+                pushed += lr * float(torch.dot(wide / root, wide))
         return pushed / total if total > 0 else next(iter(plain.values()))
 
     def _norm(self, gradient: Tensor, unused: frozenset[int]) -> Tensor:
@@ -207,15 +212,16 @@ class Stepper:
         return {number: Span(self._starts[number], piece.shape) for number, piece in enumerate(self._layout.pieces)}
 
     def _divide(self, spans: Mapping[int, Span]) -> None:
-        """Makes the optimizers of these spans, for as many cores as are worth it."""
+        """Makes the optimizers of these spans: one for each core that is worth it, or for each CACHED elements."""
         flat = torch.zeros(self._layout.size, dtype=self._layout.dtype)
+        parts = max(parts_of(len(flat)), len(flat) // CACHED if self._joined else 1) if self._on_cpu else 1
         self._spans = spans
         self._shares = [
             (
                 make_optimizer(self._settings, list(share.values()), [self._own[portion.number] for portion in share]),
                 share,
             )
-            for share in _shares(spans, flat, divisible=self._joined)
+            for share in _shares(spans, flat, parts, divisible=self._joined)
         ]
 
     def _prepared(self, state: Tensors, unused: frozenset[int]) -> Tensors:
@@ -287,10 +293,9 @@ def _along(starts: Sequence[int], spans: Mapping[int, Span], state: Tensors) -> 
     return divided
 
 
-def _shares(spans: Mapping[int, Span], flat: Tensor, divisible: bool) -> Sequence[Share]:
-    """All of them, divided for as many cores as are worth it. divisible: a span may be cut, else it goes whole."""
+def _shares(spans: Mapping[int, Span], flat: Tensor, parts: int, divisible: bool) -> Sequence[Share]:
+    """All of them, divided into so many parts. divisible: a span may be cut, else it goes whole."""
     size = sum(span.size for span in spans.values())
-    parts = parts_of(size)
     shares: list[dict[Portion, nn.Parameter]] = [{} for _ in range(parts)]
     passed = 0
     for number, span in spans.items():
@@ -309,23 +314,22 @@ def _shares(spans: Mapping[int, Span], flat: Tensor, divisible: bool) -> Sequenc
 
 
 def _step(
-    optimizer: optim.Optimizer,
-    share: Share,
-    state: Tensors,
-    options: Mapping[str, Any],
-    room: Tensors | None,
+    shares: Sequence[tuple[optim.Optimizer, Share]], state: Tensors, options: Mapping[str, Any], room: Tensors | None
 ) -> None:
-    mine = {portion.number: portion for portion in share}
-    for name, tensor in state.items():
+    by_span: dict[int, list[tuple[str, str]]] = {}
+    for name in state:
         number, key = owner_of(name)
-        if (portion := mine.get(number)) is not None:
-            part = portion.of_state(tensor)
-            if room is None or (portion.first and not tensor.dim()):  # a count: each core keeps its own
-                optimizer.state[share[portion]][key] = part.clone()
-            else:
-                optimizer.state[share[portion]][key] = portion.of_state(room[name]).copy_(part)
-    set_options(optimizer, options)
-    step_once(optimizer)
+        by_span.setdefault(number, []).append((name, key))
+    for optimizer, share in shares:
+        for portion, parameter in share.items():
+            for name, key in by_span.get(portion.number, ()):
+                part = portion.of_state(state[name])
+                if room is None or (portion.first and not part.dim()):  # a count: each part keeps its own
+                    optimizer.state[parameter][key] = part.clone()
+                else:
+                    optimizer.state[parameter][key] = portion.of_state(room[name]).copy_(part)
+        set_options(optimizer, options)
+        step_once(optimizer)
 
 
 def _joined(parts: Sequence[Tensor], room: Tensor | None) -> Tensor:
