@@ -7,6 +7,9 @@ from collections.abc import Mapping
 HEARTBEATS_PER_LIMIT = 5
 """Heartbeats that a member sends within one silence limit."""
 
+DECAY_S = 600.0
+"""Time constant with which a raised limit falls back."""
+
 
 def silence_limit_s(heartbeat_s: float) -> float:
     """The initial limit for a run's `times.heartbeat_s`."""
@@ -18,7 +21,7 @@ class SilenceDetector:
 
     Comparing workers with each other means that a pause of the engine or of its link suspects nobody. A worker that
     returns after being suspected raises the limit to twice its pause, up to `longest_s`: code that holds the GIL in
-    every step is suspected only once.
+    every step is suspected only once in several minutes.
 
     Args:
         limit_s: Initial limit, > 0.
@@ -26,7 +29,7 @@ class SilenceDetector:
     """
 
     def __init__(self, limit_s: float, longest_s: float) -> None:
-        self._limit_s, self._longest_s = limit_s, longest_s
+        self._limit_s, self._shortest_s, self._longest_s = limit_s, limit_s, longest_s
         self.interval_s = limit_s / 10
         self._lagging: set[str] = set()  # at the previous check
         self._suspected: dict[str, float] = {}  # worker -> when it was last heard
@@ -37,6 +40,7 @@ class SilenceDetector:
         Args:
             heard_s: For each member, when it was last heard; None if its stream is broken.
         """
+        self._limit_s = max(self._shortest_s, self._limit_s * max(0.0, 1 - self.interval_s / DECAY_S))
         for worker, before_s in list(self._suspected.items()):
             now_s = heard_s.get(worker)
             if now_s != before_s:

@@ -34,6 +34,7 @@ from tests.support.checked_core import CheckedCore, by_snapshot
 from tests.support.runs import digits_spec
 from trainers import fingerprint
 
+SILENCE = Failure(Cause.SILENT, "injected")
 QUICK = ("abort", "connect", "evaluate", "export", "init", "join", "load", "measure_link", "step", "transfer")
 
 
@@ -51,9 +52,9 @@ class World:
 
     def __init__(self, spec, seed=0, faults=None, interfere=lambda work, metrics: metrics, factors=None, remote=()):
         self.spec, self.values, self.lineage = spec, MemoryValues(), Lineage()
-        self.core = self.make_core()
+        self.core, self._alive = self.make_core(), set()
         self.replicas, self.own, self.means = {}, {}, {}  # by worker
-        self.kinds, self.rows, self.misplaced = Counter(), [], []
+        self.kinds, self.rows, self.misplaced, self.silences = Counter(), [], [], 0
         self._execute, self._interfere, self._remote = Local(spec).execute(self.values), interfere, remote
         by_kind = {
             **dict.fromkeys(QUICK, Constant(0.05)),
@@ -99,6 +100,7 @@ class World:
             wake = self.pool.wait(self.core.deadline_s)
             wake = wake._replace(events=tuple(map(self._label, wake.events)))
             for event in wake.events:
+                self.silences += isinstance(event, Result) and event.failure == SILENCE
                 if isinstance(event, Left):
                     self.replicas.pop(event.worker, None)
                     self.own.pop(event.worker, None)
@@ -111,7 +113,7 @@ class World:
             self.pool.submit(actions.submit)
             self.pool.cancel(actions.cancel)
             made = {ref for event in wake.events if isinstance(event, Result) for ref in event.outputs.values()}
-            self._alive = getattr(self, "_alive", set()) | made
+            self._alive |= made
             self.values.release(self._alive - (needed := held(self.core)))
             self._alive &= needed
         return self
@@ -159,7 +161,7 @@ def freeze_and_partition(seed):
     def interfere(work, metrics):
         if work.kind != "join" and (work.counts in CONTROL or RESIDENT in work.params) and draw.random() < 0.02:
             network = work.kind in ("reduce", "connect", "transfer") and draw.random() < 0.5
-            raise WorkFailed(Failure(Cause.NETWORK if network else Cause.SILENT, "injected"))
+            raise WorkFailed(Failure(Cause.NETWORK, "injected") if network else SILENCE)
         return metrics
 
     return interfere
@@ -183,7 +185,7 @@ def test_whatever_fails_the_weights_are_those_of_a_replay(seed):
     spec = make_spec(**{"epochs": 3, "min_workers": 1, **OPTIONS[seed % len(OPTIONS)]})
     world = World(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0})
     world.run(through_snapshots=seed % 4 == 0).require_sound()
-    assert world.exchange.warnings == []
+    assert len(world.exchange.warnings) <= world.silences
 
 
 @pytest.mark.parametrize("seed", range(6))

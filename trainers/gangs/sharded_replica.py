@@ -168,7 +168,9 @@ class ShardedReplica:
         self._mean, self._gradients = None, {}
         self._inner = {ref: inner for ref, inner in self._inner.items() if ref in params["inner"]}
         view = self._view(params, context, replica.weights)
-        stepper = self._steppers.get((view, repr(asked.optimizer)), lambda: Stepper(view.layout, asked.optimizer, on_cpu=mean.gradient.is_cpu))
+        stepper = self._steppers.get(
+            (view, repr(asked.optimizer)), lambda: Stepper(view.layout, asked.optimizer, on_cpu=mean.gradient.is_cpu)
+        )
         of_each = self._ranks.gathered(replica.step(mean, asked, stepper, context))
         names = [name for name in ("norm2", "slice_norm2", *SUMMED) if name in of_each[0]]
         metrics = of_each[0] | {name: sum(one[name] for one in of_each) for name in names}

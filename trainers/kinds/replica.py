@@ -20,7 +20,7 @@ from trainers.exchange.group import Group
 from trainers.exchange.mean import Mean, average
 from trainers.kinds.aggregate import Aggregate, average_weights, step_options
 from trainers.kinds.kind import Json, Outputs
-from trainers.numbers.mean import CHUNK
+from trainers.numbers.mean import CHUNK, DEVICE_CHUNK
 from trainers.numbers.tensors import Tensors
 from trainers.optimizing.stepper import Stepper
 from trainers.training.context import Context
@@ -168,7 +168,7 @@ def _copy_to(device: torch.device, key: str, tensor: Tensor) -> Tensor:
 def dot(one: Tensor, other: Tensor) -> float:
     """On the tensors' device, with one synchronization. Partial sums are at least float32."""
     dtype = torch.promote_types(one.dtype, torch.float32)
-    chunk = CHUNK if one.is_cpu else CHUNK << 7
+    chunk = CHUNK if one.is_cpu else DEVICE_CHUNK
     pairs = zip(one.split(chunk), other.split(chunk), strict=True)
     return float(torch.stack([torch.dot(left.to(dtype), right.to(dtype)) for left, right in pairs]).double().sum())
 

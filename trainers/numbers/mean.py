@@ -16,6 +16,7 @@ from trainers.numbers.rounding import round_into
 
 BLOCK = 16  # gradients of one partial sum
 CHUNK = 1 << 17  # numbers: a MiB of float64
+DEVICE_CHUNK = 1 << 24  # on an accelerator, where each chunk costs a kernel launch
 
 
 def weighted_mean(tensors: Sequence[Tensor], samples: Sequence[float], into: Tensor | None = None) -> Tensor:

@@ -165,18 +165,20 @@ class Together(optim.Optimizer):
             step_once(member)
 
 
-def memory_of(optimizer: optim.Optimizer, parameters: Mapping[int, nn.Parameter]) -> dict[str, Tensor]:
+def memory_of(
+    optimizer: optim.Optimizer, parameters: Mapping[int, nn.Parameter], *, to_cpu: bool = True
+) -> dict[str, Tensor]:
     """What it remembers, as a value: tensors named "state.<number>.<torch's name>". On the CPU, the very tensors, not
     copied. None is left out, as torch's optimizers make it again.
 
-    parameters: those it steps, by their number.
+    parameters: those it steps, by their number. to_cpu: False leaves the tensors on their device.
     """
     memory = {}
     for number, parameter in parameters.items():
         for key, value in optimizer.state.get(parameter, {}).items():
             if value is not None:
                 assert isinstance(value, Tensor), f"{key} of {type(optimizer).__name__} is no tensor"
-                memory[f"{STATE}{number}.{key}"] = value.cpu()
+                memory[f"{STATE}{number}.{key}"] = value.cpu() if to_cpu else value
     return memory
 
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from trainers.errors import OptimizerInvalid, WeightsMismatch
-from trainers.numbers.mean import CHUNK
+from trainers.numbers.mean import CHUNK, DEVICE_CHUNK
 from trainers.numbers.parallel import at_once, parts_of
 from trainers.numbers.tensors import Tensors
 from trainers.optimizing.elementwise import ELEMENTWISE
@@ -193,7 +193,8 @@ class Stepper:
             lr, (_, beta), eps = (options[number][name] for name in ("lr", "betas", "eps"))
             steps, second = (memory[f"{STATE}{number}.{key}"] for key in ("step", "exp_avg_sq"))
             second = second.reshape(-1)[first - span.start : last - span.start]
-            for part, mean in zip(torch.split(numbers, CHUNK), torch.split(second, CHUNK), strict=True):
+            chunk = CHUNK if numbers.is_cpu else DEVICE_CHUNK
+            for part, mean in zip(torch.split(numbers, chunk), torch.split(second, chunk), strict=True):
                 root = (mean / (1 - beta ** float(steps))).sqrt_().add_(eps)
                 wide = part.to(torch.promote_types(part.dtype, torch.float32))
                 total += float(torch.dot(wide, wide))
@@ -240,7 +241,7 @@ class Stepper:
         parts: dict[str, list[Tensor]] = {}
         for optimizer, share in self._shares:
             parameters = {portion.number: parameter for portion, parameter in share.items()}
-            for name, part in memory_of(optimizer, parameters).items():
+            for name, part in memory_of(optimizer, parameters, to_cpu=False).items():
                 parts.setdefault(name, []).append(part)
         return {name: _joined(values, room.get(name) if room else None) for name, values in parts.items()}
 

@@ -140,7 +140,9 @@ class Context:
     def stepper(self, arguments: Mapping[str, Any], optimizer: Mapping[str, Any]) -> Stepper:
         """An optimizer over that model's parameters. Raises OptimizerInvalid."""
         key = _key(arguments), _key(optimizer)
-        return self._steppers.get(key, lambda: Stepper(self.model(arguments).layout, optimizer, on_cpu=self.device.type == "cpu"))
+        return self._steppers.get(
+            key, lambda: Stepper(self.model(arguments).layout, optimizer, on_cpu=self.device.type == "cpu")
+        )
 
     def scheduled(self, scheduled: Scheduled, optimizer: Mapping[str, Any]) -> Mapping[str, Any]:
         """The options of this optimizer at this point of its schedule. Raises ScheduleInvalid, OptimizerInvalid."""

@@ -227,7 +227,7 @@ class CollectiveTraining(SyncTraining):
         if RESIDENT not in told.work.params or failure.cause not in (*ABSENT, Cause.BAD_REPLY):
             super()._gradient_failed(told, failure)
             return
-        self._membership.drop(worker, keeps_replica=failure.cause is Cause.SILENT)
+        self._membership.drop_failed(worker, failure)
         if self.settings.shared is None or told.work.id not in state.blocks.out:
             super()._gradient_failed(told, failure)
             return
@@ -392,7 +392,7 @@ class CollectiveTraining(SyncTraining):
                 self._membership.warn(f"{worker}: {failure.message}")
             return
         if failure.cause not in (Cause.CANCELLED, Cause.NETWORK):
-            self._membership.drop(worker, keeps_replica=failure.cause is Cause.SILENT and batch.kind != "step")
+            self._membership.drop_failed(worker, failure, stepping=batch.kind == "step")
         if failure.cause in ABSENT:
             exchange.failures = 0
         elif first:

@@ -8,7 +8,7 @@ from math import inf
 from statistics import median
 from typing import TypeAlias
 
-from orchestrator.core.records import HOST, Cause, Idle, Json, Told
+from orchestrator.core.records import HOST, Cause, Failure, Idle, Json, Told
 from orchestrator.strategies.training.exchange_state import Answer, Exchange
 
 Requests: TypeAlias = Mapping[str, Mapping[str, Json]]
@@ -57,6 +57,13 @@ class Membership:
         warnings = self._exchange.warnings
         if message not in warnings[-1:]:
             warnings[:] = [*warnings, message][-WARNINGS:]
+
+    def drop_failed(self, worker: str, failure: Failure, *, stepping: bool = False) -> None:
+        """Drop a member after a failure. One that only fell silent keeps its replica, unless it was to step it."""
+        silent = failure.cause is Cause.SILENT
+        if silent and worker in self._members.hosts:
+            self.warn(f"{worker} missed heartbeats at {self._exchange.now_s:.0f} s; training goes on until it is back")
+        self.drop(worker, keeps_replica=silent and not stepping)
 
     def drop(self, worker: str, *, keeps_replica: bool = False) -> None:
         """Take a worker out of the group, with what is resident on it. It may join again at once."""
