@@ -266,8 +266,9 @@ class Member:
     def _load(self, work: Work, params: Any) -> Outcome:
         self._replace_replica(None, -1)
         inputs = {name: self._values.get(ref) for name, ref in work.inputs.items()}
-        self._replace_replica(Replica.load(inputs, self._context.device), params["version"])
-        return {}, {}
+        replica = Replica.load(inputs, self._context.device)
+        self._replace_replica(replica, params["version"])
+        return {}, {"gradient_bytes": float(replica.weights[PARAMETERS].nbytes)}
 
     def _transfer(self, work: Work, params: Any) -> Outcome:
         if "to" in params:

@@ -11,6 +11,7 @@ since the last snapshot are logged. When no replica is left, as after a resume, 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from statistics import median_low
 from typing import Any
 
 from msgspec.structs import replace
@@ -365,6 +366,7 @@ class CollectiveTraining(SyncTraining):
         state, exchange, (work, result, _) = self.state, self._exchange, told
         if work.kind == "load":
             exchange.weights, exchange.rest = resident(work.id, "weights"), resident(work.id, "state")
+            exchange.gradient_bytes = result.metrics.get("gradient_bytes", 0.0)
         if work.kind == "load" or (work.kind == "transfer" and "from" in work.params):
             exchange.members.holders[result.worker] = None
             state.asked.pop(result.worker, None)
@@ -515,8 +517,9 @@ class CollectiveTraining(SyncTraining):
         """Tell the quorum what follows an answer that is given when backward begins."""
         exchange = self._exchange
         tail_s, exchange.round_s = exchange.now_s - exchange.quorum_met_s, exchange.now_s - exchange.round_started_s
-        held_up = exchange.exchange_s and tail_s < 1.5 * max(exchange.backward_s, default=0.0)
-        exchange.exchange_s = min(exchange.exchange_s, tail_s) if held_up else tail_s
+        slowest_s = max(exchange.backward_s, default=0.0)
+        held_up = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
+        exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if held_up else 0.0), 1e-6)
         if exchange.backward_s:
             forward_s = sum(one.computed_s for one in step.contributions) / len(step.contributions)
             ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)
