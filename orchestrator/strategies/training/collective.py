@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -22,8 +21,6 @@ from orchestrator.core.records import (
     JOIN,
     REMOTE,
     RESIDENT,
-    STEPS,
-    STOP_AFTER,
     Cause,
     Counts,
     Failure,
@@ -39,7 +36,7 @@ from orchestrator.core.records import (
 )
 from orchestrator.errors import RunFailed
 from orchestrator.strategies.question import Question
-from orchestrator.strategies.training import works
+from orchestrator.strategies.training import step_log, works
 from orchestrator.strategies.training.exchange_state import (
     Answer,
     Batch,
@@ -66,8 +63,6 @@ FAILURES = 6
 
 FIRST_TIMEOUT_S, LEAST_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
 OVERLAP_BYTES = 1 << 21  # smaller gradients are a single bucket or two
-SNAPSHOT_S, SNAPSHOT_SHARE, SNAPSHOT_STEPS = 30.0, 0.03, 2000
-SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
 
 
 class CollectiveTraining(SyncTraining):
@@ -125,11 +120,11 @@ class CollectiveTraining(SyncTraining):
             if exchange.batch is not None and work.id in exchange.batch.out:
                 rows += self._take_answer(exchange.batch, told)
             elif exchange.next_snapshot is not None and work.id in exchange.next_snapshot.out:
-                self._take_shard(exchange.next_snapshot, told)
+                step_log.take_shard(exchange, exchange.next_snapshot, told, self.collective.snapshot_s)
             elif work.kind == JOIN and self._active:
                 self._membership.take_join(told)
             elif work.counts not in CONTROL:
-                others.append(_with_resident_outputs(told))
+                others.append(step_log.with_resident_outputs(told))
         return [*rows, *super().tell(others)]
 
     def may_ask(self, worker: str) -> bool:
@@ -148,7 +143,7 @@ class CollectiveTraining(SyncTraining):
         parts = {"weights": state.weights, "optimizer": state.optimizer, "average": state.average}
         parts |= {f"kept.{number}": ref for number, ref in enumerate(state.kept)}
         exchange.path, exchange.snapshot = "collective", Snapshot({name: ref for name, ref in parts.items() if ref})
-        exchange.snapshot_due_s = exchange.now_s + (self.collective.snapshot_s or SNAPSHOT_S)
+        exchange.snapshot_due_s = exchange.now_s + (self.collective.snapshot_s or step_log.SNAPSHOT_S)
         state.inner.clear()
 
     def _refuse(self, problem: str, fix: str) -> bool:
@@ -233,7 +228,9 @@ class CollectiveTraining(SyncTraining):
             super()._gradient_failed(told, failure)
             return
         self._blame(state.blocks.out[told.work.id][0].first, told)
-        exchange.lost.append(_make_contribution(told))  # computed again, so that the step's batch stays the same
+        exchange.lost.append(
+            step_log.make_contribution(told)
+        )  # computed again, so that the step's batch stays the same
         if len(exchange.lost) == len(state.blocks.out):
             self._abandon_round()
 
@@ -245,7 +242,7 @@ class CollectiveTraining(SyncTraining):
         state.gradients = self._gradients_of(counted)
         contributions, exchange.lost = exchange.lost, []
         for told in counted:
-            contributions.append(_make_contribution(told))
+            contributions.append(step_log.make_contribution(told))
             self._locate(contributions[-1], told)
         exchange.log.append(LoggedStep(sorted(contributions, key=lambda contribution: contribution.id)))
         state.phase, state.asked_aside, exchange.quorum_met_s = Phase.AGGREGATE, True, exchange.now_s
@@ -274,9 +271,9 @@ class CollectiveTraining(SyncTraining):
         """Ask for the first thing that is missing on the way to the next version of the weights."""
         state, exchange, membership = self.state, self._exchange, self._membership
         members = exchange.members
-        if exchange.reduced and members.hosts:
-            return self._step(exchange.log[exchange.applied])
-        exchange.reduced = False
+        reduced, exchange.reduced = exchange.reduced, False
+        if reduced and members.hosts:
+            return self._start("step", *step_log.request_step(exchange))
         self._forget_lost_gradients()
         if not membership.list_holders():
             if members.joining:  # they start together, and one of them may still have the replica
@@ -299,8 +296,10 @@ class CollectiveTraining(SyncTraining):
             return self._next_batch()
         if exchange.applied < len(exchange.log):
             step = exchange.log[exchange.applied]
-            return self._recompute(step) if not all(one.worker for one in step.contributions) else self._reduce(step)
-        shards = self._take_snapshot() if self._snapshot_is_due() else []
+            if not all(one.worker for one in step.contributions):
+                return self._recompute(step)
+            return self._start("reduce", step_log.request_reduce(exchange, self.collective.dtype))
+        shards = self._take_snapshot() if step_log.is_snapshot_due(exchange, self.collective.snapshot_s) else []
         return shards + (
             self._start("measure_link", membership.request_measurement()) if members.measurements_due else []
         )
@@ -379,7 +378,7 @@ class CollectiveTraining(SyncTraining):
             contribution = next(one for one in step.contributions if one.work_id == work.id)
             self._locate(contribution, told)
             if step.params is None and all(gradient.work_id != contribution.id for gradient in state.gradients):
-                (gradient,) = self._gradients_of([_with_resident_outputs(told)])
+                (gradient,) = self._gradients_of([step_log.with_resident_outputs(told)])
                 state.gradients.append(replace(gradient, work_id=contribution.id))
 
     def _take_failure(self, batch: Batch, told: Told, failure: Failure) -> None:
@@ -417,34 +416,14 @@ class CollectiveTraining(SyncTraining):
             self._abandon_round()
 
     def _recompute(self, step: LoggedStep) -> list[Work]:
-        """Give the gradients that nobody holds to members, each to its first worker where possible."""
-        exchange, members = self._exchange, list(self._exchange.members.hosts)
         missing = [one for one in step.contributions if not one.worker]
-        if any(one.has_inner and one.owner not in exchange.inner for one in missing):
+        if any(one.has_inner and one.owner not in self._exchange.inner for one in missing):
             return self._load()  # an inner optimizer's state was lost on the way: begin again
         asked: list[Work] = []
-        load = dict.fromkeys(members, 0)
-        for one in sorted(missing, key=lambda one: one.owner not in load):
-            inner = exchange.inner[one.owner] if one.has_inner else None
-            own = one.owner if one.owner in load and self.settings.shared is None else ""
-            worker = (inner.worker if inner else "") or own or min(load, key=load.__getitem__)
-            load[worker] += 1
-            question = Question(one.kind, {}, one.params, Place(worker), Counts.ASIDE)
-            asked.append(self._on_replica(question, inner))
+        for one, worker, inner in step_log.assign(self._exchange, missing, by_owner=self.settings.shared is None):
+            asked.append(self._on_replica(Question(one.kind, {}, one.params, Place(worker), Counts.ASIDE), inner))
             one.work_id = asked[-1].id
         return self._open("recompute", asked)
-
-    def _reduce(self, step: LoggedStep) -> list[Work]:
-        samples, weights = [one.samples for one in step.contributions], [one.weight for one in step.contributions]
-        common = {
-            "samples": samples,
-            "weights": weights if any(weights) else samples,
-            "dtype": self.collective.dtype,
-        }
-        own: dict[str, list[Json]] = {worker: [] for worker in self._exchange.members.hosts}
-        for position, one in enumerate(step.contributions):
-            own[one.worker].append([position, one.work_id])
-        return self._start("reduce", {worker: {**common, "own": gradients} for worker, gradients in own.items()})
 
     def _take_mean(self, answers: Sequence[Answer], took_s: float) -> None:
         """Every member has the mean: commit the step, unless it is one that is being computed again."""
@@ -465,29 +444,6 @@ class CollectiveTraining(SyncTraining):
         exchange.backward_s = [value for name, value in metrics.items() if name.startswith("backward_s.")]
         self._membership.watch_links(took_s)
 
-    def _step(self, step: LoggedStep) -> list[Work]:
-        exchange, members = self._exchange, self._exchange.members.hosts
-        assert step.params is not None
-        exchange.reduced = False
-        inputs = {"weights": exchange.weights, "state": exchange.rest}
-        inputs |= {f"gradient.{at}": resident(one.work_id, "gradient") for at, one in enumerate(step.contributions)}
-        keep: dict[str, list[Ref]] = {worker: [] for worker in members}
-        for inner in self._inner_after(step).values():
-            keep.get(inner.worker, []).append(inner.ref)
-        requests = {
-            worker: {**step.params, "rank": rank, "size": len(members), "inner": keep[worker]}
-            for rank, worker in enumerate(members)
-        }
-        return self._start("step", requests, inputs)
-
-    def _inner_after(self, step: LoggedStep) -> dict[str, Inner]:
-        inner = dict(self._exchange.inner)
-        for one in step.contributions if self.settings.local else ():
-            inner[one.owner] = Inner(resident(one.work_id, "inner"), one.worker)
-            if not one.worker:
-                del inner[one.owner]
-        return inner
-
     def _take_step(self, answers: Sequence[Answer]) -> Sequence[Row]:
         state, exchange = self.state, self._exchange
         step = exchange.log[exchange.applied]
@@ -496,7 +452,11 @@ class CollectiveTraining(SyncTraining):
             return ()
         first = self._membership.check_replicas(answers)
         exchange.weights, exchange.rest = resident(first.work_id, "weights"), resident(first.work_id, "state")
-        exchange.inner, exchange.applied, exchange.failures = self._inner_after(step), exchange.applied + 1, 0
+        exchange.inner, exchange.applied, exchange.failures = (
+            step_log.find_inner_after(exchange),
+            exchange.applied + 1,
+            0,
+        )
         exchange.asked.clear()
         for one in step.contributions:
             one.worker = ""
@@ -509,7 +469,7 @@ class CollectiveTraining(SyncTraining):
         outputs = dict.fromkeys(("weights", "optimizer", "mean"), exchange.weights)
         if step.params and {"ema", "lawa"} & step.params.keys():
             outputs["average"] = exchange.weights
-        row = self._advance(outputs, _combine_statistics(first, answers))
+        row = self._advance(outputs, step_log.combine_statistics(first, answers))
         self._time_round(step)
         return [row, *self._after_step()]
 
@@ -549,75 +509,15 @@ class CollectiveTraining(SyncTraining):
     def _load(self) -> list[Work]:
         """Send the snapshot to one member, from which the others get it, and go through the log from its start."""
         exchange = self._exchange
-        exchange.members.holders.clear()
-        exchange.asked.clear()
-        exchange.applied, exchange.distributing, exchange.next_snapshot = 0, True, None
-        exchange.inner = {owner: Inner(ref) for owner, ref in exchange.snapshot.inner.items()}
-        for step in exchange.log:
-            for one in step.contributions:
-                one.worker = ""
+        step_log.rewind(exchange)
         return self._start("load", {next(iter(exchange.members.hosts)): {}}, exchange.snapshot.inputs)
-
-    def _snapshot_is_due(self) -> bool:
-        exchange = self._exchange
-        long_log = self.collective.snapshot_s is None and len(exchange.log) >= SNAPSHOT_STEPS
-        due = bool(exchange.log) and (long_log or exchange.now_s >= exchange.snapshot_due_s)
-        return due and exchange.next_snapshot is None
 
     def _take_snapshot(self) -> list[Work]:
         """Each member copies its shard and uploads it while training goes on."""
-        exchange, members = self._exchange, self._exchange.members.hosts
-        frozen = {"weights": exchange.snapshot.inputs["weights"]} if self.settings.started else {}
-        stored = {owner: inner.ref for owner, inner in exchange.inner.items() if not inner.worker}
-        snapshot = exchange.next_snapshot = Snapshot(frozen, stored, steps=len(exchange.log), started_s=exchange.now_s)
         asked = []
-        for rank, worker in enumerate(members):
-            inner = {f"inner.{owner}": one.ref for owner, one in exchange.inner.items() if one.worker == worker}
-            inputs = {"weights": exchange.weights, "state": exchange.rest, **inner}
-            params: dict[str, Any] = {"shard": [rank, len(members)], "inner": inner}
+        has_frozen = self.settings.started or self.settings.continues
+        snapshot, requests = step_log.begin_snapshot(self._exchange, has_frozen)
+        for rank, (worker, params, inputs) in enumerate(requests):
             asked.append(self._control(EXPORT, worker, Counts.BACKGROUND, params, inputs))
             snapshot.out[asked[-1].id] = rank
         return asked
-
-    def _take_shard(self, snapshot: Snapshot, told: Told) -> None:
-        exchange, outputs = self._exchange, dict(told.result.outputs)
-        rank = snapshot.out.pop(told.work.id)
-        if told.result.failure is None:
-            snapshot.inputs[f"shard.{rank}"] = outputs.pop("shard")
-            snapshot.inner |= {name.removeprefix("inner."): ref for name, ref in outputs.items()}
-            if snapshot.out:
-                return
-            exchange.snapshot, exchange.applied = snapshot, exchange.applied - snapshot.steps
-            del exchange.log[: snapshot.steps]
-        took_s, exchange.next_snapshot = exchange.now_s - snapshot.started_s, None
-        interval_s = self.collective.snapshot_s or max(SNAPSHOT_S, took_s / SNAPSHOT_SHARE)
-        exchange.snapshot_due_s = exchange.now_s + (interval_s if told.result.failure is None else took_s)
-
-
-def _make_contribution(told: Told) -> Contribution:
-    work, result, _ = told
-    params = {name: value for name, value in work.params.items() if name != RESIDENT}
-    if STOP_AFTER in params and STEPS in result.metrics:
-        params[STOP_AFTER] = int(result.metrics[STEPS])
-    return Contribution(work.id, result.worker, work.kind, params, "inner" in work.inputs)
-
-
-def _with_resident_outputs(told: Told) -> Told:
-    """Name the outputs that stayed on the worker, which its result does not list."""
-    work, result, _ = told
-    if RESIDENT not in work.params or result.failure is not None:
-        return told
-    names = ("gradient", "inner") if STOP_AFTER in work.params else ("gradient",)
-    return told._replace(result=result._replace(outputs={name: resident(work.id, name) for name in names}))
-
-
-def _combine_statistics(first: Answer, answers: Sequence[Answer]) -> dict[str, float]:
-    """Return the metrics of a step, of which each member has computed the quorum's statistics on one slice."""
-    metrics = {name: value for name, value in first.metrics.items() if name not in SUMMED}
-    slices = [answer.metrics for answer in answers]
-    if (total := sum(part.get("slice_norm2", 0.0) for part in slices)) > 0:
-        pushed = sum(part["slice_norm2"] * part["effective_learning_rate"] for part in slices)
-        metrics["effective_learning_rate"] = pushed / total
-    if len(slices) == first.metrics["members"] and all(SUMMED[0] in part for part in slices):
-        metrics |= {name: sum(part[name] for part in slices) for name in SUMMED}
-    return metrics
