@@ -417,7 +417,14 @@ class RayLauncher:
             return
         now_s = time.monotonic()
         self._short_since = self._short_since or now_s
-        others = [call_ref for call_ref, running in self._running.items() if self._may_yield(running)]
+        lost = [running.place.member.needs for running in self._awaited]
+        others = [
+            call_ref
+            for call_ref, running in self._running.items()
+            # Ending a healthy member to start a lost one just like it would gain nothing.
+            if self._may_yield(running)
+            and (self._leaving or not lost or lost != [running.place.member.needs] * len(lost))
+        ]
         if others and now_s - self._short_since >= YIELD_S:
             self._short_since = now_s
             self._end(others[-1], "made room for what is needed more", watcher)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -11,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from cluster.launchers import Member, Needs, RayLauncher
+from cluster.launchers.on_ray import YIELD_S
 from orchestrator.core.records import AGGREGATOR, Actions, Cause, Counts, Joined, Left, Wake
 from orchestrator.errors import NoPlace
 from orchestrator.replay.verify import replay
@@ -158,5 +160,25 @@ def test_a_small_member_finds_room_although_the_large_one_lost_with_it_finds_non
         cluster.remove_node(first, allow_graceful=False)
         until(lambda: count_starts("aggregator") == 2)
         assert count_starts("worker") == 1
+    finally:
+        launcher.close()
+
+
+@pytest.mark.soak
+def test_no_healthy_member_is_ended_to_replace_a_lost_one_like_it(cluster: Any, tmp_path: Path) -> None:
+    def add_node() -> Any:
+        return cluster.add_node(num_cpus=2, object_store_memory=100 << 20, include_log_monitor=False)
+
+    entry = "tests.support.remote_worker:report_start"
+    needed, spare = (Member(name, entry, str(tmp_path / name), Needs(2.0), needed=name == "a") for name in "ab")
+    first, launcher, watcher = add_node(), RayLauncher(cluster.address), Mock()
+    try:
+        launcher.want([needed, spare], watcher)
+        add_node()
+        until(lambda: len([*tmp_path.glob("[ab]-*")]) == 2)
+        cluster.remove_node(first, allow_graceful=False)
+        until(lambda: watcher.died.called)
+        time.sleep(4 * YIELD_S)  # an eviction would have come by now
+        assert {call.args[0] for call in watcher.died.call_args_list} == {"a"}
     finally:
         launcher.close()
