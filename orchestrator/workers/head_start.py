@@ -14,7 +14,7 @@ from orchestrator.spec import Spec
 from orchestrator.spec.stages import alone
 from orchestrator.workers.hashing import HASH_SEED, hash_seed
 
-MODULES = ("torch", "trainers.exports", "orchestrator.workers.member", "orchestrator.values.shared")
+MODULES = ("torch", "trainers.exports", "orchestrator.workers.compute", "orchestrator.values.shared")
 """What every worker imports."""
 
 OF_GANGS = ("trainers.gangs.sharded_replica", "torch._dynamo")

@@ -123,7 +123,7 @@ def test_where_the_workers_die_with_the_engine_only_what_came_since_the_last_sna
     def safe() -> set[int]:
         """Work whose result the newest snapshot knows."""
         records = list(JournalReader(world.folder / "journal", RUN).records())
-        newest = max((number for number, record in enumerate(records) if isinstance(record, Snapshot)), default=0)
+        newest = max((at - record.lag for at, record in enumerate(records) if isinstance(record, Snapshot)), default=0)
         events = (event for record in records[:newest] if isinstance(record, Wake) for event in record.events)
         return {event.work_id for event in events if isinstance(event, Result) and event.failure is None}
 

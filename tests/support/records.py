@@ -37,7 +37,7 @@ records: st.SearchStrategy[Record] = (
         *(text, json_values, text, text, json_values, _counts, text, st.lists(text, max_size=2).map(tuple)),
         given=st.dictionaries(text.map(Ref), text, max_size=2),
     )
-    | st.builds(Snapshot, _counts, text, text)
+    | st.builds(Snapshot, _counts, text, text, lag=_counts)
     | st.builds(Resumed, _counts, json_values, text)
     | st.builds(Ended, text, text, text, text, st.dictionaries(text, text, max_size=2))
     | st.builds(Kept, st.dictionaries(text.map(Ref), text, max_size=3))

@@ -24,6 +24,7 @@ class Owing(RuleBasedStateMachine):
         self.number = 0
         self.taken: list[Given] = []
         self.stale: list[Given] = []
+        self.unsent = []  # answered, and not on this stream yet
         self.wire: list[int] = []  # results on this stream
         self.acknowledged = 0
         self.owed: set[int] = set()  # given in this era and not acknowledged
@@ -35,7 +36,7 @@ class Owing(RuleBasedStateMachine):
         self.owed |= {item.attempt.work_id for item in items}
         self.ledger.give(items)
 
-    @precondition(lambda self: self.ledger.pending)
+    @precondition(lambda self: self.ledger.upcoming is not None)
     @rule()
     def some_is_taken(self) -> None:
         self.taken.append(self.ledger.take())
@@ -48,7 +49,7 @@ class Owing(RuleBasedStateMachine):
         assert self.ledger.answer(given, result(given))
         assert not self.ledger.answer(given, result(given))
         assert self.ledger.unwanted(given)
-        self.wire.append(given.assignment.attempt.work_id)
+        self.unsent.append(result(given))
 
     @rule(numbers=lists(integers(0, 9), max_size=3))
     def some_is_cancelled(self, numbers: list[int]) -> None:
@@ -58,7 +59,15 @@ class Owing(RuleBasedStateMachine):
         for given in cancelled:
             assert given.assignment.attempt.work_id in numbers
             assert self.ledger.answer(given, result(given))
-            self.wire.append(given.assignment.attempt.work_id)
+            self.unsent.append(result(given))
+
+    @precondition(lambda self: self.unsent)
+    @rule(draw=data())
+    def some_is_sent(self, draw: DataObject) -> None:
+        answer = draw.draw(sampled_from(self.unsent))  # small results pass those with large values
+        self.unsent.remove(answer)
+        self.ledger.mark_sent(answer)
+        self.wire.append(answer.attempt.work_id)
 
     @precondition(lambda self: self.acknowledged < len(self.wire))
     @rule(draw=data())
@@ -71,10 +80,9 @@ class Owing(RuleBasedStateMachine):
 
     @rule(resumed=booleans())
     def the_stream_breaks(self, resumed: bool) -> None:
-        unsure = self.wire[self.acknowledged :]
-        again = self.ledger.welcome(resumed)
-        self.wire, self.acknowledged = [item.attempt.work_id for item in again], 0
-        assert self.wire == (unsure if resumed else [])
+        unsure = [*self.wire[self.acknowledged :], *(item.attempt.work_id for item in self.unsent)]
+        self.unsent, self.wire, self.acknowledged = self.ledger.welcome(resumed), [], 0
+        assert [item.attempt.work_id for item in self.unsent] == (unsure if resumed else [])
         if not resumed:
             self.owed.clear()
             self.stale += self.taken
