@@ -19,7 +19,7 @@ PATIENCE_S = 180.0
 
 
 class TrainingStalled(RuntimeError):
-    """What was waited for did not happen. ended: because the training exited."""
+    """An awaited event did not happen. `ended` is true if the training exited."""
 
     def __init__(self, message: str, *, ended: bool) -> None:
         super().__init__(message)

@@ -15,7 +15,7 @@ SMALL_BYTES = 1 << 15
 """The smallest chunk. A value up to this size is one chunk, and may be sent between the chunks of another."""
 
 CHUNK_S = 0.04
-"""How long a chunk should occupy its stream, and so delay a control message."""
+"""Target sending time of one chunk, which bounds the delay of a control message."""
 
 COPY_BYTES = 1 << 23
 """The most that one chunk has its receiver copy from a segment."""

@@ -18,7 +18,7 @@ RECEIVING = ".receiving"
 """In a worker's folder: name and offset of the latest chunk that arrived, for neighbours that wait for the value."""
 
 STALLED_S = 2.0
-"""How long a neighbour's download may stand still before the engine is asked for the value."""
+"""Timeout for a neighbour's stalled download, after which the engine sends the value."""
 
 POLL_S = 0.002
 

@@ -9,10 +9,10 @@ MESSAGE_BYTES = 4 << 20
 """The largest message; whatever is larger travels as chunks."""
 
 WINDOW_BYTES = 8 << 20
-"""Of a stream, in flight: 160 MB/s at a round trip of 50 ms."""
+"""Bytes in flight on one stream: 160 MB/s at a round trip of 50 ms."""
 
 REPLIES = 4
-"""How many times a heartbeat the receiver of a value says that it is there."""
+"""Keep-alive messages that the receiver of a value sends per heartbeat interval."""
 
 SERVER_NAME = "ripieno-engine"
 """What the engine's certificate is made out to, whatever its address."""

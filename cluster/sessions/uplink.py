@@ -1,4 +1,4 @@
-"""What a worker sends on one gRPC stream: control messages first, values in the gaps."""
+"""A worker's outgoing gRPC stream: control messages first, values in the gaps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How fast a worker's values arrive: what an upload that was left out would have taken."""
+"""A worker's upload rate, used to estimate the duration of a skipped upload."""
 
 from __future__ import annotations
 
