@@ -84,7 +84,7 @@ class Contention:
         partial_s = (*self.partial_s, took_s / self.wait_for)[-WINDOW:]
         if len(partial_s) == WINDOW and self.full_s:
             expected_s = max(fmean(self.full_s), self.full_s[-1])  # the last one may be the first with a straggler
-            if sorted(partial_s)[1] > MARGIN * expected_s / self.present:  # all but one, so that it is no chance
+            if min(partial_s) > MARGIN * expected_s / self.present:  # all of them: one bad prediction lasts four rounds
                 return replace(self, partial_s=partial_s, expected_s=expected_s, rounds_left=FALLBACK_ROUNDS)
         return replace(self, partial_s=partial_s)
 
