@@ -10,7 +10,7 @@ import typer
 
 BENCHMARKS = {
     "backup_workers": "time to a target loss: `dynamic` against `full`, static k and the other quorums; --part NAME",
-    "bell": "local SGD with stragglers and failures, on a virtual clock: goodput, loss and time to a target",
+    "local_sgd": "local SGD with stragglers and failures, on a virtual clock: goodput, loss and time to a target",
     "compression": "gradient compression: bytes saved, codec time and accuracy on Fashion-MNIST",
     "controller_load": "50 clients submit and poll 10,000 runs on PostgreSQL while the leader is cut off; needs root",
     "data_loading": "steps/s with samples that are slow to read, against a plain loop with a DataLoader",
@@ -20,7 +20,7 @@ BENCHMARKS = {
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed or quorums",
     "gpu": "real GPUs, on one host or a Ray cluster, against torch DDP; benchmarks/gpu.sh also runs the GPU tests",
-    "growth": "cost per item of every loop whose size users control, at 100, 1,000 and 10,000 items; --part NAME",
+    "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
     "engine": "engine throughput on the virtual pool, journal size and the cost of a quorum decision",
     "search_quality": "architecture search at equal cost, with real training; --part 'MNIST-1D long'",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD",
@@ -35,9 +35,11 @@ BENCHMARKS = {
     "scheduler": "Pollux and Philly workloads under each scheduling policy, and decision time; --part NAME",
     "start_up": "time to the first round and to the end of a ten-round run, against Ray Train's TorchTrainer",
     "goodput": "goodput and time to a target loss under failures, against Ray Train restarting from checkpoints",
-    "sheets": "small accuracy studies of individual methods, on digits and Fashion-MNIST; --part NAME",
+    "method_accuracy": "small accuracy studies of individual methods, on digits and Fashion-MNIST; --part NAME",
     "tracking": "rounds/s with and without tracking, with a real MLflow server on the same machine",
 }
+ALIASES = {"bell": "local_sgd", "growth": "scalability", "sheets": "method_accuracy"}
+"""Names under which older results were measured."""
 
 
 def main(
@@ -51,9 +53,10 @@ def main(
     list_: Annotated[bool, typer.Option("--list", help="list the benchmarks")] = False,
 ) -> None:
     """Run a benchmark, with its baselines in the same call."""
+    name = ALIASES.get(name, name)
     if list_ or name not in BENCHMARKS:
-        for known, what in BENCHMARKS.items():
-            typer.echo(f"{known:17} {what}")
+        for known, description in BENCHMARKS.items():
+            typer.echo(f"{known:21} {description}")
         raise typer.Exit(0 if list_ else 2)
     options = {name: value for name, value in (("part", part), ("traces", traces)) if value}
     report = import_module(f"benchmarks.{name}.measure").measure(quick=quick, **options)

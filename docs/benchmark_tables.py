@@ -289,7 +289,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         where=lambda row: row["kept"] == "yes",
     ),
     "elastic_batch": Table(
-        "sheets --part elastic_batch", "sheets_elastic_batch",
+        "method_accuracy --part elastic_batch", "method_accuracy_elastic_batch",
         {"Workers": "workers", "Optimizer": "optimizer", "Steps": "steps", "Accuracy, %": "accuracy %"},
     ),
     "gangs": Table(
@@ -303,7 +303,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Backup workers, s": "not, s", "Speed-up": "times faster"},
     ),
     "bell": Table(
-        "bell", "bell", {"Time between failures": "failures"},
+        "local_sgd", "local_sgd", {"Time between failures": "failures"},
         pivot=("quorum", lambda row: f"{row['of what is possible']:.2f} ({row['speed-up']:.1f}×)"),
     ),
     "overlap_time": Table(
@@ -338,12 +338,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
         where=lambda row: row["PFLlib's setting, rounds"] % 20 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
     ),
     "byzantine": Table(
-        "sheets --part byzantine", "sheets_byzantine",
+        "method_accuracy --part byzantine", "method_accuracy_byzantine",
         {"Rule": "rule", "No attack": "none", "Sign flipped": "sign flipped", "Scaled ×100": "x 100", "NaN": "NaN",
          "Labels flipped": "labels flipped"},
     ),
     "privacy": Table(
-        "sheets --part privacy", "sheets_privacy", {"Protects": "privacy of"},
+        "method_accuracy --part privacy", "method_accuracy_privacy", {"Protects": "privacy of"},
         pivot=(lambda row: f"ε={row['epsilon']}", with_error("accuracy %", "sd")),
     ),
     "search_curves": Table(
@@ -356,7 +356,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         where=lambda row: row["budget, trainings"] == 50 and (row["method"] == "gp" or row["searches"] > 100),
     ),
     "autohas_grid": Table(
-        "sheets --part autohas", "sheets_autohas",
+        "method_accuracy --part autohas", "method_accuracy_autohas",
         {"Method": "search", "Seeds in the top 3": "in top 3", "Cost": "cost", "Regret": "regret, points"},
     ),
     "search_quality": Table(

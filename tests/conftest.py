@@ -51,7 +51,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a test marked `standin` in a child process; see `tests.support.standin`."""
     if (marker := pyfuncitem.get_closest_marker("standin")) is None:
         return None
-    from tests.support.standin.marker import run_test_in_child
+    from tests.support.standin.pytest_marker import run_test_in_child
 
     run_test_in_child(pyfuncitem, marker)
     return True
@@ -108,7 +108,7 @@ def ray_cluster() -> Iterator[str]:
 def forked_writers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork MLflow writers from a warm process, since their imports take longer than most runs."""
     from ripieno.orchestrator.tracking import writer_connection
-    from tests.support.warm import warm
+    from tests.support.fork_server import warm
 
     def started(streams: tuple[int, int, int]) -> object:
         return warm().fork(

@@ -14,8 +14,8 @@ from tempfile import gettempdir
 from typing import Any
 
 from benchmarks.backup_workers.cases import MOVING, STATIONARY, Group, setting
-from benchmarks.backup_workers.traces import World
-from benchmarks.backup_workers.virtual_training import WORKERS, Run, train
+from benchmarks.backup_workers.latency_traces import World
+from benchmarks.backup_workers.simulated_training import WORKERS, Run, train
 from benchmarks.code_hash import code_behind
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.pools.latency_models import Latency

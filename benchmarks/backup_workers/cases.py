@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 
-from benchmarks.backup_workers.fashion import Cnn
-from benchmarks.backup_workers.mlp import Perceptron
-from benchmarks.backup_workers.virtual_training import Setting
+from benchmarks.backup_workers.fashion_mnist_cnn import Cnn
+from benchmarks.backup_workers.numpy_mlp import Perceptron
+from benchmarks.backup_workers.simulated_training import Setting
 from ripieno.orchestrator.pools.latency_models import Change, Latency, Pareto, ShiftedExponential, Uniform
-from tests.unit.quorum.digits import digits
+from tests.unit.quorum.digits_regression import digits
 
 EVEN = Uniform(0.999_999, 1.000_001)  # equal times, but never exactly simultaneous
 

@@ -17,12 +17,12 @@ import torch
 
 from benchmarks.backup_workers.case_results import Cell, measured
 from benchmarks.backup_workers.cases import GROUPS, MOVING, Group
-from benchmarks.backup_workers.processes import wall_clock
-from benchmarks.backup_workers.traces import QUICK_SEEDS as QUICK_TRACE_SEEDS
-from benchmarks.backup_workers.traces import SEEDS as TRACE_SEEDS
-from benchmarks.backup_workers.traces import SETTINGS as TRACED
-from benchmarks.backup_workers.traces import SOURCE, UNEQUAL, World, worlds
-from benchmarks.backup_workers.virtual_training import WORKERS
+from benchmarks.backup_workers.latency_traces import QUICK_SEEDS as QUICK_TRACE_SEEDS
+from benchmarks.backup_workers.latency_traces import SEEDS as TRACE_SEEDS
+from benchmarks.backup_workers.latency_traces import SETTINGS as TRACED
+from benchmarks.backup_workers.latency_traces import SOURCE, UNEQUAL, World, worlds
+from benchmarks.backup_workers.real_processes import wall_clock
+from benchmarks.backup_workers.simulated_training import WORKERS
 from benchmarks.harness import Report, Target
 
 SEEDS, QUICK_SEEDS = range(10), range(1)

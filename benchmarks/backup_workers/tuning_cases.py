@@ -14,12 +14,12 @@ import numpy as np
 from sklearn.datasets import load_breast_cancer, load_wine
 from sklearn.preprocessing import StandardScaler
 
-from benchmarks.backup_workers.mlp import Perceptron
-from benchmarks.backup_workers.virtual_training import Setting, train
+from benchmarks.backup_workers.numpy_mlp import Perceptron
+from benchmarks.backup_workers.simulated_training import Setting, train
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.pools.latency_models import Change, Latency, Trace, Uniform
 from ripieno.orchestrator.quorum import make_quorum
-from tests.unit.quorum.push_and_wait import Array, Softmax
+from tests.unit.quorum.sgd_simulation import Array, Softmax
 
 SEEDS = range(1_000, 1_006)
 LIMIT_S = 600.0

@@ -18,7 +18,7 @@ import numpy as np
 
 from benchmarks.controller_load.controller_program import PORT
 from benchmarks.harness import Report, Target
-from benchmarks.testbed.hosts import Host, Hosts, find_missing_requirement
+from benchmarks.testbed.namespace_hosts import Host, Hosts, find_missing_requirement
 from tests.support.postgresql import found
 
 CLIENTS = 50

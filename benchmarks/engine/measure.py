@@ -33,7 +33,7 @@ from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponentia
 from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.running.engine import freeze_gc
-from tests.support.pinned_rounds import PinnedRounds
+from tests.support.noop_strategy import PinnedRounds
 
 WORKERS = (10, 100, 1_000, 10_000)
 REFRESH_WORKERS = (10, 64, 100, 256, 1_000, 10_000)

@@ -22,8 +22,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.federated_simulation import problem
-from benchmarks.federated_simulation.systems import FLOWER, PFL, SYSTEMS, TOGETHER, NeverDone, Took, run
+from benchmarks.federated_simulation import model_and_data
+from benchmarks.federated_simulation.launch import FLOWER, PFL, SYSTEMS, TOGETHER, NeverDone, Took, run
 from benchmarks.harness import Report, Target
 
 MODELS: Mapping[str, Mapping[str, int]] = {
@@ -77,7 +77,7 @@ def _measured(report: Report, model: str, rounds: int, cores: int, repetitions: 
             {
                 "model": model,
                 "system": system,
-                "clients": rounds * problem.A_ROUND[model],
+                "clients": rounds * model_and_data.A_ROUND[model],
                 **_spread("clients/s", [one.clients_per_s for one in all_took]),
                 **_spread("whole, s", [one.whole_s for one in all_took]),
                 "runs": len(all_took),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from multiprocessing import get_context
 
-import problem
+import model_and_data
 import torch
 from torch.nn.functional import cross_entropy
 
@@ -12,17 +12,19 @@ from torch.nn.functional import cross_entropy
 def main(process: int) -> None:
     torch.set_num_threads(1)
     torch.manual_seed(process)
-    images, labels = problem.data()
-    model = problem.model(problem.model_name())
+    images, labels = model_and_data.data()
+    model = model_and_data.model(model_and_data.model_name())
     first = [parameter.detach().clone() for parameter in model.parameters()]
-    for number in range(1, problem.rounds() + 1):
-        for client in torch.randperm(problem.CLIENTS)[process : problem.a_round() : problem.cores()].tolist():
+    for number in range(1, model_and_data.rounds() + 1):
+        for client in torch.randperm(model_and_data.CLIENTS)[
+            process : model_and_data.a_round() : model_and_data.cores()
+        ].tolist():
             with torch.no_grad():
                 for parameter, weights in zip(model.parameters(), first, strict=True):
                     parameter.copy_(weights)
-            optimizer = torch.optim.SGD(model.parameters(), lr=problem.LEARNING_RATE)
-            order = client * problem.SAMPLES + torch.randperm(problem.SAMPLES)
-            for batch in order.split(problem.BATCH):
+            optimizer = torch.optim.SGD(model.parameters(), lr=model_and_data.LEARNING_RATE)
+            order = client * model_and_data.SAMPLES + torch.randperm(model_and_data.SAMPLES)
+            for batch in order.split(model_and_data.BATCH):
                 optimizer.zero_grad()
                 cross_entropy(model(images[batch]), labels[batch]).backward()
                 optimizer.step()
@@ -31,7 +33,9 @@ def main(process: int) -> None:
 
 
 if __name__ == "__main__":
-    others = [get_context("spawn").Process(target=main, args=(process,)) for process in range(1, problem.cores())]
+    others = [
+        get_context("spawn").Process(target=main, args=(process,)) for process in range(1, model_and_data.cores())
+    ]
     for other in others:
         other.start()
     main(0)

@@ -22,9 +22,9 @@ from random import Random
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-from benchmarks.fedlaw import pfllib
+from benchmarks.fedlaw import pfllib_reproduction
 from benchmarks.harness import Report, Target
-from benchmarks.sheets.fedlaw import CLIENTS, DECAY, LR, OPTIMIZER, Perceptron
+from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LR, OPTIMIZER, Perceptron
 from ripieno.testing.rounds import Federation
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.aggregation import RULES
@@ -162,7 +162,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
         ValueError: The part is unknown.
     """
     size = QUICK if quick else WHOLE
-    parts = (pfllib.PART, *(place.part for place in PLACES), *METHODS)
+    parts = (pfllib_reproduction.PART, *(place.part for place in PLACES), *METHODS)
     if part not in ("", *parts):
         raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
     cells = [(method, place) for place in PLACES for method in METHODS if part in ("", place.part, method)]
@@ -177,8 +177,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
             found[method, where] = fmean(of_seeds or [0])
             report.rows.append({**_row(method, where, of_seeds), "seeds that diverged": size.seeds - len(of_seeds)})
         report.targets.extend(() if part in METHODS else _targets(found))
-    if part in ("", pfllib.PART):
-        rows, target = pfllib.compared(quick)
+    if part in ("", pfllib_reproduction.PART):
+        rows, target = pfllib_reproduction.compared(quick)
         report.rows.extend(rows)
         report.targets.append(target)
     return report

@@ -9,8 +9,8 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+from benchmarks.fine_tuning_memory.memory_sampler import sample_memory
 from benchmarks.fine_tuning_memory.plain_loop import BATCH, CHECKPOINT, LEARNING_RATE, MAX_LENGTH
-from benchmarks.fine_tuning_memory.sampler import sample_memory
 from benchmarks.harness import Report, Target
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 

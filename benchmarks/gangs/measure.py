@@ -15,9 +15,9 @@ from functools import partial
 from statistics import median
 from typing import Any, Literal
 
-from benchmarks.gangs import quorums
-from benchmarks.gangs.problem import BATCH, LOCAL_STEPS, PROCESSES
-from benchmarks.gangs.systems import Took, launched, ray_train, ripieno
+from benchmarks.gangs import backup_workers
+from benchmarks.gangs.launch import Took, launched, ray_train, ripieno
+from benchmarks.gangs.settings import BATCH, LOCAL_STEPS, PROCESSES
 from benchmarks.harness import Report, Target
 from examples.gpt.task import Bytes
 
@@ -37,7 +37,7 @@ def measure(*, quick: bool, part: Literal["", "ddp", "fsdp", "deepspeed", "quoru
     parameters.
     """
     if part == "quorums":
-        return quorums.measure(quick=quick)
+        return backup_workers.measure(quick=quick)
     model, repetitions = (SMALL, 1) if quick else ({}, 3)
     settings = {"quick": quick, "repetitions": repetitions, "local_steps": LOCAL_STEPS, "processes": PROCESSES}
     systems = {cell: start for cell, start in SYSTEMS.items() if part in ("", cell[0])}

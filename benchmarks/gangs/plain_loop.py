@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from benchmarks.gangs.problem import BATCH, CLIP_NORM, LEARNING_RATE, LOCAL_STEPS
+from benchmarks.gangs.settings import BATCH, CLIP_NORM, LEARNING_RATE, LOCAL_STEPS
 from examples.gpt.task import Bytes, Gpt
 from ripieno import Split
 

@@ -28,11 +28,11 @@ from typing import Any, NamedTuple
 
 import torch
 
-from benchmarks.goodput import problem
-from benchmarks.goodput.environment import REQUIREMENTS, python_of_peer
-from benchmarks.goodput.history import SMOOTHED, History, schedule
-from benchmarks.goodput.processes import NeverComputed
-from benchmarks.goodput.systems import Measured, ours, peer
+from benchmarks.goodput import model_and_data
+from benchmarks.goodput.gradient_accounting import SMOOTHED, History, schedule
+from benchmarks.goodput.launch import Measured, ours, peer
+from benchmarks.goodput.ray_train_environment import REQUIREMENTS, python_of_peer
+from benchmarks.goodput.worker_kills import NeverComputed
 from benchmarks.harness import Report, Target
 from examples.fashion_mnist.task import FashionMnist
 from ripieno.trainers import Split
@@ -75,8 +75,8 @@ def measure(*, quick: bool) -> Report:
     plan = QUICK if quick else FULL
     settings: dict[str, Any] = {
         "quick": quick,
-        "workers": problem.WORKERS,
-        "batch_size": problem.BATCH,
+        "workers": model_and_data.WORKERS,
+        "batch_size": model_and_data.BATCH,
         "target_loss": TARGET_LOSS,
     }
     settings["peer"] = " ".join(REQUIREMENTS)
@@ -133,7 +133,7 @@ def _rows(every_s: float, cells: Measurements, undisturbed_per_s: float, best_s:
             "from": min(goodputs),
             "to": max(goodputs),
             "work goodput": median(run.history.work_goodput for run in worked) if worked else 0.0,
-            "samples/s": median(run.history.useful_per_s for run in worked) * problem.BATCH if worked else 0.0,
+            "samples/s": median(run.history.useful_per_s for run in worked) * model_and_data.BATCH if worked else 0.0,
             "time to target, s": _median_reached(reached),
             "runs": len(worked) if measured else "derived",
             "kills that hit": sum(run.history.killed for run in worked) if measured else "-",
@@ -161,7 +161,7 @@ def _run_all(cells: list[Cell], plan: Plan, data: Path, done: Measurements) -> N
         kills = schedule(cell.every_s, window_s, cell.seed) if cell.every_s else ()
         with tempfile.TemporaryDirectory(prefix="goodput-", ignore_cleanup_errors=True) as name:
             folder = Path(name)
-            for file in (problem.PIXELS, problem.LABELS):
+            for file in (model_and_data.PIXELS, model_and_data.LABELS):
                 (folder / file).symlink_to(data / file)
             try:
                 if cell.system == OURS:
@@ -177,7 +177,8 @@ def _came_to(measured: Measured | NeverComputed) -> str:
     if not isinstance(measured, Measured):
         return str(measured)
     history = measured.history
-    return f"{history.useful_per_s * problem.BATCH:,.0f} samples/s, {history.killed} killed, loss {_last_loss(history)}"
+    samples_per_s = history.useful_per_s * model_and_data.BATCH
+    return f"{samples_per_s:,.0f} samples/s, {history.killed} killed, loss {_last_loss(history)}"
 
 
 def _last_loss(history: History) -> str:
@@ -190,8 +191,8 @@ def _data() -> Iterator[Path]:
     folder = Path(tempfile.mkdtemp(prefix="goodput-data-"))
     try:
         images = fashion_mnist(Split.TRAIN, FashionMnist.folder)
-        torch.save(images.pixels.clone(), folder / problem.PIXELS)
-        torch.save(images.labels, folder / problem.LABELS)
+        torch.save(images.pixels.clone(), folder / model_and_data.PIXELS)
+        torch.save(images.labels, folder / model_and_data.LABELS)
         yield folder
     finally:
         shutil.rmtree(folder)

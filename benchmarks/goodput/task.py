@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from benchmarks.goodput import problem
+from benchmarks.goodput import model_and_data
 from ripieno.trainers import Split, Task, Weighted
 from ripieno.trainers.data import Images
 
@@ -22,10 +22,10 @@ class Problem(Task):
     """A task without evaluation. Both systems are judged by their training loss."""
 
     def model(self) -> nn.Module:
-        return problem.model()
+        return model_and_data.model()
 
     def data(self, split: Split) -> Dataset[Any]:
-        pixels, labels = problem.load(Path(os.environ[FOLDER]))
+        pixels, labels = model_and_data.load(Path(os.environ[FOLDER]))
         return Images(pixels, labels, 72.88, 90.0)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
@@ -36,4 +36,4 @@ class Problem(Task):
 
 @cache
 def _announce_once() -> None:
-    problem.announce(Path(os.environ[FOLDER]))
+    model_and_data.announce(Path(os.environ[FOLDER]))

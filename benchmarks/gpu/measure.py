@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from benchmarks.gpu.ddp import Job, read_clock_s, time_ddp_step
+from benchmarks.gpu.ddp_baseline import Job, read_clock_s, time_ddp_step
 from benchmarks.harness import Report, Target
 from ripieno import Split, run
 from ripieno.cluster.launchers import check_fits

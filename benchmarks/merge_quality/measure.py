@@ -13,8 +13,8 @@ from statistics import fmean, stdev
 from typing import Any
 
 from benchmarks.harness import Report, Target
-from benchmarks.merge_quality.fine_tunes import World, apart, convolutional, world
-from benchmarks.sheets.merging import FINE_TUNES, TASKS, Data, Network, Weights, accuracy, model
+from benchmarks.merge_quality.fine_tuned_models import World, apart, convolutional, world
+from benchmarks.method_accuracy.merging import FINE_TUNES, TASKS, Data, Network, Weights, accuracy, model
 from ripieno.trainers import make_deterministic
 
 SEEDS, QUICK_SEEDS = 3, 1

@@ -10,9 +10,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.harness import Report, Target
-from benchmarks.merge_speed import checkpoints, systems
-from benchmarks.merge_speed.exact import EXACT, further
-from benchmarks.merge_speed.systems import CASES, Case, Took
+from benchmarks.merge_speed import launch, random_checkpoints
+from benchmarks.merge_speed.launch import CASES, Case, Took
+from benchmarks.merge_speed.reference_merges import EXACT, further
 from ripieno.trainers.merging import open_source
 
 GB = 1e9
@@ -39,11 +39,11 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
     if part not in SIZES:
         raise ValueError(f"{part!r} is not a part of merge_speed; allowed: {', '.join(SIZES)}")
     size, repetitions = (QUICK_BYTES, 1) if quick else SIZES[part]
-    settings = {"quick": quick, "GB of a model": size / GB, "repetitions": repetitions, "peer": systems.REQUIREMENTS}
+    settings = {"quick": quick, "GB of a model": size / GB, "repetitions": repetitions, "peer": launch.REQUIREMENTS}
     report = Report("merge_speed", settings)
     with TemporaryDirectory(prefix="merge-speed-") as name:
         folder = Path(name)
-        checkpoints.write(folder, size)
+        random_checkpoints.write(folder, size)
         os.sync()  # otherwise pending writes would slow down the first case
         for case in CASES:
             row = _row(case, folder, repetitions)
@@ -54,7 +54,7 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
             ]
         if size > SMALL_BYTES:
             report.targets.extend(_beside_small(folder, size, repetitions, report.rows))
-        copied = _fastest(systems.copied(folder, _emptied(folder / "copy")) for _ in range(repetitions))
+        copied = _fastest(launch.copied(folder, _emptied(folder / "copy")) for _ in range(repetitions))
     ours, cp = 3 * size / GB / report.rows[0]["ours, s"], 2 * size / GB / copied.wall_s
     report.rows.append({"uniform reads and writes, GB/s": ours, "cp does": cp})
     report.targets.append(Target("uniform: reads and writes, of what cp does", ours / cp, 0.5, "higher"))
@@ -65,10 +65,10 @@ def _beside_small(folder: Path, size: float, repetitions: int, rows: Sequence[Ma
     """Compare the time per GB of a large model with that of a small one."""
     small = folder / "small"
     small.mkdir()
-    checkpoints.write(small, SMALL_BYTES)
+    random_checkpoints.write(small, SMALL_BYTES)
     os.sync()
     for case, row in zip(CASES, rows, strict=True):
-        took = _fastest(systems.ours(case, small, _emptied(folder / "merged")) for _ in range(repetitions))
+        took = _fastest(launch.ours(case, small, _emptied(folder / "merged")) for _ in range(repetitions))
         ratio = row["ours, s"] / size * SMALL_BYTES / took.wall_s
         yield Target(f"{case.method}: a GB of a large model beside one of a small one", ratio, 1.1, "lower")
 
@@ -77,7 +77,7 @@ def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
     took: list[list[Took]] = [[], []]
     off: list[list[float]] = [[], []]
     for _ in range(repetitions):
-        for number, merge in enumerate((systems.ours, systems.peer)):
+        for number, merge in enumerate((launch.ours, launch.peer)):
             took[number].append(merge(case, folder, folder / "merged"))
             off[number] = [_off(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
             shutil.rmtree(folder / "merged")  # otherwise its dirty pages would slow down the next case
@@ -106,7 +106,10 @@ def _off(case: Case, folder: Path, merged: Path, steps: float) -> float:
     """Measure the share of inexact elements (see `further`); NaN for a randomized method."""
     if case.method not in EXACT:
         return float("nan")
-    sources = [open_source(name, folder / name) for name in (checkpoints.BASE, checkpoints.ONE, checkpoints.OTHER)]
+    sources = [
+        open_source(name, folder / name)
+        for name in (random_checkpoints.BASE, random_checkpoints.ONE, random_checkpoints.OTHER)
+    ]
     result, off, count = open_source("merged", merged), 0, 0
     for name in LOOKED_AT:
         exact = EXACT[case.method](*(source.tensor(name).double() for source in sources))

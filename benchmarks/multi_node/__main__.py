@@ -9,8 +9,8 @@ import psutil
 import typer
 
 from benchmarks.multi_node import step_metrics
-from benchmarks.multi_node.systems import DDP, TORCHFT, Cluster, Job
-from benchmarks.multi_node.training import TrainingStalled, read_peak_memory, slow_down
+from benchmarks.multi_node.launch import DDP, TORCHFT, Cluster, Job
+from benchmarks.multi_node.training_monitor import TrainingStalled, read_peak_memory, slow_down
 from benchmarks.testbed import Hosts, find_missing_requirement
 
 

@@ -33,10 +33,8 @@ from typing import Any, NamedTuple
 import psutil
 
 from benchmarks.harness import Report, Target
-from benchmarks.multi_node import peer_program, simulation
-from benchmarks.multi_node.systems import ALONE, DDP, TORCHFT, Cluster, Job
-from benchmarks.multi_node.training import TrainingStalled, read_peak_memory
-from benchmarks.multi_node.trial import (
+from benchmarks.multi_node import baselines, simulator_accuracy
+from benchmarks.multi_node.fault_scenario import (
     ENGINE,
     ERROR,
     FREEZE,
@@ -51,6 +49,9 @@ from benchmarks.multi_node.trial import (
     Lengths,
     run_trial,
 )
+from benchmarks.multi_node.launch import ALONE, DDP, TORCHFT, Cluster, Job
+from benchmarks.multi_node.simulator_accuracy import Case
+from benchmarks.multi_node.training_monitor import TrainingStalled, read_peak_memory
 from benchmarks.testbed import Hosts, find_missing_requirement
 
 BITS_PER_S = 1e9
@@ -88,8 +89,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
     job, repetitions, lengths = Job(), 1 if quick else 3, Lengths(2, 5, 4) if quick else Lengths(2, 10, 6)
     settings = {"quick": quick, "parts": parts, "repetitions": repetitions, "steps": lengths._asdict()}
     settings |= {"hosts": job.hosts, "parameters": job.parameters, "compute_s": job.compute_s, "slowdown": SLOWDOWN}
-    settings |= {"bits_per_s": BITS_PER_S, "torchft_timeout_s": peer_program.TORCHFT_TIMEOUT_S}
-    settings |= {"torchft_heartbeat_timeout_s": peer_program.TORCHFT_HEARTBEAT_TIMEOUT_S}
+    settings |= {"bits_per_s": BITS_PER_S, "torchft_timeout_s": baselines.TORCHFT_TIMEOUT_S}
+    settings |= {"torchft_heartbeat_timeout_s": baselines.TORCHFT_HEARTBEAT_TIMEOUT_S}
     report = Report("multi_node", settings)
     with Hosts(1 + max(hosts for hosts, _ in LAYOUTS), BITS_PER_S) as hosts:
         cluster = Cluster(hosts)
@@ -103,13 +104,13 @@ def measure(*, quick: bool, part: str = "") -> Report:
     if "simulate" in parts:
         measured = {name: {column: _number(row, column) for column in row} for name, row in rows.items()}
         cases = [
-            simulation.Case("collective, equal workers", "collective", "full", 1.0, measured[OURS_FULL][SAMPLES]),
-            simulation.Case("collective, straggler", "collective", "dynamic", SLOWDOWN, measured[OURS][SLOW_SAMPLES]),
+            Case("collective, equal workers", "collective", "full", 1.0, measured[OURS_FULL][SAMPLES]),
+            Case("collective, straggler", "collective", "dynamic", SLOWDOWN, measured[OURS][SLOW_SAMPLES]),
         ]
         if CENTRAL in measured:
-            cases.append(simulation.Case("central, equal workers", "central", "full", 1.0, measured[CENTRAL][SAMPLES]))
-        simulation.check_agreement(report, job, BITS_PER_S, measured[ALONE][STEP], cases)
-        report.rows += simulation.project()
+            cases.append(Case("central, equal workers", "central", "full", 1.0, measured[CENTRAL][SAMPLES]))
+        simulator_accuracy.check_agreement(report, job, BITS_PER_S, measured[ALONE][STEP], cases)
+        report.rows += simulator_accuracy.project()
     return report
 
 

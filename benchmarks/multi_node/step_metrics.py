@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from statistics import median
 
-from benchmarks.multi_node.model import BATCH_SIZE
-from benchmarks.multi_node.training import Step, Training
+from benchmarks.multi_node.model_and_data import BATCH_SIZE
+from benchmarks.multi_node.training_monitor import Step, Training
 from benchmarks.testbed import Host
 
 RECOVERY_LIMIT_S = 15.0

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.harness import Report
-from benchmarks.overlap.links import HOST, BehindLinks
+from benchmarks.overlap.slow_links import HOST, BehindLinks
 from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.pools.latency_models import Latency
 from ripieno.orchestrator.pools.simulated_pool import Faults
@@ -88,7 +88,7 @@ def _accuracies(epochs: int, seeds: int) -> Iterator[dict[str, Any]]:
 
 
 def _accuracy(train: dict[str, Any], seed: int) -> float:
-    spec = _spec("bell.task:Perceptron", train, seed=seed)
+    spec = _spec("local_sgd.task:Perceptron", train, seed=seed)
     played = run_virtually(spec, TaskLearner(LocalTask(spec), WORKERS), latency=Latency(), faults=Faults())
     assert played.finished, played.failed
     return 100 * played.metrics["test_accuracy"]

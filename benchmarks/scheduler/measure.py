@@ -15,8 +15,8 @@ import numpy as np
 from msgspec import structs
 
 from benchmarks.harness import Report, Target
-from benchmarks.scheduler import idle, philly
-from benchmarks.scheduler.cluster import FOLDERS, WORKLOADS, World
+from benchmarks.scheduler import idle_gpus, philly_trace
+from benchmarks.scheduler.simulated_cluster import FOLDERS, WORKLOADS, World
 from ripieno.orchestrator.scheduling import Backfill, Fifo, Goodput, Job, Las, Policy, State
 
 DRAWN = 10
@@ -60,9 +60,9 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         if part in ("", "drawn"):
             _drawn(report, traces, quick)
         if part in ("", "philly") or part.startswith("philly "):
-            philly.measure(report, traces, quick, part.partition(" ")[2])
+            philly_trace.measure(report, traces, quick, part.partition(" ")[2])
     if part in ("", "idle"):
-        idle.measure(report, quick=quick)
+        idle_gpus.measure(report, quick=quick)
     if part in ("", "speed"):
         _speed(report, quick)
     return report

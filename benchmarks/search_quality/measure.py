@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from scipy import stats
 
-from benchmarks.environments import FOLDER
+from benchmarks.baseline_environments import FOLDER
 from benchmarks.harness import Report, Target
 from benchmarks.search_quality.nas_bench_macro import QUERIES, search_randomly, search_with_policy
 from benchmarks.search_quality.search import ASHAS, SHORT_RUNS, SUPERNET, Row, search, train

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from benchmarks.backup_workers.fashion import FOLDER
+from benchmarks.backup_workers.fashion_mnist_cnn import FOLDER
 from ripieno.trainers import Split, Task
 from ripieno.trainers.data import fashion_mnist, mnist1d
 

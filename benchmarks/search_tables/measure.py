@@ -16,10 +16,10 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, TypeAlias
 
-from benchmarks.environments import programs_of
+from benchmarks.baseline_environments import programs_of
 from benchmarks.harness import Report, Target
+from benchmarks.search_tables.baseline_program import METHODS
 from benchmarks.search_tables.methods import POLICY
-from benchmarks.search_tables.program import METHODS
 from ripieno.orchestrator.journal.code_version import hash_sources
 
 REQUIREMENTS = (
@@ -93,7 +93,7 @@ def _played(folder: Path, asked: Sequence[str], quick: bool) -> Sequence[dict[st
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{ROOT}"}
     file = python.parents[1] / f"found-{hash_sources(MEASURED)}.jsonl"
     often = ("1", str(EVERY)) if quick else (str(SEEDS), "1")
-    command = [str(python), "-m", "benchmarks.search_tables.program", str(folder), *often, str(file), *asked]
+    command = [str(python), "-m", "benchmarks.search_tables.baseline_program", str(folder), *often, str(file), *asked]
     with suppress(KeyboardInterrupt):
         subprocess.run(command, env=environment, check=True)
     return list(map(json.loads, file.read_text().splitlines()))

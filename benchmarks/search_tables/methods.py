@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from benchmarks.search_tables.peers import OfOptuna, OfSyneTune
-from benchmarks.search_tables.problem import Piece, Question
-from benchmarks.search_tables.surrogate import EPOCHS
+from benchmarks.search_tables.lcbench_surrogate import EPOCHS
+from benchmarks.search_tables.optuna_and_syne_tune import OfOptuna, OfSyneTune
+from benchmarks.search_tables.search_problem import Piece, Question
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.samplers import SAMPLERS
 from ripieno.orchestrator.searching.searcher import Scope, Searcher

@@ -18,14 +18,14 @@ from tempfile import TemporaryDirectory
 from typing import Any, TypeAlias
 
 from benchmarks.harness import REFERENCE_LOOPS_PER_S, Report, Target, loops_per_s
-from benchmarks.search_throughput.function import measure_function
-from benchmarks.search_throughput.ours import ours
+from benchmarks.search_throughput.function_objective import measure_function
+from benchmarks.search_throughput.ripieno_search import ours
 
 WORKERS = 4
 SLOTS = 8
 SIZES = (100, 1_000, 10_000)
 WITHIN_S = 900.0
-PEER = Path(__file__).with_name("peer_program.py")
+PEER = Path(__file__).with_name("baseline_program.py")
 
 Row: TypeAlias = dict[str, Any]
 Measure: TypeAlias = Callable[[int], Row]
@@ -77,7 +77,7 @@ SYSTEMS: Mapping[tuple[str, str, int], tuple[Measure, int]] = {
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Measure the systems whose name or method contains `part`, or with "function" those of `function.py`."""
+    """Measure the systems whose name or method contains `part`, or with "function" those of `function_objective.py`."""
     if part == "function":
         return measure_function(quick=quick)
     sizes = SIZES[:2] if quick else SIZES

@@ -23,11 +23,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks.goodput.environment import REQUIREMENTS, python_of_peer
+from benchmarks.goodput.ray_train_environment import REQUIREMENTS, python_of_peer
 from benchmarks.harness import Report, Target
-from benchmarks.start_up import problem
-from benchmarks.start_up.cluster import warm_cluster
-from benchmarks.start_up.systems import NeverDone, Took, ours, peer, submitted
+from benchmarks.start_up import model_and_data
+from benchmarks.start_up.launch import NeverDone, Took, ours, peer, submitted
+from benchmarks.start_up.running_cluster import warm_cluster
 
 REPETITIONS, QUICK = 5, 3
 
@@ -44,8 +44,8 @@ SUBMITTED, PEER_THERE = System("ripieno submit, warm cluster", False), System("R
 def measure(*, quick: bool, part: str = "") -> Report:
     """Run "alone", "cluster", or both ("")."""
     repetitions = QUICK if quick else REPETITIONS
-    settings: dict[str, Any] = {"quick": quick, "repetitions": repetitions, "workers": problem.WORKERS}
-    report = Report("start_up", {**settings, "rounds": problem.ROUNDS, "peer": " ".join(REQUIREMENTS)})
+    settings: dict[str, Any] = {"quick": quick, "repetitions": repetitions, "workers": model_and_data.WORKERS}
+    report = Report("start_up", {**settings, "rounds": model_and_data.ROUNDS, "peer": " ".join(REQUIREMENTS)})
     if part != "cluster":
         python_of_peer()
         alone: dict[System, Callable[[Path], Took]] = {

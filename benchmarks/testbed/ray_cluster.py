@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from benchmarks.testbed.hosts import Host, HostError, Hosts
+from benchmarks.testbed.namespace_hosts import Host, HostError, Hosts
 
 ROOT = Path(__file__).parents[2]
 PORT, DASHBOARD_PORT = 6379, 8265
@@ -80,7 +80,7 @@ class RayCluster:
         Raises:
             HostError: The node did not start.
         """
-        ray = ["ray"] if self._jobs else [sys.executable, "-m", "benchmarks.testbed.bare_ray"]
+        ray = ["ray"] if self._jobs else [sys.executable, "-m", "benchmarks.testbed.minimal_ray_cli"]
         options = [f"--node-ip-address={host.address}", f"--num-cpus={cpus}"]
         options += [f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats"]
         if host.number == 0:

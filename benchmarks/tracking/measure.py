@@ -35,7 +35,7 @@ from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.workers.launch import open_remote_pool
 from ripieno.trainers import Weighted
 from tests.support.mlflow_server import MlflowServer
-from tests.support.tracking import until
+from tests.support.tracked_runs import until
 
 WINDOW_S = 3.0
 PATIENCE_S = 120.0

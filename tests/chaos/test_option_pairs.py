@@ -20,8 +20,8 @@ from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
-from tests.support.drawn_specs import FEDERATE, MERGE, SEARCH, SGD, TRAIN
-from tests.support.runs import virtual
+from tests.support.digits_runs import virtual
+from tests.support.random_specs import FEDERATE, MERGE, SEARCH, SGD, TRAIN
 
 BASES: Mapping[str, Mapping[str, Any]] = {
     "train": {"workers": 4, "batch_size": 70, "optimizer": SGD},
@@ -58,7 +58,7 @@ VALUES: Mapping[str, Mapping[str, Any]] = {
     },
     "merge": {"method": "uniform"},
 }
-"""Values that must show in these short runs, where the first value in `drawn_specs` need not."""
+"""Values that must show in these short runs, where the first value in `random_specs` need not."""
 
 ONLY_ON_FAULTS = {"min_workers", "audit_every", "max_failed_trials", "allow_unrelated"}
 """Options for events that a healthy run does not have."""

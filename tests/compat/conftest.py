@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import structlog
 
-from tests.compat.stored import RELEASES, Unpack
-from tests.support.runs import virtual
+from tests.compat.stored_releases import RELEASES, Unpack
+from tests.support.digits_runs import virtual
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ import pytest
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.controller.usage import sum_usage_h
-from tests.compat.record import make_environment
-from tests.compat.stored import SECOND
+from tests.compat.record_release import make_environment
+from tests.compat.stored_releases import SECOND
 from tests.support.ports import free_port
 from tests.support.postgresql import Server, found
 from tests.support.remote_worker import until

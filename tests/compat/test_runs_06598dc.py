@@ -15,8 +15,8 @@ from ripieno.orchestrator.html_report.chart_data import read_history
 from ripieno.orchestrator.replay.chain_stages import list_stage_folders
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.spec.top_level import BEHAVIOR
-from tests.compat.stored import FIRST, Unpack, list_interrupted, read_json
-from tests.compat.surface import invoke
+from tests.compat.public_surface import invoke
+from tests.compat.stored_releases import FIRST, Unpack, list_interrupted, read_json
 
 
 def read_last_state(folder: Path) -> Any:

@@ -23,9 +23,9 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_records import describe_this_machine
 from ripieno.orchestrator.spec.top_level import BEHAVIOR
 from ripieno.trainers import make_deterministic
-from tests.compat.stored import RELEASES, SECOND, Unpack, describe_cpu, list_interrupted, list_runs, read_json
-from tests.compat.surface import invoke
-from tests.support.warm import warm
+from tests.compat.public_surface import invoke
+from tests.compat.stored_releases import RELEASES, SECOND, Unpack, describe_cpu, list_interrupted, list_runs, read_json
+from tests.support.fork_server import warm
 
 
 def is_same_machine(folder: Path) -> bool:

@@ -10,9 +10,9 @@ import pytest
 
 from ripieno.cluster.launchers import Launcher, LocalProcesses
 from ripieno.orchestrator.core.records import Cause, Left
-from tests.support.remote import Workplace
+from tests.support.fork_server import warm
+from tests.support.remote_pool import Workplace
 from tests.support.remote_worker import until
-from tests.support.warm import warm
 
 NAMES = ["worker-0", "worker-1", "worker-2"]
 

@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.core.records import Decision, Evidence, Json
 from ripieno.testing.test_quorums import *  # noqa: F403
-from tests.unit.quorum.push_and_wait import Cluster, NoisyQuadratic, shifted_exponential
+from tests.unit.quorum.sgd_simulation import Cluster, NoisyQuadratic, shifted_exponential
 
 
 @pytest.mark.parametrize("through_json", [False, True], ids=["in memory", "through snapshots"])

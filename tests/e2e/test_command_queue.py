@@ -15,12 +15,12 @@ from mlflow import MlflowClient
 from benchmarks.testbed import Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ROOT, RayCluster
 from ripieno.orchestrator.controller.queue import Queue
-from tests.support.command import Command, command
+from tests.support.forked_command import Command, command
 from tests.support.remote_worker import until
 
 SCRIPTS = Path(__file__).parents[1] / "support" / "user_scripts"
 PATIENCE_S = 400
-CONTROLLER = "tests.support.prompt_controller"
+CONTROLLER = "tests.support.preempting_controller"
 
 
 def preempt_and_finish(ripieno, folder, script, nodes, cpus):

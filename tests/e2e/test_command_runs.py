@@ -11,7 +11,7 @@ import torch
 
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.command import command
+from tests.support.forked_command import command
 from tests.support.remote_worker import until
 
 STUBBORN = """

@@ -27,12 +27,12 @@ from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from tests.support.command import Command, command
-from tests.support.held_task import HELD, held_in
+from tests.support.blocking_task import HELD, held_in
+from tests.support.fork_server import warm
+from tests.support.forked_command import Command, command
 from tests.support.postgresql import Server, found
 from tests.support.ray_cluster import ray_cluster_of
 from tests.support.remote_worker import until
-from tests.support.warm import warm
 
 PATIENCE_S = 240.0
 CPUS = 4

@@ -20,8 +20,8 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
 from tests.e2e.test_controller import OF_ANN, OF_BEN, SPEC
-from tests.support.held_task import held_in
-from tests.support.platform import CPUS, PATIENCE_S, eventually, platform
+from tests.support.blocking_task import held_in
+from tests.support.controller_deployment import CPUS, PATIENCE_S, eventually, platform
 from tests.support.postgresql import found
 
 SHARES = {"ann": 1, "ben": 2, "eve": 3}

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.controller_load.measure import measure_load
-from benchmarks.testbed.hosts import find_missing_requirement
+from benchmarks.testbed.namespace_hosts import find_missing_requirement
 from tests.support.postgresql import found
 
 

@@ -9,7 +9,7 @@ import pytest
 from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Snapshot
-from tests.support.command import Command, command
+from tests.support.forked_command import Command, command
 from tests.support.remote_worker import until
 
 SPEC = {
@@ -27,7 +27,7 @@ SPEC = {
 def test_engines_take_a_snapshot_and_the_next_controller_resumes_their_runs(tmp_path):
     def start_controller():
         words = json.dumps(["controller", "--local", "--stop-engines"])
-        return Command("tests.support.prompt_controller:serve", words, said=tmp_path / "log", folder=tmp_path)
+        return Command("tests.support.preempting_controller:serve", words, said=tmp_path / "log", folder=tmp_path)
 
     (tmp_path / "job.json").write_text(json.dumps(SPEC))
     with start_controller() as controller:

@@ -36,7 +36,7 @@ NODES = "NodeName=host-[0-1] CPUs=2\nPartitionName=all Nodes=ALL Default=YES Sta
 LATE_RAY = f"""#!/bin/sh
 [ "$SLURM_PROCID" = 0 ] || sleep 45
 export TESTBED_ADDRESS=$(hostname --ip-address)
-cd {ROOT} && exec python -m benchmarks.testbed.bare_ray "$@"
+cd {ROOT} && exec python -m benchmarks.testbed.minimal_ray_cli "$@"
 """
 SPEC = "{task: 'tests.support.digits_task:Digits', train: {workers: 3, epochs: 1}, tracking: {enabled: false}}"
 

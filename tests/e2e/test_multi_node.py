@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks.multi_node.engine_program import RUN
-from benchmarks.multi_node.systems import Cluster, Job
-from benchmarks.multi_node.training import Training, slow_down
+from benchmarks.multi_node.launch import Cluster, Job
+from benchmarks.multi_node.training_monitor import Training, slow_down
 from benchmarks.testbed import Host, Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ROOT
-from tests.support.hashing_task import HASHES
+from tests.support.weight_hashing_task import HASHES
 
 pytestmark = [
     pytest.mark.soak,
@@ -22,7 +22,11 @@ pytestmark = [
 ]
 
 JOB = Job(hosts=3, parameters=20_000, compute_s=0.5, gradients=1200)
-OVERRIDES = ["task=tests.support.hashing_task:Hashing", "train.workers={min: 2, max: 4}", "train.exchange=collective"]
+OVERRIDES = [
+    "task=tests.support.weight_hashing_task:Hashing",
+    "train.workers={min: 2, max: 4}",
+    "train.exchange=collective",
+]
 
 
 def locate_hashes(host: Host) -> Path:

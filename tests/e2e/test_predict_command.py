@@ -7,10 +7,10 @@ import torch
 import ripieno
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
-from tests.e2e.test_kill import PATIENCE_S, until
-from tests.support.command import command
+from tests.e2e.test_kill_and_resume import PATIENCE_S, until
+from tests.support.digits_runs import inline
+from tests.support.forked_command import command
 from tests.support.predict_tasks import write_table
-from tests.support.runs import inline
 
 
 @pytest.mark.timeout(600)

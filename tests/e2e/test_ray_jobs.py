@@ -18,15 +18,15 @@ from ripieno.orchestrator.controller.ray_jobs import RayJobEngines
 from ripieno.orchestrator.running.lifecycle import resume
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.contract.test_engines import EnginesContract
-from tests.e2e.test_kill import RUN, gone, require_ended_as_its_replay, results, ripieno, until
-from tests.support.command import command
-from tests.support.paced_task import HOLD, PACE
+from tests.contract.test_engine_launchers import EnginesContract
+from tests.e2e.test_kill_and_resume import RUN, gone, require_ended_as_its_replay, results, ripieno, until
+from tests.support.digits_runs import inline
+from tests.support.fork_server import warm
+from tests.support.forked_command import command
 from tests.support.ray_environment import ray_environment
 from tests.support.ray_head import ROOT, Head, logs, ray_head, status, stop, submit
-from tests.support.runs import inline
-from tests.support.tracking import sqlite_uri
-from tests.support.warm import warm
+from tests.support.throttled_task import HOLD, PACE
+from tests.support.tracked_runs import sqlite_uri
 
 EXAMPLE = "examples/fashion_mnist/train.yaml"
 OVER = ("SUCCEEDED", "FAILED", "STOPPED")
@@ -47,7 +47,7 @@ class Training:
         self.spec = folder / "train.yaml"
         self.spec.write_text(
             f"""
-            task: tests.support.paced_task:Paced
+            task: tests.support.throttled_task:Paced
             train:
               {{workers: 2, batch_size: 20, quorum: dynamic, epochs: 4, optimizer: {{name: sgd, lr: 0.1}}}}
             resources: {{per_worker: {{cpu: 0.5}}}}

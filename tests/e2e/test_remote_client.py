@@ -18,9 +18,9 @@ from mlflow import MlflowClient
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.client.client import Client
-from tests.support.command import Command
-from tests.support.projects import build_wheel, commit_all, write_files
+from tests.support.forked_command import Command
 from tests.support.remote_worker import until
+from tests.support.user_projects import build_wheel, commit_all, write_files
 
 SECRET, PASSWORD = "hf_5ecret/value", "database-pa55word"
 PATIENCE_S = 300.0
@@ -124,7 +124,7 @@ def laptop(tmp_path):
         "RIPIENO_DATABASE": f"sqlite:///{cluster}/queue-{PASSWORD}.db",
         "XDG_STATE_HOME": str(cluster),
     }
-    entry = "tests.support.warm_controller:main"
+    entry = "tests.support.forked_controller:main"
     with Command(entry, '["--local"]', said=cluster / "out.log", folder=cluster, environment=environment) as controller:
         until((cluster / "runs" / "controller" / "access.json").exists, PATIENCE_S)
         for user, role in (("ann", "submit"), ("ben", "submit"), ("eve", "view")):

@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from tests.support.command import command
+from tests.support.forked_command import command
 
 LAYERS, WIDTH = 48, 1024
 MODEL_BYTES = 4 * LAYERS * WIDTH * WIDTH

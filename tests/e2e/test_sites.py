@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.e2e.test_kill import PATIENCE_S, RUN, family, gone, require_ended_as_its_replay, until
-from tests.support.command import Command
-from tests.support.held_sites import HeldSites
-from tests.support.proxy import Proxy
+from tests.e2e.test_kill_and_resume import PATIENCE_S, RUN, family, gone, require_ended_as_its_replay, until
+from tests.support.blocking_sites import HeldSites
+from tests.support.faulty_tcp_proxy import Proxy
+from tests.support.forked_command import Command
 
 SITES = ("north", "south", "west")
 ROUNDS = 4

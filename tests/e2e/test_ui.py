@@ -18,7 +18,7 @@ from ripieno.orchestrator.controller.admission import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.queue import Entry, Queue
-from tests.support.command import Command, command
+from tests.support.forked_command import Command, command
 from tests.support.remote_worker import until
 
 playwright = pytest.importorskip("playwright.sync_api", reason="pip install playwright")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 
-from tests.fuzz.validation import fault
+from tests.fuzz.spec_validation import fault
 
 TOLD_EVERY = 1000
 

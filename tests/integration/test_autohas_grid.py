@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.sheets.autohas import autohas
-from benchmarks.sheets.digit_grid import grid_cost, truth
+from benchmarks.method_accuracy.autohas import autohas
+from benchmarks.method_accuracy.hyperparameter_grid import grid_cost, truth
 
 
 @pytest.mark.soak
 def test_the_pick_is_one_of_the_three_best_at_a_fifth_of_the_cost() -> None:
-    """Of one seed; `python -m benchmarks sheets --part autohas` has the others."""
+    """Of one seed; `python -m benchmarks method_accuracy --part autohas` has the others."""
     accuracies = truth()
     search = autohas("fresh", seed=100)  # not the benchmark's
     assert search.picked in sorted(accuracies, key=lambda cell: -accuracies[cell])[:3]

@@ -13,7 +13,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import RECONCILE_S
 from ripieno.orchestrator.controller.queue import Entry, Queue
 from ripieno.orchestrator.scheduling import POLICIES
-from tests.support.growing_cluster import growing_cluster
+from tests.support.autoscaling_cluster import growing_cluster
 from tests.support.remote_worker import until
 from tests.support.virtual_engines import Virtual
 

@@ -20,8 +20,8 @@ from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.errors import KindUnknown
 from ripieno.trainers.weights.personalized_parameters import split_holdout
+from tests.support.digits_runs import StopAfter, in_turn, virtual
 from tests.support.digits_task import Digits
-from tests.support.runs import StopAfter, in_turn, virtual
 
 FEDERATE = {"workers": 3, "clients": 4, "rounds": 4, "aggregation": "fedavg"}
 EVERY = {"evaluate_clients": {"every": {"rounds": 2}}}

@@ -16,8 +16,8 @@ from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.workers.launch import open_remote_pool
 from tests.integration.test_collective_processes import StopAfterRounds, Watcher, require_replay
 from tests.integration.test_gangs import forked, spec_of
-from tests.support.runs import inline
-from tests.support.warm import warm
+from tests.support.digits_runs import inline
+from tests.support.fork_server import warm
 
 GROUPS = {"name": "adamw", "lr": 0.01, "groups": [{"match": "*bias*", "lr": 0.003}]}
 

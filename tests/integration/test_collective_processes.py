@@ -24,9 +24,9 @@ from ripieno.orchestrator.workers.worker import WorkerSettings
 from ripieno.trainers import Context, Split
 from ripieno.trainers.operations.all_reduce_replica import Replica
 from ripieno.trainers.weights.flat_layout import PARAMETERS
+from tests.support.digits_runs import StopAfter, digits_spec
 from tests.support.digits_task import Digits
-from tests.support.runs import StopAfter, digits_spec
-from tests.support.warm import warm
+from tests.support.fork_server import warm
 
 WIDE = {"width": 800}  # enough parameters for several buckets, so that the exchange overlaps with backward
 

@@ -9,8 +9,8 @@ from ripieno import Split
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.trainers.training.epoch_batches import make_permutation
+from tests.support.digits_runs import inline
 from tests.support.digits_task import Digits
-from tests.support.runs import inline
 
 
 class Waves(nn.Module):

@@ -20,8 +20,8 @@ from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Split
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.weights.model_file import load_model
+from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
 from tests.support.digits_task import Digits
-from tests.support.runs import StopAfter, digits_spec, inline, virtual
 
 METHOD = [{"round": {"step": [0.1, 0.3, 5.0]}, "entropy": None}, "half"]
 BROKEN = f"{__name__}:broken"

@@ -12,7 +12,7 @@ from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from tests.support import standin
-from tests.support.runs import StopAfter, inline, virtual
+from tests.support.digits_runs import StopAfter, inline, virtual
 
 TRAIN = {"workers": 4, "batch_size": 5, "epochs": 2, "quorum": "full"}
 SECTIONS = {

@@ -22,7 +22,7 @@ from ripieno.trainers.operations.gradient import GradientParams
 from ripieno.trainers.operations.streamed_gradient import stream_gradient
 from ripieno.trainers.tensors.device_transfer import copy_to_host, pin_for
 from tests.support import standin
-from tests.support.metered_task import FAULTS, USAGE, Clamping, Layers, read_steps
+from tests.support.device_usage_task import FAULTS, USAGE, Clamping, Layers, read_steps
 
 pytestmark = pytest.mark.standin
 
@@ -151,7 +151,7 @@ def test_work_of_several_steps_moves_the_model_once_and_then_only_batches(kind, 
     assert used[2].to_host_bytes <= up * size + SCALARS
 
 
-def train(folder, gpu, task="tests.support.metered_task:Layers", **options):
+def train(folder, gpu, task="tests.support.device_usage_task:Layers", **options):
     spec = {
         "task": task,
         "train": {"epochs": 0.5, "batch_size": BATCH, "optimizer": ADAMW, "evaluate_every": {"epochs": 9}, **options},
@@ -206,7 +206,7 @@ def test_a_step_of_the_collective_exchange_moves_only_the_batch(tmp_path, option
 def test_faults_that_are_read_with_the_all_reduce_never_reach_the_weights(tmp_path):
     os.environ[FAULTS] = str(tmp_path)
     options = {"workers": 3, "gradients_per_round": 3, "model": WIDE, "epochs": 0.7}
-    faulty = train(tmp_path / "runs", 1, "tests.support.metered_task:Faulty", **options)
+    faulty = train(tmp_path / "runs", 1, "tests.support.device_usage_task:Faulty", **options)
     assert "differ" in dict(faulty.rows)["warning"]
     assert faulty.weights_sha256 == train(tmp_path / "runs", 0, **options, exchange="collective").weights_sha256
 

@@ -14,7 +14,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.integration.test_gangs import forked
 from tests.support import standin
-from tests.support.warm import warm
+from tests.support.fork_server import warm
 
 TASKS = "tests.support.faulty_device_tasks"
 soak = pytest.mark.soak

@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.replay.weight_verification import replay
-from tests.support.runs import digits_spec, virtual
-from tests.support.seldom import seldom
+from tests.support.digits_runs import digits_spec, virtual
+from tests.support.soak_marks import seldom
 
 RUN = "full"
 

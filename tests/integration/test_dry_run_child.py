@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.trainers import hash_sources
-from tests.support.warm import warm
+from tests.support.fork_server import warm
 
 TASK = """
 import os

@@ -19,8 +19,8 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.workers.launch import open_remote_pool
-from tests.support.runs import digits_spec
-from tests.support.warm import warm
+from tests.support.digits_runs import digits_spec
+from tests.support.fork_server import warm
 
 
 class Watched:

@@ -20,8 +20,8 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.runs import StopAfter, digits_spec, virtual
-from tests.support.scenario import tear
+from tests.support.digits_runs import StopAfter, digits_spec, virtual
+from tests.support.resumable_scenario import tear
 
 RUN = "told"
 Ripieno = Callable[..., tuple[int, str, str]]

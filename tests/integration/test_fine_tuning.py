@@ -13,7 +13,7 @@ from ripieno import Split
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_export import export
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 
 @pytest.mark.soak

@@ -21,8 +21,8 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.workers.launch import open_remote_pool
-from tests.support.runs import StopAfter, inline
-from tests.support.warm import warm
+from tests.support.digits_runs import StopAfter, inline
+from tests.support.fork_server import warm
 
 
 class Lost:

@@ -25,7 +25,7 @@ from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.trainers import Context, TrainersError
 from ripieno.trainers.randomness import derive_seed, seed_rngs
 from ripieno.trainers.yaml_reader import parse_yaml
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 CPU = torch.device("cpu")
 TRAIN = {"workers": 1, "batch_size": 8, "epochs": 2, "optimizer": {"name": "sgd", "lr": 0.1}}

@@ -19,8 +19,8 @@ from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.values import garbage_collection_roots
 from ripieno.orchestrator.workers.launch import open_remote_pool
 from ripieno.trainers.models.flat_parameters import FlatModel
-from tests.support.runs import digits_spec
-from tests.support.warm import warm
+from tests.support.digits_runs import digits_spec
+from tests.support.fork_server import warm
 
 LARGE = {"width": 54_016}  # 4.05 million parameters
 

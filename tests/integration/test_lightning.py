@@ -17,7 +17,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.trainers import Context
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 RUN: dict[str, Any] = {
     "train": {"workers": 2, "batch_size": 50, "epochs": 1, "optimizer": {"name": "sgd", "lr": 0.1}},

@@ -10,8 +10,8 @@ from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.launch import open_remote_pool
-from tests.support.objectives import read_notes
-from tests.support.warm import warm
+from tests.support.fork_server import warm
+from tests.support.search_objectives import read_notes
 
 SCRIPT = """
 import os, signal, subprocess, sys, time
@@ -54,7 +54,7 @@ def test_every_fault_of_a_function_is_a_row_with_its_cause(search, tmp_path):
         "nan": ("diverged", "nan"),
         "text": ("failed", "'0.5'"),
     }
-    section = {"objective": "tests.support.objectives:faulty", "space": {"fault": {"choice": list(expected)}}}
+    section = {"objective": "tests.support.search_objectives:faulty", "space": {"fault": {"choice": list(expected)}}}
     outcome, rows = search(section, times={"hard_deadline_s": 2})
     assert (outcome.outcome, outcome.metrics, len(rows)) == ("done", {"best_loss": 1.0}, len(expected))
     for row in rows:
@@ -93,7 +93,7 @@ def test_a_search_that_fails_still_has_its_table(search):
 
 def test_trials_share_a_worker_by_their_own_resources(search, tmp_path):
     section = {
-        "objective": "tests.support.objectives:shared",
+        "objective": "tests.support.search_objectives:shared",
         "workers": 1,
         "method": "random",
         "known": [{"config": {"cpus": 1, "copy": copy}, "value": 0} for copy in (0, 1)],

@@ -30,9 +30,9 @@ from ripieno.trainers import Context, run_kind
 from ripieno.trainers.tables.encoding import decode_table
 from ripieno.trainers.tasks.example_inputs import CallUnknown
 from tests.support import predict_tasks, standin
+from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
 from tests.support.digits_task import Digits
 from tests.support.predict_tasks import KINDS, Returns, write_table
-from tests.support.runs import StopAfter, digits_spec, inline, virtual
 
 DIGITS, TASKS = "tests.support.digits_task:Digits", predict_tasks.__name__
 TRAIN = {"workers": 2, "quorum": "full", "epochs": 2, "batch_size": 50, "optimizer": {"name": "adam", "lr": 0.03}}

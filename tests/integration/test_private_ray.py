@@ -7,13 +7,13 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.fork_server import warm
 from tests.support.remote_worker import until
-from tests.support.warm import warm
 
 
 def test_it_starts_actors_without_the_processes_of_its_pages_and_goes_with_a_killed_driver(tmp_path: Path) -> None:
     file = tmp_path / "processes"
-    with warm().fork("tests.support.forked:have_a_ray", str(file), path=sys.path) as driver:
+    with warm().fork("tests.support.forked_entry_points:have_a_ray", str(file), path=sys.path) as driver:
         until(file.exists, within_s=120)
         processes = [psutil.Process(int(pid)) for pid in file.read_text().split()]
         names = [process.name() for process in processes]

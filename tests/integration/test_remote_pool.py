@@ -9,7 +9,7 @@ import pytest
 
 from ripieno.orchestrator.core.interfaces import Pool
 from tests.contract.test_pools import WORKERS, PoolContract
-from tests.support.remote import open_pool
+from tests.support.remote_pool import open_pool
 
 NAMES = [f"worker-{number}" for number in range(WORKERS)]
 

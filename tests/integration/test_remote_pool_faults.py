@@ -21,10 +21,10 @@ from ripieno.orchestrator.pools import outstanding_assignments
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 from ripieno.protos import ripieno_pb2 as pb
 from tests.contract.test_pools import History
-from tests.support.remote import OwnedPool, Workplace, members
+from tests.support.fork_server import warm
+from tests.support.remote_pool import OwnedPool, Workplace, members
 from tests.support.remote_worker import until
 from tests.support.sessions import raw_worker
-from tests.support.warm import warm
 
 NAMES = ["worker-0", "worker-1"]
 

@@ -21,7 +21,7 @@ from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.orchestrator.core.records import Cause, Joined, Left
 from ripieno.orchestrator.workers.launch import find_own_host
 from tests.contract.test_launchers import LauncherContract
-from tests.support.remote import Workplace
+from tests.support.remote_pool import Workplace
 from tests.support.remote_worker import until
 
 NAMES = ["worker-0", "worker-1"]

@@ -20,7 +20,7 @@ from ripieno.cluster.sessions.self_signed_certificate import make_certificate
 from ripieno.cluster.sessions.server import MAX_MISSED_HEARTBEATS, SessionServer
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.protos import ripieno_pb2 as pb
-from tests.support.proxy import Proxy
+from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.remote_worker import until
 from tests.support.sessions import Came, Recorder, Said, Went, assignment, raw_worker
 

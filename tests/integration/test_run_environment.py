@@ -12,9 +12,9 @@ from ripieno.orchestrator.environment import packages
 from ripieno.orchestrator.environment.activation import activate_environment, deactivate_afterwards
 from ripieno.orchestrator.environment.packages import PackagesNotInstalled, install_packages
 from ripieno.orchestrator.spec import Spec
-from tests.support.command import command
-from tests.support.projects import build_wheel, write_files
+from tests.support.forked_command import command
 from tests.support.ray_cluster import ray_cluster_of
+from tests.support.user_projects import build_wheel, write_files
 
 PATIENCE_S = 240.0
 SECRET = "t0p-secret"

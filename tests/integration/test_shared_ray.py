@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from ripieno.cluster.launchers import use_shared_ray
+from tests.support.fork_server import warm
 from tests.support.remote_worker import until
-from tests.support.warm import warm
 
 
 def test_it_outlives_who_had_it_started_while_a_driver_is_connected_and_no_longer(tmp_path: Path) -> None:
@@ -17,7 +17,7 @@ def test_it_outlives_who_had_it_started_while_a_driver_is_connected_and_no_longe
     with use_shared_ray(file) as environment:
         reached = environment()
         driver = warm().fork(  # a driver may have imported Ray before
-            "tests.support.forked:stay_connected",
+            "tests.support.forked_entry_points:stay_connected",
             reached["RAY_ADDRESS"],
             path=sys.path,
             environment=reached,

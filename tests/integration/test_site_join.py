@@ -27,12 +27,12 @@ from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.contract.test_pools import History
-from tests.support.proxy import Proxy
-from tests.support.remote import OwnedPool
+from tests.support.faulty_tcp_proxy import Proxy
+from tests.support.fork_server import warm
+from tests.support.remote_pool import OwnedPool
 from tests.support.remote_worker import until
 from tests.support.site_task import OwnDigits
 from tests.support.sites import HOST, authority, listed
-from tests.support.warm import warm
 
 OWN = "tests.support.site_task:OwnDigits"
 UPDATE: dict[str, Any] = {

@@ -26,8 +26,8 @@ from ripieno.cluster.sessions.tls_proxy import MAX_HANDSHAKES, MAX_PER_ORIGIN, M
 from ripieno.cluster.sessions.upload_quota import MIN_QUOTA_BYTES
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.protos import ripieno_pb2 as pb
-from tests.support.connect_proxy import connect_proxy
-from tests.support.proxy import Proxy
+from tests.support.faulty_tcp_proxy import Proxy
+from tests.support.http_connect_proxy import connect_proxy
 from tests.support.remote_worker import until
 from tests.support.sessions import Came, RawWorker, Recorder, Went, assignment, raw_worker
 from tests.support.sites import HOST, authority, channel_of, door_of, listed

@@ -24,12 +24,12 @@ from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.hooks.sparse import apportion
 from ripieno.trainers.randomness import derive_seed
 from tests.integration.test_collective_processes import Watcher, Workers
-from tests.simulation.test_collective import World
+from tests.simulation.test_collective_exchange import World
 from tests.support import standin
+from tests.support.digits_runs import StopAfter, inline, virtual
 from tests.support.digits_task import Digits
 from tests.support.hook_tasks import ACTIVE, Hooked
-from tests.support.runs import StopAfter, inline, virtual
-from tests.support.seldom import seldom
+from tests.support.soak_marks import seldom
 
 HOOKED, DROPPING, DIGITS = (
     f"tests.support.{n}" for n in ("hook_tasks:Hooked", "hook_tasks:Dropping", "digits_task:Digits")

@@ -20,7 +20,7 @@ from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.randomness import derive_seed
 from tests.support import standin
-from tests.support.runs import StopAfter, inline, virtual
+from tests.support.digits_runs import StopAfter, inline, virtual
 
 ACTIVATIONS = {"none": nn.Identity, "relu": nn.ReLU}
 SPACE = {"model.width": {"choice": [1, 16]}, "model.activation": {"choice": list(ACTIVATIONS)}}

@@ -22,8 +22,8 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking import load_final, writer_connection
 from ripieno.orchestrator.verbs.core_factory import build_core
-from tests.support.runs import StopAfter, digits_spec, inline, virtual
-from tests.support.tracking import only_run, points_of, sqlite_uri, stored_points
+from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
+from tests.support.tracked_runs import only_run, points_of, sqlite_uri, stored_points
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 

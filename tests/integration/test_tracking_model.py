@@ -18,7 +18,7 @@ from ripieno.orchestrator.tracking import Destination, FinalRecord, ModelFiles, 
 from ripieno.trainers import Split, Task, build_model
 from ripieno.trainers.models.reserved_arguments import MEMBERS
 from ripieno.trainers.tasks.example_inputs import Call, save_call
-from tests.support.tracking import only_run, sqlite_uri, started, track, training
+from tests.support.tracked_runs import only_run, sqlite_uri, started, track, training
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 

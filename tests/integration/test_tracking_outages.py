@@ -22,7 +22,7 @@ from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from ripieno.orchestrator.tracking.tracker import HAND_OVER_ENTRIES, LOG
 from tests.support.mlflow_server import MlflowServer
-from tests.support.tracking import History, only_run, plain_rounds, points_of, started, stored_points, track, until
+from tests.support.tracked_runs import History, only_run, plain_rounds, points_of, started, stored_points, track, until
 
 PATIENCE_S = 100.0  # of each wait; machines may be busy
 

@@ -12,7 +12,7 @@ from ripieno.orchestrator.running import outcome_reporting
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.run_plan import plan_run
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, inline
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 

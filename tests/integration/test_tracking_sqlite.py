@@ -15,8 +15,9 @@ from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
 from ripieno.orchestrator.tracking.queue_tags import VARIABLE, encode_queue_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity
-from tests.support.command import Command
-from tests.support.tracking import (
+from tests.support.fork_server import warm
+from tests.support.forked_command import Command
+from tests.support.tracked_runs import (
     only_run,
     plain_rounds,
     points_of,
@@ -27,7 +28,6 @@ from tests.support.tracking import (
     training,
     until,
 )
-from tests.support.warm import warm
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 PATIENCE_S = 100.0  # MLflow's first start is slow on a busy machine

@@ -19,9 +19,9 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.running import lifecycle
 from ripieno.orchestrator.spec import SpecInvalid
-from tests.support.command import command
-from tests.support.runs import StopAfter, digits_spec, inline, virtual
-from tests.support.tracking import only_run, sqlite_uri
+from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
+from tests.support.forked_command import command
+from tests.support.tracked_runs import only_run, sqlite_uri
 
 MODULE = "tests.support.logging_task"
 SEARCH = {"space": {"optimizer.lr": {"choice": [0.01, 0.02, 0.05, 0.1]}}, "epochs": 1, "workers": 2}

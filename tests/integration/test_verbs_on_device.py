@@ -8,8 +8,8 @@ from torch.utils.data import TensorDataset
 from ripieno.trainers import KINDS, Context, Each, Split, Task, make_deterministic, run_kind
 from ripieno.trainers.operations.model_file import describe_weights
 from tests.support import standin
-from tests.support.seldom import seldom
-from tests.support.standin.comparison import compare_with_cpu, run_in_process
+from tests.support.soak_marks import seldom
+from tests.support.standin.cpu_comparison import compare_with_cpu, run_in_process
 
 pytestmark = pytest.mark.standin(cpu_rng=True)
 

@@ -17,8 +17,8 @@ from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import MemoryFiles, PersistedValues
-from tests.support.checked_core import CheckedCore
-from tests.support.toys.train import strategy, toy
+from tests.support.invariant_checking_core import CheckedCore
+from tests.support.toy_problems.train import strategy, toy
 
 LEAST, MOST = 2, 6
 GRADIENT_S, STEP_S = 1.0, 0.125  # powers of two: times add up without rounding

@@ -20,8 +20,8 @@ from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.train.strategy import GlobalBatch
 from ripieno.orchestrator.verbs.train.strategy.elastic_batch import NoiseScale
 from ripieno.orchestrator.verbs.train.strategy.learning_rate import scale_lr_by_gain
-from tests.support.checked_core import CheckedCore
-from tests.support.toys.train import strategy, toy
+from tests.support.invariant_checking_core import CheckedCore
+from tests.support.toy_problems.train import strategy, toy
 
 Times = Sequence[tuple[float, str]]
 MOST = 9

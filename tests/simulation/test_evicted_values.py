@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from tests.support.scenario import CALM, Knife, World, end_of, engine_of, weights_of
-from tests.support.toys.cases import CASES
+from tests.support.resumable_scenario import CALM, Knife, World, end_of, engine_of, weights_of
+from tests.support.toy_problems.registry import CASES
 
 
 def test_what_absent_clients_remember_lies_in_storage_only(tmp_path: Path) -> None:

@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.scenario import CALM, STORM, End, Knife, World, end_of, run_to_end
-from tests.support.toys.cases import CASES
+from tests.support.resumable_scenario import CALM, STORM, End, Knife, World, end_of, run_to_end
+from tests.support.toy_problems.registry import CASES
 
 INSTANTS = ("before append", "appended", "handled", "in snapshot", "in rotation", "in resume")
 SOAK = os.environ.get("SOAK", "")

@@ -24,10 +24,10 @@ from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.testing.spaces import TRAINING
-from tests.support.scenario import RUN, STORM, Knife, World, end_of, run_to_end
-from tests.support.seldom import seldom
-from tests.support.toys.case import Answer, Case
-from tests.support.toys.search import KINDS, strategy, trial
+from tests.support.resumable_scenario import RUN, STORM, Knife, World, end_of, run_to_end
+from tests.support.soak_marks import seldom
+from tests.support.toy_problems.search import KINDS, strategy, trial
+from tests.support.toy_problems.toy_problem import Answer, Case
 
 COURSE = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "accuracy", every=9.0)
 MEAN_S, SLOTS = 30.0, 256

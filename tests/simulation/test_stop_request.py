@@ -5,8 +5,8 @@ from itertools import count
 import pytest
 
 from ripieno.orchestrator.pools.event_loop import run_event_loop
-from tests.support.scenario import CALM, STORM, World
-from tests.support.toys.cases import CASES
+from tests.support.resumable_scenario import CALM, STORM, World
+from tests.support.toy_problems.registry import CASES
 
 
 def run(folder, case, faults, stop_at):

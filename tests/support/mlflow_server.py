@@ -8,8 +8,8 @@ from pathlib import Path
 from urllib.error import URLError
 from urllib.request import urlopen
 
-from tests.support.command import Command
-from tests.support.tracking import sqlite_uri
+from tests.support.forked_command import Command
+from tests.support.tracked_runs import sqlite_uri
 
 
 class MlflowServer:

@@ -14,7 +14,7 @@ from ripieno.orchestrator.replay.decision_history import replay_decisions
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from tests.support.runs import digits_spec, virtual
+from tests.support.digits_runs import digits_spec, virtual
 
 SECTIONS: dict[str, dict[str, Any]] = {
     "train": {"workers": 4, "epochs": 0.2, "quorum": {"half": {"more": 1}}},

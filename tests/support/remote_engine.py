@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from ripieno.cluster.launchers import RayLauncher
-from tests.support.remote import Workplace
+from tests.support.remote_pool import Workplace
 from tests.support.remote_worker import until
 
 

@@ -1,4 +1,4 @@
-"""A worker that needs no torch and does the simplest work there is; see `tests.support.remote`."""
+"""A worker that needs no torch and does the simplest work there is; see `tests.support.remote_pool`."""
 
 from __future__ import annotations
 

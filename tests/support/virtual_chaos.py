@@ -20,10 +20,10 @@ from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.summary.accumulator import Summary
 from ripieno.orchestrator.summary.outcome import Faults as Reported
-from tests.support.failing_writers import tracked_by
+from tests.support.failing_mlflow_writers import tracked_by
 from tests.support.faults import Fault
-from tests.support.scenario import RUN, Knife, World, end_of, run_to_end
-from tests.support.toys.cases import CASES
+from tests.support.resumable_scenario import RUN, Knife, World, end_of, run_to_end
+from tests.support.toy_problems.registry import CASES
 
 OF_THE_POOL = (
     Fault.CRASH,

@@ -7,18 +7,18 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.backup_workers.traces import SPREAD, worlds
+from benchmarks.backup_workers.latency_traces import SPREAD, worlds
 from benchmarks.code_hash import sources_behind
 
 
 def test_a_cell_comes_from_core_strategy_quorum_pool_and_objective() -> None:
-    behind = sources_behind("benchmarks.backup_workers.virtual_training")
+    behind = sources_behind("benchmarks.backup_workers.simulated_training")
     assert {
         "ripieno.orchestrator.core.core",
         "ripieno.orchestrator.core.work_placement",
         "ripieno.orchestrator.verbs.train.strategy.sync_training",
         "ripieno.orchestrator.pools.simulated_pool",
-        "tests.unit.quorum.push_and_wait",
+        "tests.unit.quorum.sgd_simulation",
     } <= behind.keys()
     assert "ripieno.orchestrator.quorum.dynamic" in sources_behind("benchmarks.backup_workers.case_results")
     assert "ripieno.orchestrator.cli.app" not in behind

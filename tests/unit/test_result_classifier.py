@@ -27,7 +27,7 @@ from ripieno.orchestrator.journal.records import Resumed, Snapshot
 from ripieno.orchestrator.summary.accumulator import Summary
 from ripieno.orchestrator.summary.recovery_times import Failovers
 from ripieno.orchestrator.summary.result_classifier import ResultClassifier, Verdict, compute_quantiles
-from tests.support.tracking import closed_round, started, training
+from tests.support.tracked_runs import closed_round, started, training
 
 NOTHING = Actions((), ())
 histories = st.builds(training, st.integers(0, 5), st.booleans())

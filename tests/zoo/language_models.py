@@ -23,7 +23,7 @@ from transformers import (
     ViTForImageClassification,
 )
 
-from tests.zoo.animal import CLASSES
+from tests.zoo.model_case import CLASSES
 
 SMALL = {"vocab_size": 20, "hidden_size": 8, "num_attention_heads": 2, "num_hidden_layers": 1, "intermediate_size": 16}
 LORA = {"r": 2, "target_modules": ["c_attn"], "fan_in_fan_out": True}

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from ripieno.trainers import Split, Task
-from tests.zoo.animal import SAMPLES, Animal, Cage
+from tests.zoo.model_case import SAMPLES, Animal, Cage
 
-FAMILIES = ("vision", "sequences", "frozen", "parametrised", "objectives", "own_state", "language")
+FAMILIES = ("vision", "sequences", "frozen_and_tied", "parametrized", "custom_losses", "stateful_modules", "language")
 
 
 def named(name: str) -> Animal:

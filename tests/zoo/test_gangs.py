@@ -24,11 +24,11 @@ from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.train_and_eval_steps import seed_rank
 from ripieno.trainers.dry_run import DryRunPlan, FindingTopic, run_dry_run
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from tests.support.warm import warm
-from tests.zoo.animal import SAMPLES, Animal, Cage
-from tests.zoo.comparison import SEED
+from tests.support.fork_server import warm
+from tests.zoo.model_case import SAMPLES, Animal, Cage
+from tests.zoo.plain_loop_comparison import SEED
 from tests.zoo.tasks import Zoo, named
-from tests.zoo.test_zoo import TRAINED
+from tests.zoo.test_plain_loop_equality import TRAINED
 
 ENGINES: Mapping[str, Mapping[str, Any]] = {
     "ddp": {"engine": "ddp"},

@@ -11,10 +11,10 @@ import yaml
 from ripieno.trainers import Context, Split, load_task, make_deterministic, run_kind
 from ripieno.trainers.dry_run import DryRunPlan, run_dry_run
 from tests.support import standin
-from tests.support.standin.comparison import compare_with_cpu
-from tests.zoo.animal import Cage
+from tests.support.standin.cpu_comparison import compare_with_cpu
+from tests.zoo.model_case import Cage
+from tests.zoo.test_plain_loop_equality import TRAINED
 from tests.zoo.test_verbs import SECTIONS
-from tests.zoo.test_zoo import TRAINED
 
 pytestmark = pytest.mark.standin(cpu_rng=True)
 

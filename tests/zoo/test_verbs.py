@@ -13,9 +13,9 @@ from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context
-from tests.support.runs import in_turn
-from tests.zoo.animal import Animal, Cage
-from tests.zoo.test_zoo import TRAINED
+from tests.support.digits_runs import in_turn
+from tests.zoo.model_case import Animal, Cage
+from tests.zoo.test_plain_loop_equality import TRAINED
 
 STEPS = {"batch_size": 6, "optimizer": {"name": "sgd", "lr": 0.01}}
 SECTIONS: Mapping[str, Mapping[str, Any]] = {

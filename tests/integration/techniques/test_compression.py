@@ -13,7 +13,7 @@ from ripieno.trainers.model_compression.method_interface import CompressionInval
 from ripieno.trainers.model_compression.pruning import allocate
 from ripieno.trainers.weights.compressed_file import CompressedModel, pack_model
 from ripieno.trainers.weights.factored_tensor import FactoredTensor
-from tests.support.compression import FIRST, LAST, compress_digits, measure_distortion, run_operation
+from tests.support.compression_model import FIRST, LAST, compress_digits, measure_distortion, run_operation
 from tests.support.digits_task import Digits, MotleyDigits
 
 EXAMPLES = "examples.techniques.compression:"

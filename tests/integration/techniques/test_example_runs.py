@@ -12,7 +12,7 @@ import ripieno
 from examples.techniques.layers import correlate_rankings
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 PACKAGE = "examples.techniques"
 SPEC = Path(__file__).parents[3] / "examples" / "techniques" / "train.yaml"

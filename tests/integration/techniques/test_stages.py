@@ -12,7 +12,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.workers.model_loading import open_previous
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 PREDICT = {"predict": {"workers": 1, "split": "train"}}
 

@@ -11,7 +11,7 @@ from ripieno import Split, Step
 from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
 from ripieno.orchestrator.preflight.check import check
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 TRAIN = {"workers": 1, "quorum": "full", "batch_size": 65, "epochs": 1, "optimizer": {"name": "adam", "lr": 0.01}}
 

@@ -18,7 +18,7 @@ from tests.support.standin.device_state import CPU_RNG, MEMORY_BYTES, MODEL_NAME
 
 if TYPE_CHECKING:
     from ripieno.cluster.forkserver import ForkServer
-    from tests.support.command import Command
+    from tests.support.forked_command import Command
 
 PATHS = [str(Path(__file__).with_name("site")), str(Path(__file__).parents[3])]
 """With these on its path, a process registers the device when it imports torch."""
@@ -45,7 +45,7 @@ def make_environment(
 
 @cache
 def _hold_fork_server() -> tuple[ForkServer, socket.socket]:
-    from tests.support.warm import describe_fork_server
+    from tests.support.fork_server import describe_fork_server
 
     plain = describe_fork_server()
     server = replace(plain, name=f"{plain.name}-standin")
@@ -54,7 +54,7 @@ def _hold_fork_server() -> tuple[ForkServer, socket.socket]:
 
 def start_process(entry: str, argument: str, output: Path, folder: Path, environment: Mapping[str, str]) -> Command:
     """Start `module:function` in a process that has the device."""
-    from tests.support.command import Command
+    from tests.support.forked_command import Command
 
     with patch.object(sys, "path", [*sys.path, *PATHS]):  # inherited by the fork server and by the child
         server, _ = _hold_fork_server()

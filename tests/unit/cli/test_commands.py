@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.summary.outcome_file import save_outcome
-from tests.unit.cli.test_runs import an_outcome, make
+from tests.unit.cli.test_run_listing import an_outcome, make
 
 TASK = """
 import torch

@@ -20,7 +20,7 @@ import os, sys, time
 from pathlib import Path
 from ripieno.orchestrator.cli.foreground_run import run_in_foreground as in_foreground
 from ripieno.orchestrator.summary.outcome import Outcome
-from tests.support.recorded import spec_of, wakes_of
+from tests.support.recorded_events import spec_of, wakes_of
 
 spec = spec_of(quorum="full")
 

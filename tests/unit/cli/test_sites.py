@@ -10,7 +10,7 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.rejected_connections import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.unit.cli.test_commands import ripieno
-from tests.unit.cli.test_runs import append
+from tests.unit.cli.test_run_listing import append
 
 
 def test_certificates_are_made_once_and_added_to(tmp_path: Path) -> None:

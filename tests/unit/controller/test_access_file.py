@@ -8,7 +8,7 @@ import pytest
 
 from ripieno.orchestrator.client.access_file import AccessFileInvalid
 from ripieno.orchestrator.client.client import Client
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from ripieno.cluster.sessions import self_signed_certificate
 from ripieno.orchestrator.client.access_file import FILE, Access, NobodyServes
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.connection import SERVER_NAME
-from tests.unit.controller.test_service import Controlled
+from tests.unit.controller.test_grpc_service import Controlled
 
 
 @pytest.fixture(params=[1, 366, 4000])

@@ -11,7 +11,7 @@ import pytest
 
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.storage.code_package import list_package_files, pack_folder
-from tests.support.projects import commit_all, git, write_files
+from tests.support.user_projects import commit_all, git, write_files
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 PRIVATE = {

@@ -35,9 +35,9 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.model_integrity import hash_model_files
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.protos import controller_pb2 as pb
-from tests.support.projects import commit_all, write_files
 from tests.support.remote_worker import until
-from tests.unit.cli.test_runs import append
+from tests.support.user_projects import commit_all, write_files
+from tests.unit.cli.test_run_listing import append
 from tests.unit.controller.test_code_package import needs_git
 
 SPEC = {"task": "task:T", "train": {"workers": 1}}

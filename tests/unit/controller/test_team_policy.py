@@ -21,8 +21,8 @@ from ripieno.orchestrator.controller.waiting_reasons import EXACT_POSITIONS
 from ripieno.orchestrator.spec import Spec
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.controller.test_controller import HOUR_S, Cluster, entry
-from tests.unit.controller.test_isolation import submit
-from tests.unit.controller.test_service import DIGITS
+from tests.unit.controller.test_grpc_service import DIGITS
+from tests.unit.controller.test_run_isolation import submit
 
 
 @pytest.fixture(autouse=True)

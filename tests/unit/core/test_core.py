@@ -30,7 +30,7 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.running.engine import list_cancelled_work
 from ripieno.orchestrator.values.garbage_collection_roots import find_irreplaceable_refs, find_live_refs
-from tests.support.checked_core import CheckedCore, by_snapshot
+from tests.support.invariant_checking_core import CheckedCore, by_snapshot
 
 
 class Script:

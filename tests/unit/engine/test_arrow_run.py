@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.support import arrow_task
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
 VERBS: dict[str, dict[str, Any]] = {

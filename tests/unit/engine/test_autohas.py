@@ -18,9 +18,9 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.local_task import read_model_arguments
+from tests.support.digits_runs import inline, virtual
 from tests.support.digits_task import Digits
-from tests.support.runs import inline, virtual
-from tests.support.seldom import seldom
+from tests.support.soak_marks import seldom
 
 STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 BOTH = {"model.width": {"choice": [8, 32]}, "optimizer.lr": {"log": [0.05, 1.0]}}

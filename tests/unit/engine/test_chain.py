@@ -19,8 +19,8 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.stages import list_stage_names
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.runs import StopAfter, inline
-from tests.support.seldom import seldom
+from tests.support.digits_runs import StopAfter, inline
+from tests.support.soak_marks import seldom
 from tests.unit.cli.test_commands import ripieno
 
 SEARCH = {
@@ -33,7 +33,7 @@ SEARCH = {
 }
 MERGE = {"workers": 2, "method": "uniform"}
 FEDERATE = {"workers": 2, "clients": 3, "rounds": 2}
-STARTING = "tests.support.starting_tasks"
+STARTING = "tests.support.pretrained_start_tasks"
 
 
 def chain_spec(state: Path, **changes: Any) -> Spec:
@@ -77,11 +77,11 @@ def test_each_stage_starts_from_what_the_one_before_it_left(tmp_path: Path) -> N
 
 def test_a_stage_may_have_a_task_of_its_own(tmp_path: Path) -> None:
     train = {"workers": 1, "batch_size": 8, "epochs": 1}
-    tasks = {"task": "tests.support.bad_tasks:Good", "then": [{"task": f"{STARTING}:HeadAnew", "train": train}]}
+    tasks = {"task": "tests.support.invalid_tasks:Good", "then": [{"task": f"{STARTING}:HeadAnew", "train": train}]}
     spec = check({**tasks, "train": train, "state": str(tmp_path), "tracking": {"enabled": False}})
     assert run_chain(spec, do=Stages(10**9).do, name="c").outcome == "done"
     first, second = (read_run(folder).spec for folder in list_stage_folders(tmp_path / "c"))
-    assert (first.task, second.task) == ("tests.support.bad_tasks:Good", f"{STARTING}:HeadAnew")
+    assert (first.task, second.task) == ("tests.support.invalid_tasks:Good", f"{STARTING}:HeadAnew")
     assert all(replay(folder).same for folder in list_stage_folders(tmp_path / "c"))
     with pytest.raises(SpecInvalid, match=r"then\.0\.task: 'nowhere:Task'"):
         check({**tasks, "train": train, "state": str(tmp_path), "then": [{"task": "nowhere:Task", "train": train}]})

@@ -11,8 +11,8 @@ from safetensors.torch import load_file
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.workers.local_task import read_model_arguments
 from ripieno.trainers import fingerprint
-from tests.support.runs import StopAfter, digits_spec, inline, virtual
-from tests.support.seldom import seldom
+from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
+from tests.support.soak_marks import seldom
 
 EVERY = {"checkpoints": {"every": {"epochs": 0.5}, "keep": 2, "best": {}}, "evaluate_every": {"epochs": 0.5}}
 

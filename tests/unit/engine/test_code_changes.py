@@ -24,7 +24,7 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
-from tests.support.runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, inline
 
 OLD = CodeVersion("0.0.9", "0" * 64, get_code_version().computes)
 QUORUM = {"static": {"k": 3}}

@@ -18,8 +18,8 @@ from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.workers.local_task import LocalTask
 from ripieno.trainers import Tensors
 from ripieno.trainers.weights.resident_placeholder import make_remote_ref
-from tests.support.runs import StopAfter, digits_spec, in_turn, inline
-from tests.support.seldom import seldom
+from tests.support.digits_runs import StopAfter, digits_spec, in_turn, inline
+from tests.support.soak_marks import seldom
 
 
 class OfAnotherHost(SharedValues):

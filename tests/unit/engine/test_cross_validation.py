@@ -12,7 +12,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, Split, Task, run_kind
 from ripieno.trainers.operations.search.cross_validation import make_fold
-from tests.support.runs import inline
+from tests.support.digits_runs import inline
 
 INPUTS = torch.randn(50, 4, generator=torch.Generator().manual_seed(0))
 LABELS = (INPUTS.sum(1) > 1).long()

@@ -14,7 +14,7 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.run_records import create_run_folder
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from tests.support.runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, inline
 
 
 def interrupted(spec: Spec, name: str) -> Path:

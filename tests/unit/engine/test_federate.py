@@ -15,8 +15,8 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from tests.support.runs import StopAfter, inline, virtual
-from tests.support.seldom import seldom
+from tests.support.digits_runs import StopAfter, inline, virtual
+from tests.support.soak_marks import seldom
 
 pytestmark = pytest.mark.slow
 

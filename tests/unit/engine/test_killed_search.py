@@ -18,9 +18,9 @@ from ripieno.orchestrator.running.restore_from_journal import restore_core
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
-from tests.support.command import Command
+from tests.support.digits_runs import inline
 from tests.support.digits_task import Digits
-from tests.support.runs import inline
+from tests.support.forked_command import Command
 from tests.unit.engine.test_search_run import search_spec
 
 RUN = "killed"

@@ -28,11 +28,11 @@ from ripieno.trainers import Split, build_model, unflatten
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Stacked
 from ripieno.trainers.merging.io.checkpoint_reader import SafetensorsFile
 from ripieno.trainers.weights.flat_layout import Layout
-from tests.support.bad_tasks import Price
+from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
 from tests.support.digits_task import Digits
+from tests.support.invalid_tasks import Price
 from tests.support.quantiles_task import Demand
-from tests.support.runs import StopAfter, digits_spec, inline, virtual
-from tests.support.seldom import seldom
+from tests.support.soak_marks import seldom
 
 PARENTS = {"count": 3, "start_epochs": 1.0, "epochs": 1.0, "batch_size": 50}
 SEEING_DATA = ["fisher", "regmean", "git_re_basin"]
@@ -114,7 +114,7 @@ def test_every_pool_comes_to_the_same_model(tmp_path: Path) -> None:
 def test_numbers_are_predicted_by_an_ensemble_too(tmp_path: Path, weights: str, kind: type[nn.Module]) -> None:
     method = {"ensemble": {"weights": weights}}
     spec = merge_spec(tmp_path, method=method, metric="loss", parents={**PARENTS, "batch_size": 2})
-    outcome = start(check({**spec, "task": "tests.support.bad_tasks:Price"}), open_pool=inline)
+    outcome = start(check({**spec, "task": "tests.support.invalid_tasks:Price"}), open_pool=inline)
     assert outcome.outcome == "done", outcome.reason
     assert replay(outcome.folder).same
     module = load(outcome.run, state=tmp_path)

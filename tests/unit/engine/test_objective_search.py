@@ -21,14 +21,14 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.workers.objective_worker import build_objective_settings
-from tests.support.objectives import compute_loss, iterative
+from tests.support.search_objectives import compute_loss, iterative
 
 SPACE = {"x": {"float": [0, 1]}, "y": {"float": [0, 1]}}
 STARTED = build_start_record(Spec(), "r-test")
 
 
 def describe(function="iterative", **search):
-    objective = f"tests.support.objectives:{function}"
+    objective = f"tests.support.search_objectives:{function}"
     return {"objective": objective, "workers": 2, "trials": 12, "metric": "loss", "space": SPACE, **search}
 
 
@@ -154,8 +154,8 @@ def test_parameters_become_arguments():
         ({"trial_resources": {"cpu": "z"}}, {}, ("search", "trial_resources", "cpu")),
         ({"objective": "tune.py:objective"}, {}, ("search", "objective")),
         ({"objective": "no_such_module:objective"}, {}, ("search", "objective")),
-        ({"objective": "tests.support.objectives:plane"}, {}, ("search", "objective")),
-        ({"objective": "tests.support.objectives:compute_loss"}, {}, ("search", "objective")),
+        ({"objective": "tests.support.search_objectives:plane"}, {}, ("search", "objective")),
+        ({"objective": "tests.support.search_objectives:compute_loss"}, {}, ("search", "objective")),
         ({"objective": "missing.pkl"}, {}, ("search", "objective")),
         ({"objective": None, "command": ["no-such-program"]}, {}, ("search", "command")),
         ({"objective": None, "command": ["true", "--x={xx}"]}, {}, ("search", "command", 1)),

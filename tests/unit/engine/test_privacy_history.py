@@ -13,8 +13,8 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.federate.privacy_report import report_client_privacy, report_sample_privacy_bound
 from ripieno.trainers.training.privacy_accounting import compute_epsilon
+from tests.support.digits_runs import inline
 from tests.support.merge_command import run_merge_command
-from tests.support.runs import inline
 
 PRIVATE = {"privacy": {"noise_multiplier": 2.0}}
 DP_SGD = {"local": {"batch_size": 150, "privacy": {"noise_multiplier": 2.0}}}

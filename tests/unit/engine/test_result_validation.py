@@ -15,7 +15,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.records import PREPARE, Ref, Result, Work
 from ripieno.orchestrator.workers.site_result_validation import make_result_validator
 from ripieno.trainers.tensors.safetensors_encoding import encode
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 WEIGHTS: Mapping[str, Tensor] = {"parameters": torch.arange(6.0), "buffer.seen": torch.tensor(3)}
 METRICS = {"samples": 8.0, "weight": 8.0, "loss": 1.0, "first_loss": 2.0, "steps": 1.0, "update_norm": 0.5}

@@ -34,9 +34,9 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.local_task import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.training.epoch_batches import make_permutation
+from tests.support.digits_runs import StopAfter, digits_spec, in_turn, inline, virtual
 from tests.support.digits_task import Digits
-from tests.support.runs import StopAfter, digits_spec, in_turn, inline, virtual
-from tests.support.seldom import seldom
+from tests.support.soak_marks import seldom
 
 STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 

@@ -27,9 +27,9 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import FinishedRun, get_verb
 from ripieno.orchestrator.workers.local_task import LocalTask, read_model_arguments
 from ripieno.trainers import Split
+from tests.support.digits_runs import StopAfter, virtual
 from tests.support.digits_task import Digits
-from tests.support.runs import StopAfter, virtual
-from tests.support.seldom import seldom
+from tests.support.soak_marks import seldom
 
 STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 NUMBERS = {"optimizer.lr": {"log": [0.01, 1.0]}, "batch_size": {"int": [32, 128]}}

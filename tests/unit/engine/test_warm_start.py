@@ -17,7 +17,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.search.results.trial_rows import TrialRow, build_trial_table
 from ripieno.orchestrator.verbs.search.warm_start import WarmStartInvalid, load_earlier_trials
-from tests.support.tracking import sqlite_uri
+from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.slow
 

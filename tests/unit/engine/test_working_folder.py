@@ -21,7 +21,7 @@ from ripieno.orchestrator.workers.hash_seed import HASH_SEED
 from ripieno.orchestrator.workers.launch import describe_members
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker import prepare
-from tests.support.runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, inline
 
 TASK = """
 from pathlib import Path

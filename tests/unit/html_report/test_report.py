@@ -22,8 +22,8 @@ from ripieno.orchestrator.result_files.chart import Chart, Series
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.summary.result_classifier import Verdict
-from tests.support.recorded import spec_of, wakes_of
-from tests.support.runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, inline
+from tests.support.recorded_events import spec_of, wakes_of
 
 CHARTS = re.compile(r'<script type="application/json" id="charts">(.*?)</script>', re.DOTALL)
 

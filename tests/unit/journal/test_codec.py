@@ -10,7 +10,7 @@ from hypothesis import given
 from ripieno.orchestrator.core.records import Cause, EventBatch, Left, Ref, Result
 from ripieno.orchestrator.journal.codec import decode, encode
 from ripieno.orchestrator.journal.records import Record
-from tests.support.records import records
+from tests.support.hypothesis_records import records
 
 
 @given(records)

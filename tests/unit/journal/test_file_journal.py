@@ -21,8 +21,8 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Record, Started
 from ripieno.orchestrator.journal.segment_format import SegmentReader
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from tests.support.records import records
-from tests.support.seldom import seldom
+from tests.support.hypothesis_records import records
+from tests.support.soak_marks import seldom
 
 RUN = "r-7f3"
 STARTED = Started(RUN, {}, "0" * 64, "0.1.0", None, 0, "2025-11-23T20:00:00Z")
@@ -279,7 +279,7 @@ class TestLock:
 class TestRotation:
     @pytest.mark.parametrize("every", [3, *seldom(1)])
     def test_a_kill_at_any_line_loses_nothing_that_was_acknowledged(self, tmp_path: Path, every: int) -> None:
-        command = [sys.executable, "-m", "tests.support.killed_at_every_line", str(tmp_path), RUN, "380", str(every)]
+        command = [sys.executable, "-m", "tests.support.journal_kill_sweep", str(tmp_path), RUN, "380", str(every)]
         ran = subprocess.run(command, capture_output=True, text=True)
         assert ran.returncode == 0, ran.stderr
         assert int(ran.stdout) > 1000 / every

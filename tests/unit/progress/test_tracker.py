@@ -24,7 +24,7 @@ from ripieno.orchestrator.progress.tracker import Frame, ProgressTracker
 from ripieno.orchestrator.strategies.progress_target import Goal
 from ripieno.orchestrator.summary.accumulator import Summary
 from ripieno.orchestrator.summary.outcome import MAX_WORKERS_SHOWN
-from tests.support.recorded import SAMPLES, spec_of, wakes_of
+from tests.support.recorded_events import SAMPLES, spec_of, wakes_of
 
 MIDWAY = 20
 

@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.records import Actions, Decision, DecisionRecord,
 from ripieno.orchestrator.progress import ProgressTracker, View, jsonl, open_plain_view, plain_log, terminal
 from ripieno.orchestrator.progress.tracker import Frame
 from ripieno.orchestrator.strategies.progress_target import Goal
-from tests.support.recorded import spec_of, wakes_of
+from tests.support.recorded_events import spec_of, wakes_of
 
 MIDWAY = 121
 """Wakes into the recorded run."""

@@ -17,8 +17,8 @@ from ripieno.orchestrator.quorum.round_time_monte_carlo import (
     simulate_push_and_wait,
 )
 from ripieno.orchestrator.quorum.round_times import RoundTimes
-from tests.support.seldom import seldom
-from tests.unit.quorum.push_and_wait import (
+from tests.support.soak_marks import seldom
+from tests.unit.quorum.sgd_simulation import (
     Array,
     Cluster,
     NoisyQuadratic,

@@ -13,7 +13,7 @@ from ripieno.orchestrator.tracking.run_id_file import save_identity
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.registry import FinishedRun
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
-from tests.support.runs import digits_spec
+from tests.support.digits_runs import digits_spec
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from ripieno import simulate
 from ripieno.orchestrator.simulation import Assumptions, CannotSimulate
 from ripieno.orchestrator.simulation.gradient_exchange import PAYLOAD_SHARE, Network, estimate_exchange
 from ripieno.orchestrator.spec import Spec
-from tests.support.runs import digits_spec
+from tests.support.digits_runs import digits_spec
 
 FOUR_HOSTS = Network(8e9 / PAYLOAD_SHARE, 0.0, hosts=4, workers=4)  # 1 GB/s
 

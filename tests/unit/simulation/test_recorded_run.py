@@ -13,7 +13,7 @@ from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.simulation import CannotSimulate, Simulated
 from ripieno.orchestrator.spec import Spec
-from tests.support.runs import digits_spec, virtual
+from tests.support.digits_runs import digits_spec, virtual
 
 pytestmark = pytest.mark.slow
 

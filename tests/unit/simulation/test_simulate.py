@@ -20,7 +20,7 @@ from ripieno.orchestrator.spec import Quorum, Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.local_task import LocalTask
-from tests.support.runs import digits_spec
+from tests.support.digits_runs import digits_spec
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 from tests.unit.spec.test_search import GOOD, problems
 
 AT = "search.method.autohas"

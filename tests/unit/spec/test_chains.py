@@ -13,10 +13,10 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.stages import preview_stage, resolve_stage
-from tests.support.bad_tasks import Good
-from tests.support.messages import Mentions
+from tests.support.invalid_tasks import Good
+from tests.support.message_assertions import Mentions
 
-TASK = "tests.support.bad_tasks:Good"
+TASK = "tests.support.invalid_tasks:Good"
 SPACE = {"optimizer.lr": {"log": [0.01, 0.1]}}
 WIDTHS = {"model.width": {"choice": [3, 4]}}
 NARROW = {"train": {"workers": 1, "model": {"width": 3}}}
@@ -130,7 +130,7 @@ def test_a_merge_after_a_search_has_the_start_of_its_trials_as_base() -> None:
 def test_later_stages_are_rehearsed_with_the_model_that_they_will_have(tmp_path: Path) -> None:
     chain = {"train": {"workers": 1, "model": {"width": 5}}, "then": [federate()]}
     with pytest.raises(SpecInvalid) as invalid:
-        check({"task": "tests.support.bad_tasks:Choosy", "state": str(tmp_path / "runs"), **chain})
+        check({"task": "tests.support.invalid_tasks:Choosy", "state": str(tmp_path / "runs"), **chain})
     (problem,) = invalid.value.problems
     assert problem.message == Mentions("task: Choosy.loss() … RuntimeError")
     own = {"train": {"workers": 1, "model": {"width": 4}}, "then": [merge(method="ensemble")]}

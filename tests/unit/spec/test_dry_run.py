@@ -12,10 +12,10 @@ import torch
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import randomness
-from tests.support.bad_tasks import Large
-from tests.support.messages import Mentions
+from tests.support.invalid_tasks import Large
+from tests.support.message_assertions import Mentions
 
-TASKS = "tests.support.bad_tasks"
+TASKS = "tests.support.invalid_tasks"
 SGD = {"name": "sgd", "lr": 0.1}
 SPACE = {"optimizer.lr": {"log": [0.01, 0.1]}}
 

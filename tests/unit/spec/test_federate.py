@@ -27,7 +27,7 @@ from ripieno.orchestrator.verbs.federate.validation import validate_federate
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.trainers import Context, Split, run_kind
 from tests.support.digits_task import Digits
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 TASK = "tests.support.digits_task:Digits"
 DIRICHLET = {"dirichlet": {"alpha": 0.5}}

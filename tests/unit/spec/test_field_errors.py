@@ -16,7 +16,7 @@ from ripieno.orchestrator.spec.field_errors import validate_fields
 from ripieno.orchestrator.spec.json_schema_lookup import list_child_keys
 from ripieno.orchestrator.spec.validation_errors import Problem
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 GOOD = {"task": "package.module:Class", "train": {"workers": 4, "optimizer": {"name": "sgd", "lr": 0.1}}}
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.preflight import check
-from tests.support.seldom import seldom
+from tests.support.soak_marks import seldom
 
 GALLERY = Path(__file__).parents[3] / "examples" / "gallery"
 FEW = ("forecast", "gan", "tagging")

@@ -18,9 +18,9 @@ from ripieno.orchestrator.spec.field_errors import validate_fields
 from ripieno.orchestrator.spec.merge import SourceFile, count_source_models
 from ripieno.orchestrator.spec.stages import resolve_stage
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
-from tests.support.bad_tasks import Dropping
-from tests.support.bad_tasks import Good as GoodTask
-from tests.support.messages import Mentions
+from tests.support.invalid_tasks import Dropping
+from tests.support.invalid_tasks import Good as GoodTask
+from tests.support.message_assertions import Mentions
 
 TASK = "tests.support.digits_task:Digits"
 GOOD: dict[str, Any] = {"task": TASK, "merge": {"workers": 2, "parents": {"count": 3}}}
@@ -238,7 +238,7 @@ def test_a_source_of_an_ensemble_that_does_not_say_has_no_arguments_of_another(t
         str(tmp_path / "plain.safetensors"),
     ]
     merge = {"workers": 1, "sources": sources, "method": "ensemble"}
-    spec = check({"task": "tests.support.bad_tasks:Good", "state": str(tmp_path / "runs"), "merge": merge})
+    spec = check({"task": "tests.support.invalid_tasks:Good", "state": str(tmp_path / "runs"), "merge": merge})
     section = resolve_merge_sources(spec).merge
     assert section is not None
     assert [source.model for source in section.sources if isinstance(source, SourceFile)] == [*files.values()]
@@ -254,7 +254,7 @@ def test_an_argument_that_changes_no_tensor_makes_no_models_unlike(tmp_path: Pat
     for source in sources:
         save_model(model, str(source["path"]))
     given = {
-        "task": "tests.support.bad_tasks:Dropping",
+        "task": "tests.support.invalid_tasks:Dropping",
         "state": str(tmp_path / "runs"),
         "merge": {"workers": 1, "sources": sources},
     }

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.messages import Mentions
-from tests.support.seldom import seldom
+from tests.support.message_assertions import Mentions
+from tests.support.soak_marks import seldom
 
 pytestmark = pytest.mark.slow
 

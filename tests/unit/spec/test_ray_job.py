@@ -8,7 +8,7 @@ import pytest
 
 from ripieno.orchestrator.preflight.environment import check_job_state
 from ripieno.orchestrator.spec.top_level import Spec
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 COPY = "ray/session_1/runtime_resources/working_dir_files/_ray_pkg_4e7d"
 

@@ -6,7 +6,7 @@ import pytest
 
 from ripieno.orchestrator.preflight.resume_overrides import override_resources
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 SPEC = Spec.model_validate({"task": "m:T", "train": {"workers": 1, "trainer": "fsdp", "batch_size": 8}})
 

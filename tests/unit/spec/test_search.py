@@ -14,7 +14,7 @@ from ripieno.orchestrator.searching.space import Choice, Float
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.search import Method
 from tests.support.digits_task import Digits
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 GOOD: dict[str, Any] = {
     "task": "tests.support.digits_task:Digits",

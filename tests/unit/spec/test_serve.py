@@ -12,7 +12,7 @@ from ripieno.orchestrator.preflight.environment import check_serve
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec.field_errors import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 GOOD: dict[str, Any] = {
     "task": "package.module:Class",

@@ -11,7 +11,7 @@ import pytest
 
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 GOOD = {
     "task": "tests.support.digits_task:Digits",

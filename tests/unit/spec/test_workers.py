@@ -23,7 +23,7 @@ from ripieno.orchestrator.spec.yaml_loading import Source
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.workers.resources import list_initial_resources
-from tests.support.messages import Mentions
+from tests.support.message_assertions import Mentions
 
 REQUIRED: Mapping[str, Mapping[str, object]] = {
     "search": {"space": {"batch_size": {"int": [8, 64]}}},

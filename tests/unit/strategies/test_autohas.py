@@ -25,9 +25,9 @@ from ripieno.orchestrator.searching.space import Choice, Float, Option, Paramete
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, Weights
-from tests.support.checked_core import CheckedCore
-from tests.support.toys.autohas import KINDS, strategy
-from tests.support.toys.case import Answer, execute
+from tests.support.invariant_checking_core import CheckedCore
+from tests.support.toy_problems.autohas import KINDS, strategy
+from tests.support.toy_problems.toy_problem import Answer, execute
 
 Kind = Callable[[Mapping[str, Any], Any, int, int], Answer]
 

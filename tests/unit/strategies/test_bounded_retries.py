@@ -15,7 +15,7 @@ from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
-from tests.support.toys.train import toy
+from tests.support.toy_problems.train import toy
 
 MORE_WAKES_THAN_A_RUN_HAS = 2000
 

@@ -10,9 +10,9 @@ from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.strategies.initial_state import START
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.compress.strategy import Compression, CompressionSettings
-from tests.support.checked_core import CheckedCore
-from tests.support.toys.case import execute
-from tests.support.toys.train import evaluate, init
+from tests.support.invariant_checking_core import CheckedCore
+from tests.support.toy_problems.toy_problem import execute
+from tests.support.toy_problems.train import evaluate, init
 
 STEPS = (0.001, 5.0, 0.01, 0.01, float("inf"), 0.002)  # the two of 0.01 tie, and the infinite step gives NaN
 

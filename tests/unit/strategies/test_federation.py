@@ -40,9 +40,9 @@ from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     summarize_round,
 )
 from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from tests.support.checked_core import CheckedCore
-from tests.support.toys import federate
-from tests.support.toys.case import execute
+from tests.support.invariant_checking_core import CheckedCore
+from tests.support.toy_problems import federate
+from tests.support.toy_problems.toy_problem import execute
 
 MORE_WAKES_THAN_A_RUN_HAS = 3000
 QUICK = {kind: Constant(0.01) for kind in ("init", "partition", "combine", "evaluate")}

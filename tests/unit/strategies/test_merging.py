@@ -21,8 +21,8 @@ from ripieno.orchestrator.verbs.merge.strategy.merging import DATA_DEPENDENT_MET
 from ripieno.orchestrator.verbs.merge.strategy.option_search import OptionSearch
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice
 from ripieno.trainers.merging import RECIPES
-from tests.support.toys.case import Kinds
-from tests.support.toys.merge import KINDS, strategy
+from tests.support.toy_problems.merge import KINDS, strategy
+from tests.support.toy_problems.toy_problem import Kinds
 
 ALL = ("uniform", "greedy_soup", "task_arithmetic", "ensemble", "atlas", "searched")
 

@@ -36,8 +36,8 @@ from ripieno.orchestrator.verbs.train.strategy.learning_rate import (
 )
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import Plateau
 from ripieno.orchestrator.verbs.train.strategy.state import GROWTH_INTERVAL, LossScale
-from tests.support.checked_core import CheckedCore
-from tests.support.toys.train import PLATEAU, strategy, toy
+from tests.support.invariant_checking_core import CheckedCore
+from tests.support.toy_problems.train import PLATEAU, strategy, toy
 
 SLOW_LAST = Latency(
     ShiftedExponential(0.3),

@@ -24,7 +24,7 @@ from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import SegmentQueue, TrainingSegment, TrialPlan
 from ripieno.orchestrator.verbs.search.strategy.trial_table import Status
-from tests.support.checked_core import CheckedCore
+from tests.support.invariant_checking_core import CheckedCore
 
 SPACE = Space((Parameter("optimizer.lr", Float(0.0, 1.0)),))
 COURSE = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "score", epochs=9.0)

@@ -6,7 +6,7 @@ from mlflow.utils.validation import _validate_param, _validate_tag
 
 from ripieno.orchestrator.core.records import Json
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, make_commit_tags, make_params, make_tags
-from tests.support.tracking import STARTED_MS, started
+from tests.support.tracked_runs import STARTED_MS, started
 
 specs = st.dictionaries(
     st.text(max_size=300),

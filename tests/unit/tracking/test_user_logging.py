@@ -24,7 +24,7 @@ from ripieno.run_logging import (
     log_to,
     mute_logging,
 )
-from tests.support.tracking import sqlite_uri
+from tests.support.tracked_runs import sqlite_uri
 
 
 @pytest.fixture

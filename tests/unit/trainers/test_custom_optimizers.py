@@ -27,7 +27,7 @@ from ripieno.trainers.tensors import thread_pools
 from ripieno.trainers.weights.flat_layout import PARAMETERS, Layout
 
 STEPS, RESUME_AT = 20, 10
-COUNTING, LION = "tests.support.optimizers:Counting", "tests.support.optimizers:Lion"
+COUNTING, LION = "tests.support.custom_optimizers:Counting", "tests.support.custom_optimizers:Lion"
 
 
 class _Base(Optimizer):
@@ -195,7 +195,7 @@ def test_a_custom_optimizer_equals_the_plain_loop_on_any_number_of_cores(
 def test_a_schedule_sets_the_learning_rate_and_leaves_the_rest_of_the_group() -> None:
     settings = {"name": name_of(AdaptsItsGroup), "lr": 0.01}
     expected = train_plainly(make_model(), settings, lambda one: lr_scheduler.LambdaLR(one, lambda step: 0.5**step))
-    schedule = Schedule({"name": "LambdaLR", "lr_lambda": "tests.support.optimizers:halved"}, settings)
+    schedule = Schedule({"name": "LambdaLR", "lr_lambda": "tests.support.custom_optimizers:halved"}, settings)
     assert train_by_stepper(make_model(), settings, schedule).tolist() == expected.tolist()
 
 

@@ -27,7 +27,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.trainers import Context, Each, Split, Task, Tensors, Total, Weighted, run_kind
 from ripieno.trainers.errors import FiguresInvalid
-from tests.support.bad_tasks import NeverSummed
+from tests.support.invalid_tasks import NeverSummed
 
 SAMPLES, CLASSES = 61, 3
 RARE = 2

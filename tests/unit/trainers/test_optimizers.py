@@ -23,7 +23,7 @@ from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.optimizers import OPTIMIZERS, UNSUPPORTED, make_optimizer, set_options
 from ripieno.trainers.tensors import thread_pools
 from ripieno.trainers.weights.flat_layout import PARAMETERS, Layout
-from tests.support.optimizers import Lion
+from tests.support.custom_optimizers import Lion
 
 SUPPORTED = sorted(OPTIMIZERS.keys() - UNSUPPORTED.keys())
 OPTIONS: dict[str, list[dict[str, Any]]] = {
@@ -149,7 +149,7 @@ def test_a_group_that_cannot_be_is_told(groups: list[dict[str, Any]], pattern: s
     assert refused.match(pattern)
 
 
-LION = "tests.support.optimizers:Lion"
+LION = "tests.support.custom_optimizers:Lion"
 
 
 @pytest.mark.parametrize("apart", [{"name": "muon", "lr": 0.02, "weight_decay": 0.1}, {"name": LION, "lr": 0.01}])
@@ -277,10 +277,10 @@ def test_every_name_is_taken_in_any_case(name: str) -> None:
         ({"name": "adam", "lr": 0.1, "differentiable": True}, "step.. failed"),
         ({"name": "adam", "lr": 0.1, "capturable": True}, "step.. failed"),
         ({"name": "sgd", "lr": 0.1, "groups": [{"match": "*", "name": "sgdd", "lr": 1}]}, "'sgdd'.*'sgd'"),
-        ({"name": "tests.support.optimizers:Lyon"}, "'Lyon'.*'Lion'"),
-        ({"name": "tests.support.optimizers:annotations"}, "subclass of torch.optim.Optimizer"),
+        ({"name": "tests.support.custom_optimizers:Lyon"}, "'Lyon'.*'Lion'"),
+        ({"name": "tests.support.custom_optimizers:annotations"}, "subclass of torch.optim.Optimizer"),
         ({"name": "no.such:Lion"}, "module.* 'no'"),
-        ({"name": "tests.support.optimizers:Forgetful"}, r"state_dict.*self\.steps"),
+        ({"name": "tests.support.custom_optimizers:Forgetful"}, r"state_dict.*self\.steps"),
     ],
 )
 def test_what_cannot_work_is_refused_before_anything_starts(given_settings: dict[str, Any], pattern: str) -> None:

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from ripieno.trainers import Context, Task, run_kind
 from ripieno.trainers.errors import WeightsMismatch
-from tests.support.bad_tasks import Good
-from tests.support.starting_tasks import Confused, HeadAnew, Sliced
+from tests.support.invalid_tasks import Good
+from tests.support.pretrained_start_tasks import Confused, HeadAnew, Sliced
 
 SEED = 3
 

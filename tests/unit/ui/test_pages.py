@@ -27,8 +27,8 @@ from ripieno.orchestrator.ui.app import create_app
 from ripieno.orchestrator.ui.auth import Authenticator
 from ripieno.orchestrator.ui.data_source import Source
 from ripieno.orchestrator.ui.pages import RunPage
-from tests.support.runs import digits_spec, inline
-from tests.unit.cli.test_runs import append, make
+from tests.support.digits_runs import digits_spec, inline
+from tests.unit.cli.test_run_listing import append, make
 
 HERE = "http://127.0.0.1:7302"
 WHY = "it needs 2 of 2 CPUs, of which 0 are free; it is next"

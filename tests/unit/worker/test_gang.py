@@ -19,9 +19,9 @@ from ripieno.orchestrator.workers.local_ranks import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, run_kind
+from tests.support.fork_server import warm
 from tests.support.gpt_task import Sleepy
-from tests.support.two_hosts import another_host
-from tests.support.warm import warm
+from tests.support.two_host_worker import another_host
 
 TASK = "tests.support.gpt_task:Sleepy"
 OPTIMIZER = {"name": "sgd", "lr": 0.1}

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from tests.zoo.animal import Animal, Batch, labelled, tokens
+from tests.zoo.model_case import Animal, Batch, labelled, tokens
 
 WORDS = tokens(length=7, words=20)
 

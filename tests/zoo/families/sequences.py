@@ -9,8 +9,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, ctc_loss
 from torch.nn.utils.rnn import PackedSequence, pack_sequence
 
-from tests.zoo.animal import CLASSES, SAMPLES, Animal, Batch, labelled, tokens
-from tests.zoo.families.objectives import Experts
+from tests.zoo.families.custom_losses import Experts
+from tests.zoo.model_case import CLASSES, SAMPLES, Animal, Batch, labelled, tokens
 
 WORDS = tokens(length=6, words=11)
 SERIES = labelled(6, 3)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from tests.zoo.animal import CLASSES, Animal, Batch, labelled
+from tests.zoo.model_case import CLASSES, Animal, Batch, labelled
 
 IMAGES = labelled(2, 8, 8)
 

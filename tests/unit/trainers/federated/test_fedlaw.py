@@ -23,7 +23,7 @@ from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
 from ripieno.trainers.training.local_training import TrainingPlan
 from ripieno.trainers.training.server_dataset import Proxy, ProxyScore
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from tests.support.seldom import seldom
+from tests.support.soak_marks import seldom
 
 SIZE = 17
 FEDAVG: dict[str, Any] = {"name": "fedavg"}

@@ -20,8 +20,8 @@ from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.aggregation.rule_interface import Control
 from ripieno.trainers.data.client_partition import Iid
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from tests.support.seldom import seldom
-from tests.unit.trainers.federated.quadratics import Quadratics
+from tests.support.soak_marks import seldom
+from tests.unit.trainers.federated.quadratic_clients import Quadratics
 
 CLIENTS, SIZE, LR = 5, 3, 0.1
 SCAFFOLD: dict[str, Any] = {"name": "scaffold"}

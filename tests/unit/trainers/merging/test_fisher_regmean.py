@@ -22,7 +22,7 @@ from ripieno.trainers.merging.method_registry import RECIPES
 from ripieno.trainers.merging.regmean import regmean
 from ripieno.trainers.models.layer_inputs import find_linear_layers, record_input_grams
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from tests.unit.trainers.merging.test_kinds import CONTEXT, parents, sources
+from tests.unit.trainers.merging.test_operations import CONTEXT, parents, sources
 
 pytestmark = pytest.mark.slow
 

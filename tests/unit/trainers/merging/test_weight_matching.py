@@ -13,7 +13,7 @@ from ripieno.testing.tasks import Training
 from ripieno.trainers import fingerprint
 from ripieno.trainers.merging.permutation_symmetries import Factors
 from ripieno.trainers.merging.weight_matching import Symmetries, find_symmetries, match_weights
-from tests.unit.trainers.merging.test_kinds import CONTEXT, evaluated, parents, run, sources
+from tests.unit.trainers.merging.test_operations import CONTEXT, evaluated, parents, run, sources
 
 
 def perceptron() -> nn.Module:

@@ -1,0 +1,126 @@
+"""Launching of each system, and timing of its rounds."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import yaml
+
+from benchmarks.baseline_environments import programs_of
+from benchmarks.federated_simulation import model_and_data
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+WITHIN_S = 1200.0
+PFL, FLOWER = ("pfl==0.6.0", "torch==2.13.0"), ("flwr[simulation]==1.42.0", "torch==2.13.0")
+TOGETHER = "ripieno, together"
+"""Each worker trains its clients of a round in one vectorized pass."""
+SYSTEMS = ("ripieno", TOGETHER, "plain loops", "pfl-research", "Flower")
+
+
+class Took(NamedTuple):
+    """Clients per second over all rounds but the first two, and seconds from process start to exit."""
+
+    clients_per_s: float
+    whole_s: float
+
+
+class NeverDone(Exception):
+    """A system failed. `tail` is the end of its output."""
+
+    def __init__(self, tail: str) -> None:
+        super().__init__(tail)
+        self.tail = tail
+
+    def __str__(self) -> str:
+        return f"the run failed: {self.tail}"
+
+
+def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Took:
+    """Run one simulation in its own process. Raises NeverDone."""
+    environment = {
+        **{name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"},
+        "PYTHONPATH": f"{HERE}:{ROOT}" if system in ("ripieno", TOGETHER) else str(HERE),
+        "OMP_NUM_THREADS": "1",
+        model_and_data.MODEL: model,
+        model_and_data.ROUNDS: str(rounds),
+        model_and_data.CORES: str(cores),
+    }
+    started_s = time.monotonic()
+    said_s = _said(_command(system, model, rounds, cores, folder), environment, folder)
+    whole_s = time.monotonic() - started_s
+    return Took((rounds - 2) * model_and_data.A_ROUND[model] / (said_s[rounds] - said_s[2]), whole_s)
+
+
+def _command(system: str, model: str, rounds: int, cores: int, folder: Path) -> Sequence[str]:
+    match system:
+        case "ripieno" | "ripieno, together":
+            together = -(-model_and_data.A_ROUND[model] // cores) if system == TOGETHER else 1
+            spec = _spec(model, rounds, cores, together, folder)
+            return [sys.executable, "-m", "ripieno", "run", str(spec), "--json"]
+        case "plain loops":
+            return [sys.executable, str(HERE / "plain_loop.py")]
+        case "pfl-research":
+            torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={cores}"]
+            return [str(programs_of("pfl", *PFL) / "python"), *torchrun, str(HERE / "pfl_baseline.py")]
+        case _:
+            return [str(programs_of("flower", *FLOWER) / "python"), str(HERE / "flower_baseline.py")]
+
+
+def _spec(model: str, rounds: int, cores: int, together: int, folder: Path) -> Path:
+    """Write the spec and the task into a project folder."""
+    local = {
+        "epochs": 1,
+        "batch_size": model_and_data.BATCH,
+        "optimizer": {"name": "sgd", "lr": model_and_data.LEARNING_RATE},
+    }
+    spec = {
+        "task": "ripieno_task:Problem",
+        "federate": {
+            "workers": cores,
+            "clients": model_and_data.CLIENTS,
+            "clients_per_round": model_and_data.A_ROUND[model],
+            "prefetch": 2,
+            "together": together,
+            "rounds": rounds,
+            "local": local,
+            "aggregation": "fedavg",
+            "model": {"name": model},
+            "evaluate_every": {"rounds": rounds},
+        },
+        "tracking": {"enabled": False},
+    }
+    shutil.copy(HERE / "ripieno_task.py", folder)
+    (folder / "spec.yaml").write_text(yaml.safe_dump(spec))
+    return folder / "spec.yaml"
+
+
+def _said(command: Sequence[str], environment: Mapping[str, str], folder: Path) -> Mapping[int, float]:
+    """Run the command and return the end time of each round. Raises NeverDone."""
+    said_s: dict[int, float] = {}
+    log = folder / "log.txt"
+    with log.open("w") as errors:
+        process = subprocess.Popen(
+            command, env=dict(environment), cwd=folder, stdout=subprocess.PIPE, stderr=errors, text=True
+        )
+        assert process.stdout is not None
+        for line in process.stdout:
+            if line.startswith("{") and (number := _round_of(json.loads(line))):
+                said_s[number] = time.monotonic()
+        if process.wait(WITHIN_S) or int(environment[model_and_data.ROUNDS]) not in said_s:
+            raise NeverDone(log.read_text(errors="replace")[-500:])
+    return said_s
+
+
+def _round_of(said: Mapping[str, object]) -> int:
+    """Return the round that an output line reports as finished; 0 for other lines."""
+    number = said.get("round") if said.get("event", "recorded") == "recorded" else None
+    return int(number) if isinstance(number, int | float) else 0

@@ -1,0 +1,109 @@
+"""Time to a target loss when one of three workers is five times slower: backup workers against waiting for all.
+
+Each worker is two real FSDP processes that share this machine's cores. The clock starts at the first result, and the
+loss is the mean over the last SMOOTHED applied steps.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+import tempfile
+from collections import deque
+from pathlib import Path
+from statistics import fmean, median
+from typing import Any
+
+from benchmarks.gangs.settings import BATCH, CLIP_NORM
+from benchmarks.harness import Report, Target
+from ripieno import run
+from ripieno.orchestrator.core.records import EventBatch
+from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.verbs.core_factory import build_core
+
+WORKERS, SLOWER = 3, 5
+MODEL = {"width": 64, "layers": 2, "heads": 4}
+TARGET_LOSS, SMOOTHED = 3.0, 30
+ANSWERS = {"gradients": 1, "ways of 10 steps": 10}
+OPTIMIZERS = {"adamw": {"name": "adamw", "lr": 0.002}, "sgd": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
+EPOCHS = {"adamw": 0.1, "sgd": 0.15}
+FULL = "full"
+
+
+def measure(*, quick: bool) -> Report:
+    """Run the benchmark. `quick` runs only AdamW, once."""
+    names, repetitions = (["adamw"], 1) if quick else (list(OPTIMIZERS), 2)
+    settings = {"quick": quick, "repetitions": repetitions, "workers": WORKERS, "processes": 2, "slower": SLOWER}
+    report = Report("gangs", {**settings, "target_loss": TARGET_LOSS})
+    cells = [(name, answer, quorum) for name in names for answer in ANSWERS for quorum in (FULL, "")]
+    order = cells * repetitions
+    random.Random(0).shuffle(order)
+    took: dict[Any, list[float]] = {cell: [] for cell in cells}
+    for cell in order:
+        took[cell].append(_reached_s(*cell))
+        print(f"{' '.join(cell)}: {took[cell][-1]:.1f} s", file=sys.stderr, flush=True)
+    for name, answer, _ in cells[::2]:
+        waiting, ours = took[name, answer, FULL], took[name, answer, ""]
+        ratio = median(waiting) / median(ours)
+        report.rows.append(
+            {
+                "optimizer": name,
+                "workers answer with": answer,
+                "waiting for all, s": median(waiting),
+                "from": min(waiting),
+                "to": max(waiting),
+                "not, s": median(ours),
+                "ours, from": min(ours),
+                "ours, to": max(ours),
+                "times faster": ratio,
+            }
+        )
+        report.targets.append(Target(f"{name}, {answer}: times faster to the same loss", ratio, 2.0, "higher"))
+    return report
+
+
+def _reached_s(optimizer: str, answer: str, quorum: str) -> float:
+    """Return the seconds to the target loss; NaN if it is never reached."""
+    with tempfile.TemporaryDirectory(prefix="gangs-", ignore_cleanup_errors=True) as folder:
+        done = run(
+            {
+                "task": "examples.gpt.task:Bytes",
+                "train": {
+                    "workers": WORKERS,
+                    "trainer": "fsdp",
+                    "batch_size": BATCH,
+                    "local_steps": ANSWERS[answer],
+                    "optimizer": OPTIMIZERS[optimizer],
+                    "clip_norm": CLIP_NORM,
+                    "epochs": EPOCHS[optimizer],
+                    "evaluate_every": {"epochs": 1},
+                    "model": MODEL,
+                    **({"quorum": quorum} if quorum else {}),
+                },
+                "resources": {"per_worker": {"cpu": 2}},
+                "inject": {"slow": {"worker": WORKERS - 1, "factor": SLOWER}},
+                "state": folder,
+                "tracking": {"enabled": False},
+            }
+        )
+        return _until(Path(folder) / done.run)
+
+
+def _until(folder: Path) -> float:
+    run = read_run(folder)
+    core, began_s = build_core(run.spec), 0.0
+    losses: dict[int, tuple[float, int]] = {}
+    latest: deque[float] = deque(maxlen=SMOOTHED)
+    for record in run.journal.records():
+        for told in core.handle(record).told if isinstance(record, EventBatch) else ():
+            metrics = told.result.metrics
+            if "loss" in metrics and told.work.kind in ("gradient", "local_steps"):
+                began_s = began_s or told.result.received_s
+                losses[told.work.id] = metrics["loss"], int(metrics.get("steps", 1))
+            elif told.work.kind == "aggregate":
+                for work_id in told.work.params["gradients"]:  # type: ignore[union-attr]
+                    loss, steps = losses[work_id]  # type: ignore[index]
+                    latest.extend([loss] * steps)
+                if len(latest) == SMOOTHED and fmean(latest) <= TARGET_LOSS:
+                    return told.result.received_s - began_s
+    return float("nan")

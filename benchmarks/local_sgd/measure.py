@@ -1,0 +1,202 @@
+"""Local SGD with stragglers and failures, under different quorums.
+
+Eight workers on the virtual clock train an MLP on Fashion-MNIST with AdamW as the inner optimizer, for a fixed number
+of applied steps. A step takes one second. A worker is five times slower for a tenth of the time, two minutes at a
+stretch. It fails every hour or every ten minutes on average, loses its current work and returns after three minutes.
+
+- goodput: applied steps / steps of eight undisturbed workers.
+- of what is possible: applied steps / steps of these eight workers if they never waited.
+- speed-up: over `full` with the same seed, in time to a loss 3 % above the final loss of `full`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from math import inf, sqrt
+from random import Random
+from statistics import fmean, stdev
+from typing import Any, NamedTuple
+
+from benchmarks.harness import Report, Target
+from ripieno.orchestrator.pools.latency_models import Change, Constant, Latency
+from ripieno.orchestrator.pools.simulated_pool import Faults
+from ripieno.orchestrator.simulation.virtual_run import VirtualRun, run_virtually
+from ripieno.orchestrator.simulation.work_executors import TaskLearner
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.trainers import Split
+
+WORKERS, STEPS, BATCH = 8, 30, 16
+ROUNDS = 40  # of `full`
+SLOW, SLOW_S, SLOW_SHARE = 5.0, 120.0, 0.1
+BACK_S = 180.0
+END_S = 40_000.0
+LAST = 10  # a run's loss is the mean over this many final rounds
+QUORUMS: dict[str, dict[str, Any]] = {
+    "bell": {"quorum": "bell"},
+    "full": {"quorum": "full"},
+    "static 6": {"quorum": {"static": {"k": 6}}, "late": "interrupt"},
+    "full, each step": {"quorum": "full", "local_steps": 1},
+}
+SEEDS = {"full, each step": 2}  # only its duration is used
+FAILURES = {"none": inf, "1 h": 3600.0, "10 min": 600.0}
+
+
+@dataclass(frozen=True, slots=True)
+class World:
+    """Seeded disturbances. `slow` and `away` hold each worker's intervals of being slow and absent."""
+
+    slow: Sequence[Sequence[tuple[float, float]]]
+    away: Sequence[Sequence[tuple[float, float]]]
+
+    @classmethod
+    def drawn(cls, seed: int, failure_s: float) -> World:
+        random = Random(seed)
+        apart_s = SLOW_S * (1 - SLOW_SHARE) / SLOW_SHARE
+        slow = [_episodes(random, apart_s, SLOW_S) for _ in range(WORKERS)]
+        return cls(slow, [_episodes(random, failure_s, BACK_S) if failure_s < inf else () for _ in range(WORKERS)])
+
+    def latency(self, step_s: float) -> Latency:
+        """Build the latency model, given the seconds per result."""
+        changes = [
+            Change(at_s, frozenset([worker]), factor)
+            for worker, episodes in enumerate(self.slow)
+            for begin_s, end_s in episodes
+            for at_s, factor in ((begin_s, SLOW), (end_s, 1.0))
+        ]
+        at_once = dict.fromkeys(("init", "aggregate", "evaluate"), Constant(0.001))
+        return Latency(Constant(step_s), changes=sorted(changes, key=lambda change: change.at_s), by_kind=at_once)
+
+    def faults(self) -> Faults:
+        there = [(f"worker-{worker}", episode) for worker, away in enumerate(self.away) for episode in away]
+        return Faults(leaves=[(a, worker) for worker, (a, _) in there], joins=[(b, worker) for worker, (_, b) in there])
+
+    def possible(self, until_s: float) -> float:
+        """Count the steps that the workers complete by `until_s` if they never wait."""
+        found = 0.0
+        for slow, away in zip(self.slow, self.away, strict=True):
+            cuts = sorted({0.0, until_s, *(at_s for episode in (*slow, *away) for at_s in episode if at_s < until_s)})
+            for begin_s, end_s in pairwise(cuts):
+                if not _within(begin_s, away):
+                    found += (end_s - begin_s) / (SLOW if _within(begin_s, slow) else 1.0)
+        return found
+
+
+class Row(NamedTuple):
+    goodput: float
+    of_possible: float
+    loss: float
+    played: VirtualRun
+
+
+def measure(*, quick: bool) -> Report:
+    """Run the benchmark. `quick` uses two seeds and no static k."""
+    seeds = range(2 if quick else 5)
+    report = Report("local_sgd", {"quick": quick, "workers": WORKERS, "local_steps": STEPS, "seeds": len(seeds)})
+    quorums = {name: more for name, more in QUORUMS.items() if not (quick and name.startswith("static"))}
+    for failures, failure_s in FAILURES.items():
+        found = {
+            name: [_row(more, failure_s, seed) for seed in seeds[: SEEDS.get(name)]] for name, more in quorums.items()
+        }
+        full = found["full"]
+        for name, rows in found.items():
+            speed_ups = [_speed_up(row.played, whole.played) for row, whole in zip(rows, full, strict=False)]
+            report.rows.append(
+                {
+                    "failures": failures,
+                    "quorum": name,
+                    "goodput": fmean(row.goodput for row in rows),
+                    "of what is possible": fmean(row.of_possible for row in rows),
+                    "loss": fmean(row.loss for row in rows),
+                    "± standard error": _error(rows),
+                    "speed-up": fmean(speed_ups),
+                    "from": min(speed_ups),
+                }
+            )
+            print(report.rows[-1], file=sys.stderr, flush=True)
+        _judge(report, failures, found)
+    return report
+
+
+def _judge(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
+    bell, full, each = (found[name] for name in ("bell", "full", "full, each step"))
+    possible = fmean(row.of_possible for row in bell)
+    report.targets.append(
+        Target(
+            f"failures {failures}: bell, of what is possible", possible, 0.9 if failures == "10 min" else 0.95, "higher"
+        )
+    )
+    if failures == "1 h":
+        worst = fmean(row.of_possible for row in each)
+        report.targets.append(Target("failures 1 h: full at each step, of what is possible", worst, 0.45, "lower"))
+    apart = fmean(row.loss for row in bell) - fmean(row.loss for row in full)
+    errors = sqrt(_error(bell) ** 2 + _error(full) ** 2)
+    report.targets.append(
+        Target(f"failures {failures}: loss above full's, standard errors", apart / errors, 2, "lower")
+    )
+
+
+def _row(more: dict[str, Any], failure_s: float, seed: int) -> Row:
+    world, spec = World.drawn(seed, failure_s), _spec(more, seed)
+    assert spec.train is not None
+    played = run_virtually(
+        spec,
+        TaskLearner(LocalTask(spec), WORKERS),
+        latency=world.latency(spec.train.local_steps),
+        faults=world.faults(),
+    )
+    assert played.finished, played.failed
+    steps = played.samples / BATCH
+    losses = [point.loss for point in played.points[-LAST * STEPS // spec.train.local_steps :]]
+    return Row(steps / (WORKERS * played.now_s), steps / world.possible(played.now_s), fmean(losses), played)
+
+
+def _spec(more: dict[str, Any], seed: int) -> Spec:
+    samples = ROUNDS * WORKERS * STEPS * BATCH
+    return Spec.model_validate(
+        {
+            "task": "benchmarks.local_sgd.task:Perceptron",
+            "seed": seed,
+            "train": {
+                "workers": WORKERS,
+                "min_workers": 1,
+                "batch_size": BATCH,
+                "local_steps": STEPS,
+                "optimizer": {"name": "adamw", "lr": 0.001},
+                "epochs": samples / LocalTask(Spec.model_validate(TASK)).samples(Split.TRAIN),
+                "evaluate_every": {"rounds": 10**9},
+                **more,
+            },
+            "times": {"patience_s": 1e6},
+        }
+    )
+
+
+TASK = {"task": "benchmarks.local_sgd.task:Perceptron", "train": {"workers": 1}}
+
+
+def _speed_up(played: VirtualRun, full: VirtualRun) -> float:
+    """Return the speed-up over `full`; 0 if the run never reaches the loss."""
+    target = 1.03 * full.points[-1].loss
+    own_s, full_s = played.reached_s(target), full.reached_s(target)
+    assert full_s is not None
+    return 0.0 if own_s is None else full_s / own_s
+
+
+def _error(rows: Sequence[Row]) -> float:
+    return stdev(row.loss for row in rows) / sqrt(len(rows))
+
+
+def _episodes(random: Random, apart_s: float, last_s: float) -> Sequence[tuple[float, float]]:
+    found, at_s = [], random.expovariate(1 / apart_s)
+    while at_s < END_S:
+        found.append((at_s, at_s + last_s))
+        at_s += last_s + random.expovariate(1 / apart_s)
+    return found
+
+
+def _within(at_s: float, episodes: Sequence[tuple[float, float]]) -> bool:
+    return any(begin_s <= at_s < end_s for begin_s, end_s in episodes)

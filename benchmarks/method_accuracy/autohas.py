@@ -1,0 +1,153 @@
+"""AutoHAS and successive halving on a grid of thirty configurations for digits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from benchmarks.harness import Target
+from benchmarks.method_accuracy.hyperparameter_grid import (
+    EPOCHS,
+    EVALUATED,
+    SAMPLES,
+    SPACE,
+    STEPS_AN_EPOCH,
+    TRAINING,
+    Cell,
+    DigitCells,
+    cell_of,
+    cells,
+    config_of,
+    grid_cost,
+    truth,
+)
+from ripieno.orchestrator.core import Core
+from ripieno.orchestrator.core.interfaces import Quorum, Strategy
+from ripieno.orchestrator.core.records import WorkResult
+from ripieno.orchestrator.pools.event_loop import run_event_loop
+from ripieno.orchestrator.pools.in_process_pool import InlinePool
+from ripieno.orchestrator.quorum import First, Full
+from ripieno.orchestrator.searching.discretization import build_config, discretize
+from ripieno.orchestrator.searching.policy_top_k import find_most_likely
+from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.searchers import SuccessiveHalving
+from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
+from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelectionSettings
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
+from ripieno.orchestrator.workers.work_execution import make_executor
+from ripieno.trainers import Context, Split
+
+SEEDS, QUICK_SEEDS = 10, 3
+WORKERS = 4
+TOP, CONFIRMING = 2, 2  # configurations retrained, and seeds for each; a third seed would cost 0.07 of the grid
+UPDATES: Mapping[Weights, int] = {"fresh": 22, "young": 19, "kept": 19}
+"""Updates that fit in a fifth of the grid's cost. Each costs 85 steps, or 89 with shared weights."""
+
+COURSE = TrialPlan(TRAINING, "accuracy", every=EPOCHS)
+FIRST_RUNGS = (4, 12, 37)  # steps
+
+
+@dataclass(frozen=True, slots=True)
+class Search:
+    """One search: its final pick, and the policy's favorite before retraining (None without a policy)."""
+
+    picked: Cell
+    favourite: Cell | None
+    cost: float
+
+
+def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
+    """Return one row per method. Costs include evaluation and are relative to training the whole grid once."""
+    torch.set_num_threads(1)
+    seeds = range(QUICK_SEEDS if quick else SEEDS)
+    table = truth()
+    searches = {name: [search(seed) for seed in seeds] for name, search in _methods(quick)}
+    made = [_row(name, found, table) for name, found in searches.items()]
+    ours = made[0]
+    halving = next(row for row in made if row["search"] == f"successive halving from {FIRST_RUNGS[1]} steps")
+    least = 0.9 * len(seeds)
+    return made, [
+        Target(f"AutoHAS's picks among the true three best, of {len(seeds)}", ours["in top 3"], least, "higher"),
+        Target("AutoHAS's cost / the grid's", ours["cost"], 0.2, "lower"),
+        Target(f"successive halving's picks among them, of {len(seeds)}", halving["in top 3"], least, "higher"),
+    ]
+
+
+def _methods(quick: bool) -> Iterator[tuple[str, Callable[[int], Search]]]:
+    yield "AutoHAS, fresh", partial(autohas, "fresh")
+    if not quick:
+        yield "AutoHAS, young, renewed every 5", partial(autohas, "young")
+        yield "AutoHAS, kept, no warm-up", partial(autohas, "kept")
+    for steps in FIRST_RUNGS:
+        yield f"successive halving from {steps} steps", partial(_halving, steps)
+
+
+def _row(name: str, searches: list[Search], table: Mapping[Cell, float]) -> dict[str, Any]:
+    best = sorted(table, key=lambda cell: -table[cell])
+    favourites = [search.favourite for search in searches if search.favourite is not None]
+    return {
+        "search": name,
+        "in top 3": sum(search.picked in best[:3] for search in searches),
+        "before confirmation": sum(cell in best[:3] for cell in favourites) if favourites else "",
+        "seeds": len(searches),
+        "cost": fmean(search.cost for search in searches) / grid_cost(),
+        "regret, points": fmean(100 * (table[best[0]] - table[search.picked]) for search in searches),
+    }
+
+
+def autohas(weights: Weights, seed: int) -> Search:
+    """Run one search with default settings, except for the updates and retraining runs. Cost: 2 s."""
+    decisions = discretize(SPACE, 1)
+    final = FinalSelectionSettings(COURSE, TOP, CONFIRMING, EPOCHS, keep=1)
+    settings = AutohasSettings(decisions, seed, final, updates=UPDATES[weights], weights=weights)
+    strategy = Autohas(settings)
+    cost = _run(strategy, Full(), seed)
+    likely = find_most_likely(strategy.policy, 1)[0].cell
+    best = strategy.finale.confirmation.ranking()[0]
+    return Search(cell_of(best.config), cell_of(build_config(decisions, likely)), cost)
+
+
+@dataclass(frozen=True, slots=True)
+class Everything(Scope):
+    """A scope in which trial n is grid point n."""
+
+    def config(self, trial: int, attempt: int = 0) -> Config:
+        return config_of(cells()[trial])
+
+
+def _halving(first: int, seed: int) -> Search:
+    scope = Everything(SPACE, seed, len(cells()), EPOCHS)
+    searcher = SuccessiveHalving(scope, eta=3.0, first=first / STEPS_AN_EPOCH)
+    settings = SearchSettings(COURSE, len(cells()), EPOCHS, top=0, seeds=0, keep=1)
+    trials = Trials(settings, searcher)
+    cost = _run(trials, First(), seed)
+    return Search(cell_of(trials.chosen.config), None, cost)
+
+
+def _run(strategy: Strategy, quorum: Quorum, seed: int) -> float:
+    """Run a strategy in this process on the real core, and return its cost in steps."""
+    values = MemoryValues()
+    core = Core(strategy, quorum, seed=seed)
+    pool = InlinePool(WORKERS, make_executor(values, Context(DigitCells(), seed)))
+    return sum(_steps(told) for _, actions in run_event_loop(core, pool) for told in actions.told)
+
+
+def _steps(told: WorkResult) -> float:
+    """Return a work item's cost. The final test is not counted."""
+    params, metrics = told.work.params, told.result.metrics
+    if told.work.kind == "candidate":
+        return metrics["steps"] + float(str(params["count"])) / EVALUATED
+    if told.work.kind == "share":
+        return metrics["steps"]
+    if told.work.kind == "trial":
+        epochs = float(str(params["end"])) - float(str(params["start"]))
+        return epochs * STEPS_AN_EPOCH + SAMPLES[Split.VALIDATION] / EVALUATED
+    return 0.0

@@ -1,0 +1,200 @@
+"""The engine's loops (core, strategies, quorums, observers, value cleanup), on a virtual pool without tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from benchmarks.scalability.loop_interface import Loop, Run
+from ripieno.orchestrator.core import Core
+from ripieno.orchestrator.core.interfaces import Quorum, Strategy
+from ripieno.orchestrator.core.records import EventBatch, Json, Ref, Work
+from ripieno.orchestrator.journal.memory import MemoryJournal
+from ripieno.orchestrator.journal.records import Snapshot
+from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponential, hash_to_uniform
+from ripieno.orchestrator.pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.quorum import First, Full, make_quorum
+from ripieno.orchestrator.running.engine import Engine
+from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.searchers import SEARCHERS
+from ripieno.orchestrator.searching.space import Float, Parameter, Space
+from ripieno.orchestrator.searching.trial_settings import TrialSettings
+from ripieno.orchestrator.summary.accumulator import Summary
+from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
+from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
+from ripieno.orchestrator.verbs.merge.strategy.merging import Merging
+from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
+from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
+
+WORKERS = 8
+ASKED = 20  # clients per round
+
+OUTPUTS: Mapping[str, Iterable[str]] = {
+    "init": ("weights", "optimizer"),
+    "gradient": ("gradient",),
+    "aggregate": ("weights", "optimizer"),
+    "partition": ("partition",),
+    "local_update": ("update", "client"),
+    "combine": ("weights", "server"),
+    "trial": ("weights", "optimizer"),
+    "merge": ("weights",),
+    "evaluate": (),
+}
+
+
+def execute(work: Work, train_samples: int) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+    """Return a well-formed result for any work item, without computing anything."""
+    good = hash_to_uniform(7, work.id)
+    figures = {
+        "samples": 10.0,
+        "loss": good,
+        "accuracy": good,
+        "validation_accuracy": good,
+        "norm2": 1.0,
+        "learning_rate": 0.1,
+        "effective_learning_rate": 0.1,
+        "diverged": 0.0,
+        "counted": 1.0,
+        "sum_norm2": 1.0,
+        "mean_norm2": 1.0,
+        "train_samples": float(train_samples),
+        "validation_samples": 10.0,
+        "test_samples": 0.0,
+    }
+    if work.kind == "combine":
+        updates: Any = work.params["updates"]
+        figures |= {f"lambda.{one['client']}": 0.1 for one in updates}
+    return {name: Ref(f"{work.id}.{name}") for name in OUTPUTS[work.kind]}, figures
+
+
+class NoValues:
+    """A value store that holds nothing."""
+
+    def keep(self, refs: Iterable[Ref]) -> None: ...
+    def persist(self, refs: Iterable[Ref]) -> None: ...
+    def release(self, refs: Iterable[Ref]) -> None: ...
+    def retain(self, refs: Iterable[Ref]) -> None: ...
+
+
+class NoSnapshots:
+    """A snapshot policy that never takes one."""
+
+    def save(self, wakes: int, state: Json) -> Snapshot:
+        raise AssertionError("no snapshot is due")
+
+
+def played(
+    make: Callable[[], tuple[Strategy, Quorum]], items: int, workers: int = WORKERS, train_samples: int = 0
+) -> Run:
+    def run() -> int:
+        strategy, quorum = make()
+        pool = VirtualPool(
+            workers, partial(execute, train_samples=train_samples), latency=Latency(ShiftedExponential(0.7))
+        )
+        core = Core(strategy, quorum, workers=workers)
+        Engine(core, pool, MemoryJournal(), NoValues(), NoSnapshots(), _never, [Summary()]).run()  # type: ignore[arg-type]
+        return items
+
+    return run
+
+
+def _never(wake: EventBatch) -> bool:
+    return False
+
+
+def _training(quorum: str, rounds: int, workers: int) -> Run:
+    samples = rounds * workers * 10
+    settings = SyncTrainingSettings(
+        batch_size=10, epochs=1.0, optimizer={"name": "sgd", "lr": 0.1}, workers=workers, evaluate_every={"rounds": 10}
+    )
+    return played(lambda: (SyncTraining(settings), make_quorum(quorum)), rounds * workers, workers, samples)
+
+
+def _rounds(quorum: str, size: int, folder: Path) -> Run:
+    return _training(quorum, size, 2)
+
+
+def _workers(quorum: str, size: int, folder: Path) -> Run:
+    return _training(quorum, 10, size)
+
+
+def _federation(rule: str, population: int, rounds: int, asked: int) -> Run:
+    settings = FederationSettings(
+        seed=7,
+        rounds=Rounds(rounds, needed=asked, asked=asked, evaluate_every=10),
+        population=population,
+        partition={"kind": "iid", "clients": population, "seed": 7},
+        local={"epochs": 1, "batch_size": 5},
+        optimizer={"name": "sgd", "lr": 0.1},
+        rule={"name": rule},
+        proxy={"split": "validation", "samples": 10},
+        control="scaffold" if rule == "scaffold" else "",
+    )
+    if rule == "fedbuff":
+        return played(lambda: (BufferedFederation(settings), First()), rounds * asked)
+    return played(lambda: (Federation(settings), Full()), rounds * asked)
+
+
+def _population(rule: str, size: int, folder: Path) -> Run:
+    """Prepare a fixed number of rounds with few clients each; for SCAFFOLD, enough to reach most clients."""
+    return _federation(rule, size, max(50, 2 * size // ASKED) if rule == "scaffold" else 50, ASKED)
+
+
+def _clients_of_a_round(rule: str, size: int, folder: Path) -> Run:
+    return _federation(rule, 4 * size, 3, size)
+
+
+def _federated_rounds(size: int, folder: Path) -> Run:
+    return _federation("fedlaw", 40, size, 4)
+
+
+def _trials(searcher: str, trials: int, workers: int) -> Run:
+    course = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "accuracy", "max")
+    settings = SearchSettings(course, trials=trials, epochs=9.0, top=3, seeds=2, keep=8)
+    space = Space((Parameter("optimizer.lr", Float(0.01, 10.0, log=True)),))
+    return played(
+        lambda: (Trials(settings, SEARCHERS[searcher](Scope(space, 3, trials, 9.0))), First()), trials, workers
+    )
+
+
+def _search(searcher: str, size: int, folder: Path) -> Run:
+    return _trials(searcher, size, WORKERS)
+
+
+def _search_workers(size: int, folder: Path) -> Run:
+    return _trials("random", 2 * size, size)
+
+
+def _merge(recipe: str, size: int, folder: Path) -> Run:
+    wanted = [MethodChoice(recipe)]
+    settings = MergingSettings(wanted, [(f"model {number}", {}) for number in range(size)])
+    return played(lambda: (Merging(settings), Full()), size)
+
+
+def _candidates(size: int, folder: Path) -> Run:
+    wanted = [MethodChoice("task_arithmetic", {"alpha": number / size}) for number in range(size)]
+    return played(lambda: (Merging(MergingSettings(wanted, [("a", {}), ("b", {})], with_base=True)), Full()), size)
+
+
+TPE = "TPE reads the whole history for each suggestion"
+PBT = "the population is ranked for every segment; it is only as large as the pool"
+WHY = {"tpe": TPE, "pbt": PBT}
+SOUP = "a greedy soup averages all its members again for each candidate"
+
+ENGINE = (
+    *(Loop(f"rounds of train, {quorum}", partial(_rounds, quorum)) for quorum in ("full", "dynamic")),
+    *(Loop(f"workers of train, {quorum}", partial(_workers, quorum)) for quorum in ("full", "dynamic")),
+    Loop("rounds of federate", _federated_rounds),
+    *(Loop(f"clients in all, {rule}", partial(_population, rule)) for rule in ("fedavg", "fedbuff", "scaffold")),
+    *(Loop(f"clients of a round, {rule}", partial(_clients_of_a_round, rule)) for rule in ("fedavg", "fedbuff")),
+    *(Loop(f"trials, {searcher}", partial(_search, searcher), WHY.get(searcher, "")) for searcher in SEARCHERS),
+    Loop("workers of search", _search_workers),
+    Loop("sources of merge, uniform", partial(_merge, "uniform")),
+    Loop("sources of merge, greedy soup", partial(_merge, "greedy_soup"), SOUP),
+    Loop("candidates of merge", _candidates),
+)

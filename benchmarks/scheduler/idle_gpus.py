@@ -1,0 +1,95 @@
+"""Idle GPUs as backup workers, with a real controller, engines and workers on a Ray cluster.
+
+A run with two to six workers takes the whole cluster, and then a run with two workers arrives. Each gradient sleeps as
+if an accelerator computed it, so that the workers do not compete for cores.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from statistics import median
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from benchmarks.harness import Report, Target
+from benchmarks.start_up.running_cluster import warm_cluster
+from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.records import Submitted
+from ripieno.orchestrator.client.run_status import Status
+from ripieno.trainers import Weighted
+from tests.support.digits_task import Digits
+
+GRADIENT_S = 1.0
+CPUS = 7  # six workers, and half a CPU for the aggregator
+EPOCHS, EPOCHS_BESIDE = 6.0, 0.5  # an epoch has forty gradients
+REPETITIONS = 5
+LOOK_EVERY_S = 0.02
+WORKERS: Mapping[str, Any] = {"two workers": 2, "two to six": {"min": 2, "max": 6}}
+
+
+class Accelerated(Digits):
+    """The digits task on a simulated device that takes GRADIENT_S per gradient."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
+        if model.training:
+            time.sleep(GRADIENT_S)
+        return super().loss(model, batch)
+
+
+class Took(NamedTuple):
+    """Seconds from submission: to the first run's end (`whole`), and to the second's start (`waited`) and end
+    (`beside`).
+    """
+
+    whole: float
+    waited: float
+    beside: float
+
+
+def measure(report: Report, *, quick: bool) -> None:
+    """Add one row per entry of WORKERS."""
+    took: dict[str, list[Took]] = {name: [] for name in WORKERS}
+    with warm_cluster(CPUS) as cluster:
+        client = Client(cluster.state)
+        for repetition in range(1 if quick else REPETITIONS):
+            for name, workers in WORKERS.items():
+                took[name].append(_took(client, workers, f"{repetition}-{name.replace(' ', '-')}"))
+    for name, each in took.items():
+        row: dict[str, Any] = {"a run with": name}
+        for what, values in zip(("run, s", "the other waits, s", "the other, s"), zip(*each, strict=True), strict=True):
+            row |= {what: median(values), f"{what}: from": min(values), f"{what}: to": max(values)}
+        report.rows.append({**row, "repetitions": len(each)})
+    fixed, elastic = (median(one.whole for one in took[name]) for name in WORKERS)
+    waited_s = max(one.waited for one in took["two to six"])
+    report.targets += [
+        Target("a run with idle GPUs / without", elastic / fixed, 1.0, "lower"),
+        Target("who can use them waits, longest, rounds", waited_s / GRADIENT_S, 1.0, "lower"),
+    ]
+
+
+def _took(client: Client, workers: Any, name: str) -> Took:
+    run = client.submit(_spec(workers, EPOCHS), name=name)
+    most = workers if isinstance(workers, int) else workers["max"]
+    _until(client, run, lambda stands: stands.done > 0 and stands.workers == most)
+    beside = client.submit(_spec(2, EPOCHS_BESIDE), name=f"{name}-beside")
+    started = _until(client, beside, lambda stands: stands.status is not Status.WAITING)
+    ends = [client.wait(one) for one in (beside, run)]
+    assert all(end.status is Status.DONE for end in ends), ends
+    other, whole = (end.since_s - end.submitted_s for end in ends)
+    return Took(whole, started.waited_s, other)
+
+
+def _until(client: Client, run: str, so: Callable[[Submitted], bool]) -> Submitted:
+    while not so(stands := client.run(run)):
+        time.sleep(LOOK_EVERY_S)
+    return stands
+
+
+def _spec(workers: Any, epochs: float) -> Mapping[str, Any]:
+    return {
+        "task": f"{__name__}:{Accelerated.__name__}",
+        "train": {"workers": workers, "batch_size": 30, "epochs": epochs, "evaluate_every": {"epochs": epochs}},
+        "tracking": {"enabled": False},
+    }

@@ -1,0 +1,76 @@
+"""The simulated cluster. Every minute, finished jobs leave, the policy decides, and moved jobs restart."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from random import Random
+
+from benchmarks.scheduler.simulated_job import GPUS_PER_NODE, Training
+from benchmarks.scheduler.workload_performance import Application, rows
+from ripieno.orchestrator.scheduling import Policy, State
+
+NODES = 16
+WORKLOADS = 8  # published workloads per load
+CYCLE_S = 60
+FOLDERS = {0.5: "workloads-0.5", 1.0: "workloads", 1.5: "workloads-1.5", 2.0: "workloads-2.0"}
+"""Folders of the published workloads, by load."""
+
+
+class World:
+    """The workloads in `traces`, the folder simulator/ of Pollux's repository."""
+
+    def __init__(self, traces: Path) -> None:
+        self._traces = traces
+        self.application: Callable[[str], Application] = cache(lambda name: Application(traces / "traces" / name))
+        self._alone_s: dict[tuple[str, ...], int] = {}
+
+    def workload(self, load: float, number: int) -> Sequence[Mapping[str, str]]:
+        """Return the jobs of workload `number` (1 to 8), in arrival order."""
+        return rows(self._traces / FOLDERS[load] / f"workload-{number}.csv")
+
+    def drawn(self, load: float, seed: int) -> Sequence[Mapping[str, str]]:
+        """Sample a new workload of this load, drawing job types and arrival times from all published ones."""
+        random, there = Random(seed), [self.workload(load, number) for number in range(1, WORKLOADS + 1)]
+        jobs = [job for workload in there for job in workload]
+        count = len(jobs) // len(there)
+        times = sorted(int(job["time"]) for job in random.choices(jobs, k=count))
+        kinds = enumerate(zip(random.choices(jobs, k=count), times, strict=True))
+        return [{**job, "name": f"{job['application']}-{number}", "time": str(time)} for number, (job, time) in kinds]
+
+    def ended(
+        self, workload: Sequence[Mapping[str, str]], policy: Policy, elastic: Callable[[int], bool]
+    ) -> Sequence[Training]:
+        """Simulate a workload to its end and return its jobs. `elastic` selects the elastic ones by number."""
+        jobs = [
+            Training(number, row, self.application(row["application"]), elastic=elastic(number))
+            for number, row in enumerate(workload)
+        ]
+        alone_s = {job.id: self._alone(row) for job, row in zip(jobs, workload, strict=True)}
+        now_s, arrived, here = 0, 0, list[Training]()
+        while here or arrived < len(jobs):
+            for job in here:
+                job.run(CYCLE_S, now_s)
+            now_s += CYCLE_S
+            here = [job for job in here if job.done_s is None]
+            while arrived < len(jobs) and jobs[arrived].arrived_s <= now_s:
+                here.append(jobs[arrived])
+                arrived += 1
+            placed = policy.place(State(now_s, NODES, GPUS_PER_NODE, [job.told(alone_s[job.id]) for job in here]))
+            for job in here:
+                if (held := placed.get(job.id, {})) != job.held:
+                    job.move(held, now_s)
+        return jobs
+
+    def _alone(self, row: Mapping[str, str]) -> int:
+        """Return a job's duration alone on the workload's GPU count, which its user may declare."""
+        key = row["application"], row["num_replicas"], row["batch_size"]
+        if key not in self._alone_s:
+            job = Training(0, {**row, "time": "0"}, self.application(row["application"]), elastic=False)
+            whole, rest = divmod(job.size, GPUS_PER_NODE)
+            job.move(dict(enumerate([GPUS_PER_NODE] * whole + [rest] * bool(rest))), 0)
+            job.run(1e9, 0)
+            assert job.done_s is not None
+            self._alone_s[key] = job.done_s
+        return self._alone_s[key]

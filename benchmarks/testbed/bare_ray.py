@@ -1,9 +1,0 @@
-"""`python -m benchmarks.testbed.bare_ray start …`: Ray's command line, for nodes without dashboard and agents."""
-
-from ray.scripts.scripts import main
-
-from ripieno.cluster.launchers.minimal_ray_node import bare_nodes
-
-if __name__ == "__main__":
-    with bare_nodes():
-        main()

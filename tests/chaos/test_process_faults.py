@@ -1,0 +1,114 @@
+"""A seeded schedule of faults, done to a run of real processes; `make soak` has the whole list, in other orders."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+from mlflow import MlflowClient
+
+from ripieno.orchestrator.core.records import EventBatch, Result
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.journal.code_version import get_code_version
+from ripieno.orchestrator.replay.journal_replay import replay_actions
+from ripieno.orchestrator.replay.tracking_sync import sync_tracking
+from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.spec import load
+from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.tracking.metric_points import Point
+from ripieno.orchestrator.verbs.core_factory import build_core
+from tests.support.chaos.fault_injection import TROUBLES
+from tests.support.chaos.fault_schedules import OF_MLFLOW, SCHEDULES, schedule
+from tests.support.chaos.faulty_run import Stage
+from tests.support.faults import Fault
+from tests.support.faulty_tcp_proxy import Proxy
+from tests.support.mlflow_server import MlflowServer
+from tests.support.tracked_runs import points_of, stored_points, until
+
+SOAK = os.environ.get("SOAK", "")
+FIRST = int(SOAK or "0") % 1_000_000 * SCHEDULES
+SEEDS = (
+    range(FIRST, FIRST + SCHEDULES) if SOAK else [39]
+)  # in which replies are lost, and the aggregator and the engine die
+
+
+@pytest.fixture(scope="module")
+def mlflow_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MlflowServer]:
+    server = MlflowServer(tmp_path_factory.mktemp("mlflow"))
+    server.start()
+    try:
+        yield server
+    finally:
+        server.stop()
+
+
+def test_the_schedules_hold_the_whole_list() -> None:
+    assert {fault for seed in range(SCHEDULES) for fault in schedule(seed)} == set(Fault) == set(TROUBLES)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", SEEDS, ids=lambda seed: f"seed{seed}")
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("forked_writers")
+def test_whatever_happens_nothing_journalled_is_lost_and_nothing_is_left_behind(
+    tmp_path: Path, seed: int, request: pytest.FixtureRequest
+) -> None:
+    faults, random = schedule(seed), Random(seed)
+    tracked: MlflowServer | None = None
+    if set(faults) & set(OF_MLFLOW):
+        tracked = request.getfixturevalue("mlflow_server")
+        until(tracked.healthy, 120)
+    with Stage(tmp_path, f"chaos-{seed}", Proxy(tracked.address) if tracked else None) as stage:
+        for fault in faults:
+            stage.until_more(lambda: len(stage.events()), random.randint(2, 8))
+            TROUBLES[fault](stage, random)
+        stage.let_go()
+        expected = "failed" if Fault.NON_FINITE_FROM_ALL in faults else "done"
+        assert stage.ended() == {"done": 0, "failed": 1}[expected], stage.said()
+        require_as_its_replay(stage, expected)
+        require_counted_once(stage)
+        if tracked is not None:
+            require_recorded(stage, tracked)
+        for guest in stage.guests.values():
+            guest.wait(60)  # the engine's goodbye ends it
+        assert stage.left_behind() == []
+
+
+def require_as_its_replay(stage: Stage, expected: str) -> None:
+    outcome = load_outcome(stage.files.path)
+    assert outcome is not None
+    assert outcome.outcome == expected, outcome.reason
+    again = replay(stage.files.path)
+    assert again.differing == ()
+    if expected == "done":
+        assert again.weights_sha256 == again.journalled_sha256 == outcome.weights_sha256 != ""
+
+
+def require_counted_once(stage: Stage) -> None:
+    """Each attempt has one result, whatever was sent twice."""
+    attempts = Counter((event.work_id, event.attempt) for event in stage.events() if isinstance(event, Result))
+    assert [attempt for attempt, times in attempts.items() if times > 1] == []
+
+
+def require_recorded(stage: Stage, server: MlflowServer) -> None:
+    """MLflow has every figure of the journal, and none twice, once it has what killed engines had not sent."""
+    outcome = load_outcome(stage.files.path)
+    assert outcome is not None
+    assert sync_tracking(stage.files.path).complete
+    wakes = [record for record in stage.records() if isinstance(record, EventBatch)]
+    history = []
+    with suppress(RunFailed):  # as the run did
+        history.extend(replay_actions(build_core(load(stage.files.spec)), wakes, get_code_version()))
+    stored = Counter(map(_figure, stored_points(MlflowClient(server.uri), outcome.mlflow_run_id)))
+    wanted = Counter(map(_figure, points_of(history)))
+    assert wanted
+    assert {figure: stored[figure] for figure in wanted} == wanted
+
+
+def _figure(point: Point) -> tuple[str, int, float]:
+    return point.key, point.step, point.value

@@ -1,0 +1,61 @@
+"""Random specs run to completion, survive an interruption and replay exactly. `make soak` uses more seeds."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from ripieno.cluster.forkserver import FORK_SERVER_ENV
+from ripieno.orchestrator.pools.simulated_pool import Faults
+from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.spec import Federate, Merge, Search, Spec
+from ripieno.orchestrator.spec.shared_sections import VerbSection
+from ripieno.orchestrator.spec.train import Train
+from tests.support.digits_runs import StopAfter, virtual
+from tests.support.fork_server import warm
+from tests.support.random_specs import ELSEWHERE, FEDERATE, MERGE, SEARCH, TRAIN, Options, drawn_spec
+
+SOAK = os.environ.get("SOAK", "")
+RUNS = 100 if SOAK else 10
+FIRST = int(SOAK) % 1_000_000 * RUNS if SOAK else 0
+TRAINERS = ("ddp", "fsdp", *({"deepspeed": {"stage": stage}} for stage in (1, 2, 3)))
+FAULTS = (None, Faults(crash=0.005, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1))
+
+
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS))
+def test_options_that_pass_the_gate_together_run_together(seed: int, tmp_path: Path) -> None:
+    draw = Random(f"spec {seed}")
+    require_a_sound_run(drawn_spec(draw, tmp_path), draw)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS // 2))
+def test_so_they_do_on_workers_of_several_processes(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    draw = Random(f"gang {seed}")
+    require_a_sound_run(drawn_spec(draw, tmp_path, TRAINERS[seed % len(TRAINERS)]), draw)
+
+
+def require_a_sound_run(spec: Spec, draw: Random) -> None:
+    stop, pool = StopAfter(draw.randint(3, 60)), virtual(draw.choice(FAULTS))
+    outcome = start(spec, open_pool=pool, observers=[stop], stop=stop)
+    if outcome.outcome == "interrupted":
+        outcome = resume(outcome.folder, open_pool=pool)
+    assert (outcome.outcome, outcome.reason) == ("done", "")
+    assert "not written" not in dict(outcome.rows)
+    if spec.keep_journal == "all":
+        again = replay(outcome.folder)
+        assert (again.differing, again.weights_sha256) == ((), outcome.weights_sha256)
+
+
+@pytest.mark.parametrize(
+    ("section", "options"), [(Train, TRAIN), (Federate, FEDERATE), (Search, SEARCH), (Merge, MERGE)]
+)
+def test_a_new_option_is_drawn_too(section: type[VerbSection], options: Options) -> None:
+    assert section.model_fields.keys() - ELSEWHERE == options.keys()

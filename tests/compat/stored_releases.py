@@ -1,0 +1,45 @@
+"""The recordings of the releases; `record_release.py` makes them."""
+
+from __future__ import annotations
+
+import json
+import re
+import tarfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import pytest
+
+from tests.compat.public_surface import invoke
+
+RELEASES = Path(__file__).parent / "releases"
+FIRST, SECOND = "06598dc", "f0f68e89"
+
+Unpack: TypeAlias = Callable[..., Path]
+
+
+def list_runs(release: str, *, finished: bool) -> list[str]:
+    """Return the names of a release's finished or interrupted runs, without the stages of chains."""
+    with tarfile.open(RELEASES / release / "runs.tar.xz") as packed:
+        names = {name.split("/")[1] for name in packed.getnames() if name.startswith("runs/")}
+    return sorted(name for name in names if "." not in name and name.endswith(("-stopped", "-killed")) != finished)
+
+
+def list_interrupted(release: str) -> list[Any]:
+    """Return test cases; a cleanly stopped run is left to `make soak` where a killed one of its kind is stored too."""
+    names = list_runs(release, finished=False)
+    spare = {name.replace("-killed", "-stopped") for name in names if name.endswith("-killed")}
+    return [pytest.param(name, marks=[pytest.mark.soak] if name in spare else []) for name in names]
+
+
+def describe_cpu() -> str:
+    """Return the CPU's make. Math libraries choose their kernels by it, not by its instruction set alone."""
+    info = Path("/proc/cpuinfo")
+    first = info.read_text().partition("\n\n")[0] if info.exists() else ""
+    return " ".join(re.findall(r"^(?:vendor_id|cpu family|model)\s*: (.*)", first, re.MULTILINE)) + "\n"
+
+
+def read_json(*words: str) -> list[Any]:
+    """Run a command with `--json`, and return its lines."""
+    return [json.loads(line) for line in invoke(*words, "--json").splitlines()]

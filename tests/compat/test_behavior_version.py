@@ -1,0 +1,57 @@
+"""The behavior version: new runs record the current one, and stored runs without one read as version 1."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ripieno.orchestrator.errors import OtherRelease
+from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.running.existing_run import find_existing_run
+from ripieno.orchestrator.running.run_records import build_start_record, create_run_folder
+from ripieno.orchestrator.spec import Spec, SpecInvalid
+from ripieno.orchestrator.spec.stages import resolve_stage
+from ripieno.orchestrator.spec.stored_specs import parse_stored, read_stored
+from ripieno.orchestrator.spec.top_level import BEHAVIOR
+from tests.support.digits_runs import digits_spec
+
+
+def store(spec: Spec, stored: dict[str, Any]) -> Path:
+    """Begin a run whose journal holds `stored` as its spec."""
+    files = create_run_folder(spec, "stored")
+    with closing(FileJournal(files.journal, files.run)) as journal:
+        journal.append(build_start_record(spec, files.run)._replace(spec=stored))
+    return files.path
+
+
+def test_a_new_run_records_the_current_version(tmp_path: Path) -> None:
+    spec = digits_spec(tmp_path)
+    assert build_start_record(spec, "new").spec == {**spec.model_dump(mode="json"), "behavior": BEHAVIOR}
+    assert read_stored(create_run_folder(spec, "new").spec).behavior == BEHAVIOR
+
+
+def test_a_run_without_a_version_reads_as_1_and_its_command_still_finds_it(tmp_path: Path) -> None:
+    spec = digits_spec(tmp_path)
+    folder = store(spec, spec.model_dump(mode="json", exclude={"behavior": True, "times": {"snapshot_s"}}))
+    assert read_run(folder).spec.behavior == 1
+    assert find_existing_run(spec, folder.name) == folder
+
+
+def test_the_stages_of_a_stored_chain_keep_its_version() -> None:
+    chain = parse_stored({"task": "a:B", "train": {"workers": 1}, "then": [{"train": {"workers": 2}}]})
+    assert resolve_stage(chain, 1, "first", {}).behavior == 1
+
+
+def test_a_newer_version_is_refused(tmp_path: Path) -> None:
+    spec = digits_spec(tmp_path)
+    newer = {**spec.model_dump(mode="json"), "behavior": BEHAVIOR + 1}
+    with pytest.raises(OtherRelease, match=f"behavior version {BEHAVIOR + 1}"):
+        read_run(store(spec, {**newer, "unknown_key": 1}))
+    with pytest.raises(SpecInvalid) as invalid:
+        check(newer)
+    assert [problem.keys for problem in invalid.value.problems] == [("behavior",)]

@@ -1,0 +1,130 @@
+"""What programs written against a release rely on is still there: imports, commands, keys, RPCs and metric names."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Iterable, Iterator
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from ripieno.orchestrator.spec.field_errors import validate_fields
+from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
+from tests.compat import public_surface
+from tests.compat.stored_releases import FIRST, RELEASES, SECOND
+
+RECORDED: dict[str, Any] = {
+    name: json.loads((RELEASES / name / "surface.json").read_text()) for name in (FIRST, SECOND)
+}
+LISTS = {
+    "commands": public_surface.list_commands,
+    "spec": public_surface.list_spec_keys,
+    "rpcs": public_surface.list_rpcs,
+    "served": public_surface.list_served,
+}
+
+RESPELLED = {
+    (FIRST, "orchestrator:Spec"): ["threads"],  # still 1, unless a worker reserves several cores
+    (FIRST, "trainers.merging:Kept.put"): ["name", "made"],  # takes both forms by position
+}
+"""Signatures that cannot be spelled as both releases had them; `test_a_program_of_the_first_release_runs` has calls."""
+
+
+def find_breaks(before: str, now: str) -> Iterator[str]:
+    """Yield the parameters by which a call that fitted the signature `before` fails or does something else `now`."""
+    old, new = before.split(" | "), now.split(" | ")
+    old_defaults, new_defaults = (
+        dict(each.partition("=")[::2] for each in side if each[:1] not in "_") for side in (old, new)
+    )
+    positional = True
+    for position, (name, default) in enumerate(old_defaults.items()):
+        positional &= not name.startswith("*")
+        moved = positional and [*new_defaults][position : position + 1] != [name]
+        if name != "*" and (moved or name not in new_defaults or default not in ("", new_defaults[name])):
+            yield name
+    added = (name for name in new_defaults.keys() - old_defaults.keys() if not name.startswith("*"))
+    yield from (name for name in added if not new_defaults[name])
+
+
+@pytest.mark.parametrize(
+    ("now", "breaks"),
+    [
+        ("a | b=1 | d=3 | * | c=2", []),
+        ("a=0 | b=1 | c=2", []),
+        ("a | * | b=1 | c=2", ["b"]),
+        ("a | b=2 | *", ["b", "c"]),
+        ("a | b=1 | * | c=2 | d", ["d"]),
+    ],
+)
+def test_breaking_changes_of_a_signature_are_found(now: str, breaks: list[str]) -> None:
+    assert list(find_breaks("a | b=1 | * | c=2", now)) == breaks
+
+
+@pytest.mark.parametrize("release", RECORDED)
+def test_documented_imports_take_the_same_calls(release: str) -> None:
+    before, now = RECORDED[release]["objects"], public_surface.describe_objects(RECORDED[release]["documented"])
+    missing = dict.fromkeys(before.keys() - now.keys(), "is missing")
+    callables = (name for name in before.keys() & now.keys() if before[name] is not None)
+    changed = {name: list(find_breaks(before[name], now[name] or "")) for name in callables}
+    assert (
+        missing | {name: breaks for name, breaks in changed.items() if breaks != RESPELLED.get((release, name), [])}
+        == {}
+    )
+
+
+@pytest.mark.parametrize("release", RECORDED)
+@pytest.mark.parametrize("kind", LISTS)
+@pytest.mark.usefixtures("project")
+def test_names_are_kept(release: str, kind: str) -> None:
+    list_names: Callable[[], Iterable[str]] = LISTS[kind]
+    missing = set(RECORDED[release][kind]) - set(list_names())
+    assert sorted(name for name in missing if not takes_null(name)) == []
+
+
+def takes_null(name: str) -> bool:
+    """Return whether a spec takes the null that `key: null` names, although the schema no longer lists it."""
+    if not name.endswith(": null"):
+        return False
+    verb = name.partition(".")[0]
+    required = {"workers": 1, "space": {}} if verb == "search" else {"workers": 1}
+    _, problems = validate_fields(apply_overrides(Source({verb: required}), [name.replace(": ", "=")]))
+    return not problems
+
+
+def test_a_program_of_the_first_release_runs(project: Path) -> None:
+    from orchestrator import Spec, run, simulate
+    from trainers import load_task
+    from trainers.merging import Kept, Plan, describe, merge, method_of, open_source
+
+    class Names(Kept):
+        def put(self, name: str, tensor: torch.Tensor) -> None:
+            super().put(name.upper(), tensor)
+
+    (project / "tasks").mkdir()
+    shutil.copy(RELEASES.parent / "compat_task.py", project / "tasks")
+    assert type(load_task("compat_task:Tiny", [project / "tasks"])).__name__ == "Tiny"
+    spec = Spec(task="compat_task:Tiny", train={"workers": 2, "batch_size": 60}, tracking={"enabled": False})
+    assert spec.threads == 1
+    assert simulate(spec, latency="pareto:1.5").rows
+    outcome = run(spec)
+    assert outcome.metrics.keys() >= {"loss", "test_accuracy"}
+
+    method, source, sink = method_of("uniform"), open_source("one", outcome.model_file), Names()
+    plan = Plan(method, method.options({}), (source, source), None)
+    merge(plan, sink)
+    assert torch.equal(sink.tensors["0.WEIGHT"], source.tensor("0.weight"))
+    (file,) = describe(plan, {})["sources"][0]["files"]
+    assert file["sha256"] == sha256(outcome.model_file.read_bytes()).hexdigest()
+
+
+@pytest.mark.usefixtures("forked_writers")
+def test_json_keys_and_metric_names_are_kept(project: Path) -> None:
+    shutil.copy(RELEASES.parent / "compat_task.py", project)
+    assert RECORDED[FIRST]["specs"] == RECORDED[SECOND]["specs"]
+    now = set(public_surface.list_outputs(RECORDED[FIRST]["specs"]))
+    missing = {release: sorted(set(recorded["outputs"]) - now) for release, recorded in RECORDED.items()}
+    assert missing == {FIRST: [], SECOND: []}

@@ -1,0 +1,68 @@
+"""Runs of every release list, show, report and load, and serve as starts and merge sources."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import ripieno
+from tests.compat.public_surface import invoke
+from tests.compat.stored_releases import FIRST, SECOND, Unpack, list_runs, read_json
+
+pytestmark = pytest.mark.parametrize("release", [FIRST, SECOND])
+
+SHARED = {"task": "compat_task:Tiny", "tracking": {"enabled": False}, "resources": {"per_worker": {"cpu": 0.25}}}
+VERBS = ("train", "federate", "search", "merge")
+
+
+def test_runs_list_and_show_as_they_ended(unpack: Unpack, release: str) -> None:
+    state = unpack(release)
+    listed = {Path(run["folder"]).name: run for run in read_json("list")}
+    assert listed.keys() == {folder.name for folder in state.iterdir()}
+    for finished in (True, False):
+        for name in list_runs(release, finished=finished):
+            run, stored = listed[name], json.loads((state / name / "outcome.json").read_text())
+            assert (run["status"], run["problems"]) == ("done" if finished else "interrupted", []), name
+            assert run["outcome"]["metrics"] == stored["metrics"]
+    for name in (*VERBS, "chain", "ray-train", "train-killed", "chain-stopped"):
+        assert read_json("show", name) == [listed[name]]
+        assert name in invoke("show", name)
+
+
+def test_runs_are_reported_and_compared(unpack: Unpack, release: str) -> None:
+    names = [*VERBS, "chain", "train-killed", "search-stopped"]
+    unpack(release, *names)
+    invoke("report", *names)
+    page = Path("report.html").read_text()
+    assert all(name in page for name in names)
+    assert "status" in [name for name, *_ in read_json("diff", "train", "train-killed")[0]]
+
+
+def test_a_loaded_model_scores_what_its_run_reported(unpack: Unpack, release: str) -> None:
+    unpack(release)
+    runs = [run for run in ripieno.runs() if run.status == "done" and not run.spec["then"]]
+    assert {run.verb for run in runs} == {*VERBS}
+    for run in runs:
+        model = ripieno.load(run.name)
+        inputs, labels = pytest.importorskip("compat_task").Tiny().data(ripieno.Split.TEST)[:]
+        loss = torch.nn.functional.cross_entropy(model(inputs), labels)
+        assert loss.item() == pytest.approx(run.metrics["test_loss"], rel=1e-4), run.name
+
+
+def test_a_run_is_a_start(unpack: Unpack, release: str) -> None:
+    state = unpack(release, "federate")
+    train = {"workers": 1, "start": "run:federate", "optimizer": {"name": "sgd", "lr": 1e-9}}
+    Path("spec.json").write_text(json.dumps({**SHARED, "train": train}))
+    invoke("run", "spec.json", "--name", "new")
+    torch.testing.assert_close(*(load_file(state / name / "model.safetensors") for name in ("new", "federate")))
+
+
+def test_runs_and_trials_are_merge_sources(unpack: Unpack, release: str) -> None:
+    unpack(release, "chain")
+    sources = ["run:chain.1-train", "search:chain.2-search/top:2", "run:chain.4-federate"]
+    Path("spec.json").write_text(json.dumps({**SHARED, "merge": {"sources": sources, "method": "uniform"}}))
+    assert read_json("run", "spec.json")[-1]["outcome"] == "done"

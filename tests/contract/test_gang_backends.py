@@ -1,0 +1,274 @@
+"""What holds for a worker of several processes, whatever they train with: it is the worker that is alone, faster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict
+from typing import Any
+
+import pytest
+import torch
+
+from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
+from ripieno.cluster.host_connections import PEER_HOSTS_ENV
+from ripieno.orchestrator.core.records import Ref, Work
+from ripieno.orchestrator.pools.executor_interface import Execute
+from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.workers.hash_seed import HASH_SEED
+from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
+from ripieno.orchestrator.workers.ray_prestart import TRAINER_MODULES, WORKER_MODULES
+from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.trainers import Context, Tensors, run_kind
+from tests.support.gpt_task import Weighed
+from tests.support.two_host_worker import another_host
+
+TASK = "tests.support.gpt_task:Weighed"
+OPTIMIZER = {"name": "adamw", "lr": 0.01}
+SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
+STEPS = {"batch_size": 10, "stop_after": 3, "optimizer": OPTIMIZER, "clip_norm": 0.5, "model": {}}
+FIRST, SECOND = ({**STEPS, "blocks": [[0, first, 3]]} for first in (0, 2))
+BLOCK = {"epoch": 0, "block": 1, "batch_size": 10, "model": {}}
+VALIDATION = {"split": "validation", "start": 2, "count": 21, "model": {}}
+TRIAL = {"number": 3, "batch_size": 10, "optimizer": OPTIMIZER, "clip_norm": 0.5, "validation": 9, "model": {}}
+
+TRAINERS = {
+    "ddp": {"engine": "ddp"},
+    "fsdp": {"engine": "fsdp"},
+    "fsdp of 3": {"engine": "fsdp"},
+    "fsdp on two hosts": {"engine": "fsdp"},
+    "ddp on two hosts": {"engine": "ddp"},
+    **{
+        f"deepspeed, stage {stage}": {"engine": "deepspeed", "options": {"stage": stage, "config": {}}}
+        for stage in (2, 3)
+    },
+    "deepspeed, offloaded": {
+        "engine": "deepspeed",
+        "options": {"stage": 1, "config": {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}},
+    },
+    "deepspeed, all offloaded": {
+        "engine": "deepspeed",
+        "options": {
+            "stage": 3,
+            "config": {
+                "zero_optimization": {"offload_param": {"device": "cpu"}, "offload_optimizer": {"device": "cpu"}}
+            },
+        },
+    },
+}
+
+
+LONG = ("fsdp of 3", "ddp on two hosts", "deepspeed, offloaded", "deepspeed, all offloaded")
+
+
+class Worker:
+    """One that is several processes, or alone."""
+
+    def __init__(self, trainer: dict[str, Any] | None, ranks: int = 2) -> None:
+        self.values, self.ranks, self.asked = MemoryValues(), ranks, 0
+        self.trainer = {"optimizer": OPTIMIZER, "clip_norm": 0.5, **(trainer or {})}
+        self._params = {} if trainer is None else {"trainer": self.trainer}
+        self._context = Context(Weighed(), seed=1)
+        self._gang: Execute | None = None
+        if trainer is not None:
+            self._gang = make_gang_executor(TaskSettings(TASK, seed=1, ranks=ranks), self.values)
+
+    def do(self, kind: str, params: dict[str, Any], **inputs: Tensors) -> tuple[dict[str, Tensors], dict[str, float]]:
+        self.asked += 1
+        if self._gang is None:
+            outputs, metrics = run_kind(kind, inputs, params, self._context.for_work(self.asked))
+            return dict(outputs), dict(metrics)
+        refs = {name: Ref(f"{self.asked}.given.{name}") for name in inputs}
+        for name, value in inputs.items():
+            self.values.put(refs[name], value)
+        found, metrics = self._gang(Work(self.asked, 0, kind, refs, {**self._params, **params}))
+        return {name: self.values.get(ref) for name, ref in found.items()}, dict(metrics)
+
+
+@pytest.fixture(scope="module")
+def weights() -> Tensors:
+    return run_kind("init", {}, {"model": {}}, Context(Weighed(), seed=1))[0]["weights"]
+
+
+@pytest.fixture(scope="module")
+def fork_server() -> Iterator[ForkServer]:
+    """As a run has it whose workers train with DeepSpeed."""
+    environment = {HASH_SEED: "0", "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
+    fork_server = ForkServer.new([*WORKER_MODULES, *TRAINER_MODULES["deepspeed"]], environment)
+    with fork_server.held():
+        yield fork_server
+
+
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(name, marks=[pytest.mark.soak] if name in LONG else []) for name in TRAINERS],
+)
+def gang(request: pytest.FixtureRequest, fork_server: ForkServer) -> Iterator[Worker]:
+    ranks = 3 if request.param == "fsdp of 3" else 2
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
+        patch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
+        if "two hosts" in request.param:
+            patch.setenv(PEER_HOSTS_ENV, stack.enter_context(another_host(fork_server, TASK)))
+        worker = Worker(TRAINERS[request.param], ranks)
+        patch.delenv(PEER_HOSTS_ENV, raising=False)  # it serves no other one
+        yield worker
+
+
+@pytest.fixture
+def alone() -> Worker:
+    return Worker(None)
+
+
+def test_its_steps_are_those_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+    (expected, theirs), (found, metrics) = (one.do("local_steps", FIRST, weights=weights) for one in (alone, gang))
+    assert_alike(found["gradient"], expected["gradient"])
+    assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+
+
+def test_its_gradient_is_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+    asked = {**BLOCK, "trainer": {**gang.trainer, "optimizer": None, "clip_norm": None}}
+    (expected, theirs), (found, metrics) = (one.do("gradient", asked, weights=weights) for one in (alone, gang))
+    assert_alike(found["gradient"], expected["gradient"])
+    assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+
+
+def test_it_goes_on_with_what_its_optimizer_remembers(gang: Worker, alone: Worker, weights: Tensors) -> None:
+    both = []
+    for one in (alone, gang):
+        first, _ = one.do("local_steps", FIRST, weights=weights)
+        moved = {**weights, "parameters": weights["parameters"] - first["gradient"]["parameters"]}
+        both.append(one.do("local_steps", SECOND, weights=moved, inner=first["inner"])[0]["gradient"])
+    assert_alike(both[1], both[0])
+
+
+def test_weights_that_come_after_an_evaluation_are_seen(gang: Worker, weights: Tensors) -> None:
+    before, _ = gang.do("local_steps", FIRST, weights=weights)
+    gang.do("evaluate", VALIDATION, weights={**weights, "parameters": weights["parameters"] * 2})
+    again, _ = gang.do("local_steps", FIRST, weights=weights)
+    assert torch.equal(again["gradient"]["parameters"], before["gradient"]["parameters"])
+
+
+def test_its_trials_are_those_of_one_process(gang: Worker, alone: Worker) -> None:
+    """From first weights, and on from there with what the optimizer remembers."""
+    ends = []
+    for one in (alone, gang):
+        first, _ = one.do("trial", {**TRIAL, "start": 0.0, "end": 0.4})
+        ends.append(one.do("trial", {**TRIAL, "start": 0.4, "end": 1.2}, **first))
+    (expected, theirs), (found, metrics) = ends
+    assert found["weights"].keys() == expected["weights"].keys()
+    assert_alike(found["weights"], expected["weights"])
+    assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+
+
+def test_its_part_of_a_federated_round_is_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+    alone.asked = gang.asked  # the order of its samples goes by the work's id
+    client = {"client": "a", "simulated": None, "epochs": 2, "batch_size": 20, "optimizer": SGD, "model": {}}
+    client["trainer"] = {**gang.trainer, "clip_norm": None}  # federated clients do not clip gradients
+    for asked in (client, {**client, "stop_after": 3}):
+        (expected, theirs), (found, metrics) = (one.do("local_update", asked, weights=weights) for one in (alone, gang))
+        assert_alike(found["update"], expected["update"])
+        assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+
+
+def test_a_trial_whose_model_does_not_fit_is_a_result(fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
+    gang = make_gang_executor(TaskSettings("tests.support.gpt_task:Greedy", seed=1, ranks=2), MemoryValues())
+    params = {**TRIAL, "start": 0.0, "end": 0.2, "trainer": {"engine": "ddp"}}
+    assert gang(Work(1, 0, "trial", {}, params)) == ({}, {"out_of_memory": 1.0})
+
+
+def test_it_evaluates_as_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+    (_, expected), (_, found) = (one.do("evaluate", VALIDATION, weights=weights) for one in (alone, gang))
+    assert found == pytest.approx(expected, rel=1e-5)
+
+
+def test_passes_of_few_samples_add_up(gang: Worker, weights: Tensors) -> None:
+    whole, _ = gang.do("local_steps", FIRST, weights=weights)
+    parts, _ = gang.do("local_steps", {**FIRST, "micro_batch_size": 2}, weights=weights)
+    assert_alike(parts["gradient"], whole["gradient"], buffers=False)
+
+
+@pytest.mark.parametrize(
+    ("engine", "stage", "kind"),
+    [
+        ("deepspeed", 2, "gradient"),
+        ("deepspeed", 3, "gradient"),
+        ("deepspeed", 2, "local_steps"),
+        ("fsdp", 0, "local_steps"),
+    ],
+)
+def test_in_half_precision_it_halves_the_scale_of_the_loss_until_no_gradient_overflows(
+    fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, weights: Tensors, engine: str, stage: int, kind: str
+) -> None:
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
+    options = {"stage": stage, "config": {}} if stage else {}
+    half = Worker({"engine": engine, "options": options, "precision": "float16", "clip_norm": None})
+    half.trainer["optimizer"] = None if kind == "gradient" else {"name": "sgd", "lr": 0.1}
+    asked = {"gradient": BLOCK, "local_steps": FIRST}[kind]
+    found, metrics = half.do(kind, {**asked, "precision": "float16", "loss_scale": 2.0**40}, weights=weights)
+    whole, _ = half.do(kind, {**asked, "precision": "float16", "loss_scale": 1.0}, weights=weights)
+    assert 1 < metrics["loss_scale"] < 2.0**40
+    difference = found["gradient"]["parameters"] - whole["gradient"]["parameters"]
+    assert difference.norm() < 0.1 * whole["gradient"]["parameters"].norm()
+
+
+def test_it_is_judged_in_full_precision_whatever_it_trains_in(
+    fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, alone: Worker, weights: Tensors
+) -> None:
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
+    half = Worker({"engine": "deepspeed", "options": {"stage": 2, "config": {}}, "precision": "bfloat16"})
+    (_, expected), (_, found) = (one.do("evaluate", VALIDATION, weights=weights) for one in (alone, half))
+    assert found == pytest.approx(expected, rel=1e-5)
+
+
+def test_another_trainer_of_another_size_goes_on_where_one_was(
+    fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, alone: Worker, weights: Tensors
+) -> None:
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
+    zero = Worker({"engine": "deepspeed", "options": {"stage": 3, "config": {}}}, ranks=3)
+    chain = [Worker({"engine": "fsdp"}), zero, Worker({"engine": "ddp"}, ranks=1)]
+    ends = [after_three(workers, weights) for workers in (chain, [alone] * 3)]
+    assert_alike(ends[0], ends[1])
+
+
+def after_three(workers: Sequence[Worker], weights: Tensors) -> Tensors:
+    """What the last of three workers gives, each of which goes on from where the one before it was."""
+    inner: dict[str, Tensors] = {}
+    for worker, params in zip(workers, (FIRST, SECOND, {**FIRST, "blocks": [[1, 0, 3]]}), strict=True):
+        outputs, _ = worker.do("local_steps", params, weights=weights, **inner)
+        weights = {**weights, "parameters": weights["parameters"] - outputs["gradient"]["parameters"]}
+        inner = {"inner": outputs["inner"]}
+    return outputs["gradient"]
+
+
+def assert_alike(found: Tensors, expected: Tensors, *, buffers: bool = True) -> None:
+    """But for the order of sums, which Adam makes much of where a gradient is next to nothing."""
+    difference = (found["parameters"] - expected["parameters"]).norm() / expected["parameters"].norm()
+    assert difference < 1e-3
+    if buffers:
+        assert torch.equal(found["buffer.passes"], expected["buffer.passes"])
+
+
+@pytest.mark.parametrize(
+    ("stage", "zero"),
+    [
+        (2, {"reduce_bucket_size": "auto", "offload_param": {"device": "none"}, "round_robin_gradients": True}),
+        pytest.param(1, {"parameter_alignment": True}, marks=pytest.mark.soak),
+        pytest.param(3, {"stage3_prefetch_bucket_size": "auto"}, marks=pytest.mark.soak),
+    ],
+)
+def test_deepspeed_steps_parameter_groups_as_one_process(
+    stage: int, zero: dict[str, Any], fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, weights: Tensors
+) -> None:
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
+    groups = [{"match": "*.bias", "lr": 0.3}, {"match": "blocks.0.*", "weight_decay": 0.5}]
+    optimizer = {**SGD, "groups": groups}
+    options = {"stage": stage, "config": {"zero_optimization": zero}}
+    sharded = Worker({"engine": "deepspeed", "options": options, "optimizer": optimizer})
+    updates = []
+    for worker in (sharded, Worker(None)):
+        first, _ = worker.do("local_steps", {**FIRST, "optimizer": optimizer}, weights=weights)
+        second, _ = worker.do("local_steps", {**SECOND, "optimizer": optimizer}, weights=weights, inner=first["inner"])
+        updates.append(second["gradient"])
+    assert_alike(*updates)

@@ -1,0 +1,189 @@
+"""A run as its user starts it, with real processes killed by real signals."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from textwrap import dedent
+
+import psutil
+import pytest
+
+from ripieno.orchestrator.core.records import EventBatch, Result
+from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.running.lifecycle import resume
+from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.summary.outcome_file import load_outcome
+from tests.support.digits_runs import inline
+from tests.support.forked_command import Command
+from tests.support.throttled_task import PACE
+
+ROOT = Path(__file__).parents[2]
+RUN = "killed"
+SPEC = """
+    task: tests.support.throttled_task:Paced
+    train: {workers: 2, batch_size: 20, quorum: dynamic, epochs: 3, optimizer: {name: sgd, lr: 0.1}}
+    tracking: {enabled: false}
+"""
+PATIENCE_S = 180.0  # of each wait in these tests; a healthy run needs a fraction
+
+
+def ripieno(*arguments: str) -> list[str]:
+    return [sys.executable, "-m", "ripieno", *arguments]
+
+
+@contextmanager
+def running(*arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """The command in a process group of its own, which is gone afterwards, whatever happened."""
+    environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
+    process = subprocess.Popen(
+        ripieno(*arguments),
+        cwd=ROOT,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    )
+    try:
+        yield process
+    finally:
+        for member in family(process.pid):
+            with suppress(psutil.NoSuchProcess):
+                member.kill()
+        process.wait()
+
+
+def family(pid: int) -> list[psutil.Process]:
+    try:
+        parent = psutil.Process(pid)
+        return [parent, *parent.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return []
+
+
+def actors(pid: int) -> list[psutil.Process]:
+    """The processes that Ray runs the workers and the aggregator in."""
+    found = []
+    for member in family(pid):
+        with suppress(psutil.NoSuchProcess):
+            if member.cmdline() and member.cmdline()[0].startswith("ray::Host"):
+                found.append(member)
+    return found
+
+
+def until(true: Callable[[], bool], process: subprocess.Popen[str] | Command | None = None) -> None:
+    last_s = time.monotonic() + PATIENCE_S
+    while not true():
+        if process is not None and process.poll() is not None and not true():
+            said = process.said() if isinstance(process, Command) else process.communicate()[0]
+            raise AssertionError(f"ended with {process.returncode}:\n{said}")
+        assert time.monotonic() < last_s, f"not within {PATIENCE_S:g} s"
+        time.sleep(0.2)  # a journal is read from its beginning
+
+
+def results(folder: Path) -> int:
+    """How many results the journal of a living run holds."""
+    with suppress(FileNotFoundError, JournalDamaged):  # it is just being made
+        records = JournalReader(folder / "journal", RUN).records()
+        return sum(
+            isinstance(event, Result) for record in records if isinstance(record, EventBatch) for event in record.events
+        )
+    return 0
+
+
+def until_more_results(folder: Path, process: subprocess.Popen[str]) -> None:
+    before = results(folder)
+    until(lambda: results(folder) >= before + 15, process)
+
+
+def gone(processes: list[psutil.Process]) -> bool:
+    """Whether all have ended but Ray's own agents, which live on for a minute where their engine was killed."""
+    return not any(_lives(process) for process in processes)
+
+
+def _lives(process: psutil.Process) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return process.status() != psutil.STATUS_ZOMBIE and not " ".join(process.cmdline()).strip().endswith("Agent")
+    return False
+
+
+def require_ended_as_its_replay(state: Path) -> None:
+    """And leaves nothing in shared memory."""
+    outcome = load_outcome(state / RUN)
+    assert outcome is not None
+    assert outcome.outcome == "done"
+    again = replay(state / RUN)
+    assert again.weights_sha256 == outcome.weights_sha256 != ""
+    assert again.differing == ()
+    assert not get_shared_memory_path(state / RUN).exists()
+
+
+class Killed:
+    """A run that takes its time, as long as `pace` is there."""
+
+    def __init__(self, folder: Path, environment: pytest.MonkeyPatch) -> None:
+        self.folder, self.state, self.run = folder, folder / "runs", folder / "runs" / RUN
+        self.pace = folder / "pace"
+        self.pace.touch()
+        environment.setenv(PACE, str(self.pace))
+        (folder / "train.yaml").write_text(dedent(SPEC))
+
+    def until_told_to_end(self, kills: int) -> None:
+        """From its first round on, with all of its workers killed so many times."""
+        words = ("run", str(self.folder / "train.yaml"), "--name", RUN, "--set", f"state={self.state}")
+        with running(*words) as process:
+            for _ in range(kills):
+                until_more_results(self.run, process)
+                actors(process.pid)[0].kill()
+            until_more_results(self.run, process)
+            everybody = family(process.pid)
+            process.send_signal(signal.SIGTERM)
+            output, _ = process.communicate(timeout=PATIENCE_S)
+            assert process.returncode == 130, output
+            until(lambda: gone(everybody))
+        assert f"ripieno resume {RUN}" in output
+        assert list(RunFolder(self.run).snapshots.iterdir())
+
+
+def test_a_run_ends_as_its_replay_though_its_workers_are_killed_and_it_is_told_to_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It began on a Ray of its own, and goes on without any."""
+    killed = Killed(tmp_path, monkeypatch)
+    killed.until_told_to_end(kills=1)
+    before = results(killed.run)
+    killed.pace.unlink()
+    assert resume(killed.run, open_pool=inline).outcome == "done"
+    assert results(killed.run) > before
+    require_ended_as_its_replay(killed.state)
+
+
+@pytest.mark.soak
+def test_a_run_ends_as_its_replay_though_its_driver_is_killed_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    killed = Killed(tmp_path, monkeypatch)
+    killed.until_told_to_end(kills=2)
+    words = ("resume", RUN, "--state", str(killed.state))
+    with running(*words) as process:
+        until_more_results(killed.run, process)
+        everybody = family(process.pid)
+        process.kill()
+        process.wait()
+    before = results(killed.run)
+    killed.pace.unlink()
+    with running(*words) as process:
+        output, _ = process.communicate(timeout=PATIENCE_S)
+        assert process.returncode == 0, output
+    assert results(killed.run) > before
+    require_ended_as_its_replay(killed.state)
+    until(lambda: gone(everybody))

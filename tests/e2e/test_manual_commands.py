@@ -1,0 +1,84 @@
+"""The manual's shell commands work. Each page is executed here or covered by another test."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from tests.unit.test_docs import EXAMPLES, PAGES, ROOT, blocks
+
+TYPED = (
+    "index.md",
+    "installation.md",
+    "data.md",
+    "quickstart.md",
+    "simulate.md",
+    "monitoring.md",
+    "merge-large-models.md",
+    "README.md",
+)
+"""Pages, and the READMEs of examples."""
+
+ELSEWHERE = {
+    "administration.md": "tests/unit/controller/test_team_policy.py",
+    "commands.md": "tests/e2e/test_command_runs.py",
+    "environment.md": "tests/integration/test_run_environment.py",
+    "gpus.md": "tests/integration/test_runs_on_device.py",
+    "logging.md": "tests/integration/test_user_logging.py",
+    "remote.md": "tests/e2e/test_remote_client.py",
+    "controller.md": "tests/e2e/test_controller.py",
+    "cross-silo.md": "tests/e2e/test_sites.py",
+    "extending.md": "tests/unit/spec/test_plugins.py",
+    "multi-node.md": "tests/e2e/test_remote_workers.py",
+    "predict.md": "tests/e2e/test_predict_command.py",
+    "ray-jobs.md": "tests/e2e/test_ray_jobs.py",
+    "scheduling.md": "tests/e2e/test_controller.py",
+}
+"""What needs several processes, hosts or another environment, and what tries it."""
+
+OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv)")
+"""Which is done in a new clone."""
+
+LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
+SHORT = r"\1 --set train.epochs=0.05 "
+"""Minutes of training are the same in seconds."""
+
+FAR = re.compile(r"bert-base|r-7f3a2c")
+"""What is not here: models of the Hub, and runs that are only named."""
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_every_page_is_typed_or_tried_elsewhere(page: Path) -> None:
+    if any(block.language == "sh" for block in blocks(page)):
+        assert page.name in TYPED or (ROOT / ELSEWHERE[page.name]).exists()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "page",
+    [page for page in (*PAGES, *EXAMPLES) if page.name in TYPED],
+    ids=lambda page: f"{page.parent.name}/{page.name}",
+)
+def test_what_a_page_says_can_be_typed(page: Path, tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    for name in ("base", "code", "math"):
+        (tmp_path / name).mkdir()
+        save_file({"weight": torch.ones(8, 8)}, tmp_path / name / "model.safetensors")
+    typed = ["set -e", "ripieno run examples/fashion_mnist/train.yaml"]  # that there is a run
+    for block in blocks(page):
+        if block.language == "sh":
+            typed += [line for line in block.text.splitlines() if not OF_CI.search(line) and not FAR.search(line)]
+        elif block.language == "python" and page.name == "quickstart.md":
+            typed += ["cat > task.py <<'END'", block.text, "END"]
+    typed = [LONG.sub(SHORT, line) for line in typed]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(
+        ["bash", "-c", "\n".join(typed)], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert done.returncode == 0, f"{done.stdout[-2000:]}\n{done.stderr[-2000:]}"

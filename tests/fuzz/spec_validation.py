@@ -1,0 +1,87 @@
+"""Validate one mutated spec and, if it passes, build its core without processes, files or a cluster."""
+
+from __future__ import annotations
+
+import signal
+import tempfile
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+
+from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.spec import Spec, SpecInvalid
+from ripieno.orchestrator.spec.stored_specs import load
+from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.resources import list_initial_resources
+from tests.fuzz.spec_mutations import mutant
+
+ENOUGH_S = 30  # of CPU
+
+
+class Hung(BaseException):
+    """It took more than ENOUGH_S."""
+
+
+def fault(seed: int) -> str:
+    """What this mutant brings about that is neither a run nor a sentence: a traceback, or where it hung; or ""."""
+    given, overrides = mutant(seed)
+    try:
+        with tempfile.TemporaryDirectory() as folder, _at_most(ENOUGH_S):
+            if isinstance(given, str):
+                file = Path(folder) / "spec.yaml"
+                file.write_bytes(given.encode("utf-8", "surrogatepass"))
+                spec = check(file, overrides)
+            else:
+                spec = check(given, overrides)
+            _begun(spec, Path(folder))
+    except SpecInvalid as invalid:
+        return _unsayable(invalid)
+    except (Exception, Hung):
+        return traceback.format_exc()
+    return ""
+
+
+def _begun(spec: Spec, folder: Path) -> None:
+    """What a run does first with a spec that passed."""
+    saved = folder / "saved.json"
+    saved.write_text(spec.model_dump_json(), encoding="utf-8")
+    assert load(saved) == spec
+    verb = get_verb(spec)
+    verb.describe(spec)
+    verb.plan(spec, LocalTask(spec))
+    list_initial_resources(spec)
+    if spec.merge is None or spec.merge.parents is not None:
+        build_core(spec)
+
+
+def _unsayable(invalid: SpecInvalid) -> str:
+    """Every problem is a sentence that can be printed, of a length that is read."""
+    for problem in invalid.problems:
+        try:
+            text = str(problem)
+            text.encode()
+        except Exception:
+            return traceback.format_exc()
+        if not problem.message.strip() or "\n" in problem.message or len(problem.message) > 3000:
+            return f"no sentence: {problem.message[:300]!r}"
+        if "could not be checked" in problem.message:
+            return f"unforeseen: {problem.message}"
+    return ""
+
+
+@contextmanager
+def _at_most(seconds: int) -> Iterator[None]:
+    def hung(signum: int, frame: FrameType | None) -> None:
+        raise Hung
+
+    before = signal.signal(signal.SIGPROF, hung)
+    signal.setitimer(signal.ITIMER_PROF, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, before)

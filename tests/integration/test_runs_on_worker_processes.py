@@ -1,0 +1,280 @@
+"""Whole runs on worker processes over real streams: their bits are those of a replay in one process."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from shutil import rmtree
+from threading import Event
+
+import pytest
+
+from ripieno.cluster.launchers import LocalProcesses, Member
+from ripieno.cluster.launchers.launcher_interface import Watcher
+from ripieno.cluster.sessions.connected_worker import Peer, Stream
+from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.orchestrator.core.interfaces import Pool
+from ripieno.orchestrator.core.records import AGGREGATOR, Actions, EventBatch, Joined, Left, Result
+from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.journal.records import Snapshot, Started
+from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.spec import Spec, Times
+from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.workers.pool_interface import OpenPool
+from ripieno.orchestrator.workers.worker import WorkerSettings
+from ripieno.protos.ripieno_pb2 import Chunk
+from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_task import Digits
+from tests.support.fork_server import warm
+
+STEPS = 6  # before something happens
+
+
+class Saboteur:
+    """After a few steps, kills the process of one member; notes who came and went."""
+
+    def __init__(self, processes: LocalProcesses, victim: str) -> None:
+        self.processes, self.victim = processes, victim
+        self.rounds = 0
+        self.came: list[str] = []
+        self.went: list[str] = []
+
+    def seen(self, wake: EventBatch, actions: Actions) -> None:
+        self.came += [event.worker for event in wake.events if isinstance(event, Joined)]
+        self.went += [event.worker for event in wake.events if isinstance(event, Left)]
+        self.rounds += len(actions.closed)
+        if self.rounds >= STEPS and self.victim:
+            os.kill(self.processes.pids()[self.victim], signal.SIGKILL)
+            self.victim = ""
+
+
+@pytest.fixture
+def processes() -> LocalProcesses:
+    return LocalProcesses(warm())
+
+
+@pytest.fixture
+def on_processes(processes: LocalProcesses) -> OpenPool:
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_remote_pool(started, spec, values, processes)
+
+    return open_pool
+
+
+def require_the_bits_of_its_replay(outcome: Outcome) -> None:
+    assert outcome.outcome == "done", outcome.reason
+    again = replay(outcome.folder)
+    assert again.same
+    assert again.weights_sha256 == outcome.weights_sha256 != ""
+    assert not get_shared_memory_path(outcome.folder).exists()
+
+
+@pytest.mark.parametrize("victim", ["", "worker-1", f"{AGGREGATOR}-0"])
+def test_a_run_on_processes_ends_with_the_bits_of_its_replay(
+    tmp_path: Path, processes: LocalProcesses, on_processes: Callable[..., Pool], victim: str
+) -> None:
+    saboteur = Saboteur(processes, victim)
+    spec = digits_spec(tmp_path, workers=2, epochs=3, quorum={"static": {"k": 1}})
+    outcome = start(spec, open_pool=on_processes, observers=[saboteur])
+    require_the_bits_of_its_replay(outcome)
+    assert saboteur.went == ([victim] if victim else [])
+    if victim == f"{AGGREGATOR}-0":  # no step without one, so it must have come back
+        assert saboteur.came.count(victim) == 2
+
+
+class OtherHosts(LocalProcesses):
+    """Their processes act as if they shared no memory with the engine."""
+
+    def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
+        apart = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
+        super().set_members(
+            [replace(member, argument=told) for member, told in zip(members, apart, strict=True)], watcher
+        )
+
+
+@pytest.mark.soak
+def test_what_workers_of_other_hosts_remember_stays_with_them_and_the_run_is_still_its_replay(tmp_path: Path) -> None:
+    """Also where one dies, and what it had left unsaid is lost."""
+    processes = OtherHosts(warm())
+
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_remote_pool(started, spec, values, processes, host="127.0.0.1")
+
+    spec = digits_spec(tmp_path, workers=2, epochs=3, compression="int8", local_steps=2)
+    outcome = start(spec, open_pool=open_pool, observers=[Saboteur(processes, "worker-1")])
+    require_the_bits_of_its_replay(outcome)
+    results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
+    lacking = [result for result in results if "lacked.residual" in result.metrics]
+    assert [result.worker for result in lacking] == ["worker-1"]
+    assert "lacked.inner" in lacking[0].metrics
+
+
+@pytest.mark.parametrize("compression", [None, pytest.param("int8", marks=pytest.mark.soak)])
+def test_ways_that_are_still_on_other_hosts_are_lost_with_the_engine_and_the_run_goes_on_as_its_replay(
+    tmp_path: Path, compression: str | None
+) -> None:
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_remote_pool(started, spec, values, OtherHosts(warm()), host="127.0.0.1")
+
+    spec = digits_spec(tmp_path, workers=2, epochs=5, compression=compression, local_steps=2, overlap=True)
+    stop = StopAfter(40)
+    stopped = start(spec, open_pool=open_pool, observers=[stop], stop=stop)
+    assert stopped.outcome == "interrupted"
+    outcome = resume(stopped.folder, open_pool=open_pool)
+    require_the_bits_of_its_replay(outcome)
+    results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
+    assert any("lacked.inner" in result.metrics for result in results)
+
+
+def test_inner_optimizers_stay_on_other_hosts_and_a_resume_has_their_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_remote_pool(started, spec, values, OtherHosts(warm()), host="127.0.0.1")
+
+    async def note(peer: Peer, stream: Stream, chunk: Chunk) -> None:
+        if chunk.name.endswith(".inner") and chunk.size_bytes > 1000:
+            uploaded.add(chunk.name)
+        await take(peer, stream, chunk)
+
+    uploaded, take = set[str](), Peer.take
+    monkeypatch.setattr(Peer, "take", note)
+    train = {"workers": 2, "epochs": 3, "local_steps": 2, "exchange": "central", "model": {"width": 256}}
+    stop = StopAfter(30)
+    stopped = start(digits_spec(tmp_path, **train), open_pool=open_pool, observers=[stop], stop=stop)
+    assert stopped.outcome == "interrupted"
+    assert 2 <= len(uploaded) < stopped.rounds
+    outcome = resume(stopped.folder, open_pool=open_pool)
+    require_the_bits_of_its_replay(outcome)
+    results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
+    assert not any("lacked.inner" in result.metrics for result in results)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, *(pytest.param(one, marks=pytest.mark.soak) for one in ({"local_steps": 2}, {"compression": "int8"}))],
+)
+def test_optimizer_state_stays_on_a_remote_aggregator_and_is_recomputed_when_it_dies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, object]
+) -> None:
+    processes = OtherHosts(warm())
+
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_remote_pool(started, spec, values, processes, host="127.0.0.1")
+
+    async def note(peer: Peer, stream: Stream, chunk: Chunk) -> None:
+        if chunk.name.endswith(".optimizer") and chunk.size_bytes > 1000:
+            uploaded.add(chunk.name)
+        await take(peer, stream, chunk)
+
+    uploaded, take = set[str](), Peer.take
+    train = {"workers": 2, "epochs": 3, "exchange": "central", "quorum": "full", "model": {"width": 256}, **options}
+    spec, saboteur = (
+        digits_spec(tmp_path, optimizer={"name": "adamw", "lr": 0.01}, **train),
+        Saboteur(processes, f"{AGGREGATOR}-0"),
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr(Peer, "take", note)
+        patch.delattr(Digits, "model")  # in the engine only
+        outcome = start(spec, open_pool=open_pool, observers=[saboteur])
+    assert saboteur.went == [f"{AGGREGATOR}-0"]
+    require_the_bits_of_its_replay(outcome)
+    assert len(uploaded) <= STEPS + 4 < outcome.rounds  # the initial state, recomputed steps and the final snapshot
+
+
+def test_a_resume_recomputes_on_the_workers_and_the_engine_never_builds_the_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_remote_pool(started, spec, values, LocalProcesses(warm()))
+
+    spec = digits_spec(tmp_path, workers=2, epochs=2, quorum="full", checkpoints={"every": {"epochs": 1}})
+    stop = StopAfter(20)
+    with monkeypatch.context() as patch:
+        patch.delattr(Digits, "model")  # in the engine only
+        stopped = start(spec, open_pool=open_pool, observers=[stop], stop=stop)
+        assert (stopped.outcome, stopped.rounds > 2) == ("interrupted", True)
+        rmtree(stopped.folder / "values")
+        outcome = resume(stopped.folder, open_pool=open_pool)
+    require_the_bits_of_its_replay(outcome)
+    assert "not written" not in dict(outcome.rows)
+    assert list((outcome.folder / "checkpoints").iterdir())
+
+
+def records(outcome: Outcome) -> list[EventBatch]:
+    return [record for record in JournalReader(outcome.folder / "journal").records() if isinstance(record, EventBatch)]
+
+
+def test_python_users_get_the_same_run() -> None:
+    import ripieno
+    from ripieno.orchestrator.spec.validation_errors import SpecInvalid
+
+    with pytest.raises(SpecInvalid, match=r"train\.workers"):
+        ripieno.run({"task": "tests.support.digits_task:Digits", "train": {"workers": 0}})
+
+
+def test_what_a_killed_worker_had_in_shared_memory_goes_with_the_run(tmp_path: Path) -> None:
+    """A worker of another host has a folder of its own; here it is one on this host, killed as the run ends."""
+    program = "import sys; from pathlib import Path; from ripieno.cluster.shared_memory import SharedFolder\n"
+    program += "import os; SharedFolder(Path(sys.argv[1]), create=True); os._exit(1)"
+    own: list[Path] = []
+
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        own.append(values.path.with_name(f"{values.path.name}-worker-1-5e55"))
+        subprocess.run([sys.executable, "-c", program, str(own[0])])
+        assert own[0].exists()
+        return inline(started, spec, values)
+
+    assert start(digits_spec(tmp_path, epochs=1), open_pool=open_pool).outcome == "done"
+    assert not own[0].exists()
+
+
+class SlowDisk:
+    """Holds up the first snapshot's values until STEPS more rounds have closed, and stops the run once it counts."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder, self.rounds, self.writing, self.free = folder, 0, Event(), Event()
+        write = Storage.write
+
+        def write_late(storage: Storage, name: str, parts: Sequence[bytes]) -> None:
+            self.writing.set()
+            assert self.free.wait(100), "rounds wait for the snapshot"
+            write(storage, name, parts)
+
+        monkeypatch.setattr(Storage, "write", write_late)
+
+    def seen(self, wake: EventBatch, actions: Actions) -> None:
+        self.rounds += len(actions.closed) * self.writing.is_set()
+        if self.rounds >= STEPS:
+            self.free.set()
+
+    def __call__(self) -> bool:
+        return any((self.folder / "snapshots").iterdir())
+
+    def notify(self, callback: object) -> None:
+        pass
+
+
+def test_rounds_go_on_while_a_snapshot_is_written_and_a_resume_loses_none(
+    tmp_path: Path, on_processes: OpenPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = digits_spec(tmp_path, workers=2, epochs=4).model_copy(update={"times": Times(snapshot_s=1e-9)})
+    disk = SlowDisk(tmp_path / "slow", monkeypatch)
+    folder = start(spec, open_pool=on_processes, observers=[disk], stop=disk, name="slow").folder
+    first, *later = (record for record in JournalReader(folder / "journal").records() if isinstance(record, Snapshot))
+    assert first.lag >= STEPS
+    for record in later:
+        if record.file != first.file:
+            (folder / "snapshots" / record.file).unlink(missing_ok=True)
+    done = resume(folder, open_pool=inline)
+    assert replay(folder).same
+    assert done.weights_sha256 == start(spec.model_copy(update={"times": Times()}), open_pool=inline).weights_sha256

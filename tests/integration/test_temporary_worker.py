@@ -1,0 +1,60 @@
+"""A temporary worker calls functions, exchanges values without shared memory, and reports errors and crashes."""
+
+import os
+from functools import partial
+
+import pytest
+
+from ripieno.orchestrator.core.records import Cause
+from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.pools.executor_interface import WorkFailed
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.workers import single_worker
+from ripieno.orchestrator.workers.ray_prestart import Prestart
+from ripieno.orchestrator.workers.single_worker import launch_single_worker
+from tests.support.fork_server import warm
+
+SPEC = {"task": "tests.support.digits_task:Digits", "train": {"workers": 1}, "threads": 1}
+
+
+def reverse(folder, text: str) -> int:
+    print(text)
+    folder.write("7.inner", [bytes(folder.read("given.bytes"))[::-1]])
+    return os.getpid()
+
+
+def divide(folder, number: float) -> float:
+    return 1 / number
+
+
+def misreport(folder) -> int:
+    return "one"
+
+
+def crash(folder) -> None:
+    os._exit(3)
+
+
+def test_calls_on_a_worker_without_shared_memory(monkeypatch, capsys):
+    monkeypatch.setattr(single_worker, "WorkerSettings", partial(single_worker.WorkerSettings, share=False))
+    cluster, content = Prestart(None), bytes(range(256)) * 20_000
+    cluster.fork_server = warm()
+    with launch_single_worker(Spec.model_validate(SPEC), cluster) as worker:
+        worker.folder.write("given.bytes", [content])
+        assert worker.call(reverse, "printed", inputs=["given.bytes"], work_id=7) != os.getpid()
+        assert bytes(worker.folder.read("7.inner")) == content[::-1]
+        assert "printed" in capsys.readouterr().err
+        with pytest.raises(WorkFailed, match="ZeroDivisionError"):
+            worker.call(divide, 0)
+        assert worker.call(divide, 4) == 0.25
+        with pytest.raises(WorkFailed) as invalid:
+            worker.call(misreport)
+        assert invalid.value.failure.cause is Cause.BAD_REPLY
+        with pytest.raises(WorkFailed, match="status 3"):
+            worker.call(crash)
+
+
+def test_a_worker_that_cannot_fit_is_not_awaited():
+    spec = Spec.model_validate({**SPEC, "resources": {"per_worker": {"gpu": 64}}})
+    with pytest.raises(NoPlace), launch_single_worker(spec, Prestart(None)):
+        pass

@@ -1,0 +1,353 @@
+"""The collective exchange under seeded schedules of faults, on the virtual pool with real arithmetic."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from ripieno.orchestrator.core.records import (
+    CONTROL,
+    HOST,
+    REMOTE,
+    RESIDENT,
+    Cause,
+    Failure,
+    Joined,
+    Left,
+    Result,
+    is_resident,
+)
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.pools.executor_interface import WorkFailed
+from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.replay.recompute_lost_values import Lineage
+from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.trainers import fingerprint
+from tests.support.digits_runs import digits_spec
+from tests.support.invariant_checking_core import CheckedCore, by_snapshot
+
+SILENCE = Failure(Cause.SILENT, "injected")
+QUICK = ("abort", "connect", "evaluate", "export", "init", "join", "load", "measure_link", "step", "transfer", "verify")
+
+
+def make_spec(snapshot_s=4.0, **train):
+    spec = digits_spec("unused", **{"exchange": "collective", "batch_size": 100, **train})
+    times = spec.times.model_copy(update={"snapshot_s": snapshot_s})
+    return spec.model_copy(update={"task": "tests.support.digits_task:MotleyDigits", "times": times})
+
+
+class World:
+    """A run whose workers can use only the resident values that they hold, and lose them when they leave.
+
+    `interfere(work, metrics)` may change a result's metrics or raise WorkFailed.
+    """
+
+    def __init__(self, spec, seed=0, faults=None, interfere=lambda work, metrics: metrics, factors=None, remote=()):
+        self.spec, self.values, self.lineage = spec, MemoryValues(), Lineage()
+        self.core, self._alive = self.make_core(), set()
+        self.replicas, self.own, self.means = {}, {}, {}  # by worker
+        self.kinds, self.rows, self.misplaced, self.silences = Counter(), [], [], 0
+        self._execute, self._interfere, self._remote = LocalTask(spec).execute(self.values), interfere, remote
+        by_kind = {
+            **dict.fromkeys(QUICK, Constant(0.05)),
+            "reduce": ShiftedExponential(0.3),
+            "aggregate": Constant(0.1),
+        }
+        latency = Latency(ShiftedExponential(0.7), factors=factors or {}, by_kind=by_kind)
+        self.pool = VirtualPool(spec.section.most_workers, self.execute, seed=seed, latency=latency, faults=faults)
+
+    def make_core(self):
+        core = build_core(self.spec)
+        core.__class__ = CheckedCore
+        return core
+
+    def execute(self, work):
+        worker = work.place.worker
+        if work.counts in CONTROL or RESIDENT in work.params:
+            self._require_held(work, worker)
+        outputs, metrics = self._execute(work)
+        metrics = self._interfere(work, metrics)
+        self.kinds[work.kind] += 1
+        self.own.setdefault(worker, set()).update(outputs.values())
+        if work.kind in ("load", "step") or (work.kind == "transfer" and "from" in work.params):
+            self.replicas[worker] = work.params["version"] + (work.kind == "step")
+        return outputs, metrics
+
+    def _require_held(self, work, worker):
+        version = work.params[RESIDENT]["version"] if RESIDENT in work.params else work.params["version"]
+        needs_replica = work.kind in ("reduce", "step", "export") or (work.kind == "transfer" and "to" in work.params)
+        needed = [ref for name, ref in work.inputs.items() if name.startswith("inner") and is_resident(ref)]
+        needed += [f"{work_id}.resident_gradient" for _, work_id in work.params.get("own", ())]
+        if (
+            (needs_replica and self.replicas.get(worker) != version)
+            or (RESIDENT in work.params and worker not in self.replicas)
+            or not self.own.get(worker, set()).issuperset(needed)
+        ):
+            self.misplaced.append(work)
+            raise WorkFailed(Failure(Cause.BAD_REPLY, "it is not here"))
+
+    def run(self, through_snapshots=False):
+        while not self.core.finished:
+            assert self.core.state.wakes < 20_000
+            wake = self.pool.wait(self.core.deadline_s)
+            wake = wake._replace(events=tuple(map(self._label, wake.events)))
+            for event in wake.events:
+                self.silences += isinstance(event, Result) and event.failure == SILENCE
+                if isinstance(event, Left):
+                    self.replicas.pop(event.worker, None)
+                    self.own.pop(event.worker, None)
+            if through_snapshots:
+                self.core = by_snapshot(self.core, self.make_core())
+            actions = self.core.handle(wake)
+            self.lineage.answered(wake.events)
+            self.lineage.note(assignment.work for assignment in actions.submit)
+            self.rows += actions.rows
+            self.pool.submit(actions.submit)
+            self.pool.cancel(actions.cancel)
+            made = {ref for event in wake.events if isinstance(event, Result) for ref in event.outputs.values()}
+            self._alive |= made
+            self.values.release(self._alive - (needed := find_live_refs(self.core)))
+            self._alive &= needed
+        return self
+
+    def _label(self, event):
+        if isinstance(event, Joined) and event.worker in self._remote:
+            return event._replace(labels={HOST: event.worker, REMOTE: "true"})
+        return event
+
+    @property
+    def exchange(self):
+        return self.core.strategy.state.exchange
+
+    @property
+    def weights(self):
+        return fingerprint(self.values.get(self.core.strategy.model.weights))
+
+    def require_sound(self):
+        """Its weights are those of a replay, each step was reported once, and every sample was used once."""
+        values, state = MemoryValues(), self.core.strategy.state
+        self.lineage.rebuild([self.core.strategy.model.weights], values, LocalTask(self.spec).execute(values))
+        assert fingerprint(values.get(self.core.strategy.model.weights)) == self.weights
+        assert [row.step for row in self.rows if "loss" in row.metrics] == list(range(1, state.step + 1))
+        assert self.core.strategy.stopped_early or state.blocks.all_used(state.last_block(self.spec.train.epochs))
+        assert self.misplaced == []
+        return self
+
+
+def draw_faults(seed):
+    """Crashes, a newcomer, and one moment at which every replica is lost."""
+    draw, workers = Random(seed), [f"worker-{number}" for number in range(4)]
+    wipe_s = draw.uniform(1, 14)
+    return Faults(
+        crash=0.01,
+        slow=0.05,
+        duplicate=0.05,
+        leaves=[(wipe_s, worker) for worker in [*workers, "worker-4"]],
+        joins=[(draw.uniform(1, 8), "worker-4"), *((wipe_s + draw.uniform(0.1, 2), worker) for worker in workers)],
+    )
+
+
+def freeze_and_partition(seed):
+    draw = Random(seed)
+
+    def interfere(work, metrics):
+        if work.kind != "join" and (work.counts in CONTROL or RESIDENT in work.params) and draw.random() < 0.02:
+            network = work.kind in ("reduce", "connect", "transfer") and draw.random() < 0.5
+            raise WorkFailed(Failure(Cause.NETWORK, "injected") if network else SILENCE)
+        return metrics
+
+    return interfere
+
+
+OPTIONS = [
+    {"quorum": "dynamic", "clip_norm": 0.5},
+    {"quorum": {"static": {"k": 2}}, "optimizer": {"name": "adamw", "lr": 0.01}, "average": "ema"},
+    {"quorum": "dbw", "average": {"lawa": {"checkpoints": 3, "every": {"rounds": 2}}}},
+    {"quorum": "bell", "local_steps": 3, "batch_size": 40},
+    {"quorum": "full", "local_steps": 2, "batch_size": 50, "optimizer": {"name": "adam", "lr": 0.01}},
+    {"quorum": "rate", "learning_rate_plateau": {"patience": 0}, "evaluate_every": {"rounds": 2}},
+    {"quorum": "adasync", "early_stopping": {"patience": 2}, "checkpoints": {"every": {"rounds": 3}}},
+    {"gradients_per_round": 4, "elastic_batch": {"max": 400}, "batch_size": 50},
+    {"quorum": {"static": {"k": 3}}, "late": "interrupt", "micro_batch_size": 50},
+]
+
+
+@pytest.mark.parametrize("seed", [*range(18), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(18, 90))])
+def test_whatever_fails_the_weights_are_those_of_a_replay(seed):
+    spec = make_spec(**{"epochs": 3, "min_workers": 1, **OPTIONS[seed % len(OPTIONS)]})
+    world = World(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0})
+    world.run(through_snapshots=seed % 4 == 0).require_sound()
+    assert len(world.exchange.warnings) <= world.silences
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_shared_out_gradients_give_the_same_bits_whoever_comes_and_goes(seed):
+    spec = make_spec(gradients_per_round=5, batch_size=60, epochs=2, min_workers=1)
+    world = World(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0}).run().require_sound()
+    assert world.weights == World(make_spec(gradients_per_round=5, batch_size=60, epochs=2, workers=1)).run().weights
+
+
+def test_one_worker_gives_the_bits_of_the_central_exchange():
+    specs = [make_spec(workers=1, exchange=path, epochs=1, average="ema") for path in ("collective", "central")]
+    first, second = (
+        World(spec.model_copy(update={"task": "tests.support.digits_task:Digits"})).run() for spec in specs
+    )
+    assert (first.kinds["step"], second.kinds["step"]) == (12, 0)
+    assert first.weights == second.weights
+
+
+def test_after_losing_every_replica_workers_compute_only_the_steps_since_the_snapshot_again():
+    workers = [f"worker-{number}" for number in range(4)]
+    faults = Faults(leaves=[(20.0, worker) for worker in workers], joins=[(21.0, worker) for worker in workers])
+    disturbed, calm = World(make_spec(epochs=6), 0, faults).run().require_sound(), World(make_spec(epochs=6)).run()
+    assert disturbed.weights == calm.weights
+    assert disturbed.kinds["load"] == 2
+    assert 0 <= disturbed.kinds["step"] - calm.kinds["step"] <= 3 * 4
+
+
+def test_auto_switches_when_a_worker_on_another_host_joins():
+    spec = make_spec(exchange="auto", epochs=3, min_workers=1, average={"lawa": {"every": {"rounds": 1}}})
+    assert World(spec).run().kinds["step"] == 0
+    world = World(spec, faults=Faults(joins=[(6.0, "worker-4")]), remote=["worker-4"]).run().require_sound()
+    assert world.kinds["aggregate"] > 0 < world.kinds["step"]
+
+
+def spoil(kind, worker, change, times=math.inf):
+    """Change the metrics of one worker's results of one kind."""
+    seen = Counter()
+
+    def interfere(work, metrics):
+        if work.kind == "join":
+            metrics = {"machine.torch version": 1.0}
+        seen[work.kind] += work.place.worker == worker
+        spoilt = (work.kind, work.place.worker) == (kind, worker) and seen[kind] <= times
+        return {**metrics, **change} if spoilt else metrics
+
+    return interfere
+
+
+@pytest.mark.parametrize(("times", "members"), [(1, 4), (math.inf, 3)])
+def test_a_wrong_checksum_is_reported_and_repaired_and_a_worker_that_keeps_drifting_is_excluded(times, members):
+    world = World(make_spec(min_workers=1), interfere=spoil("step", "worker-0", {"checksum": 1.0}, times)).run()
+    world.require_sound()
+    assert "worker-0" in world.exchange.warnings[0]
+    assert world.kinds["transfer"] > World(make_spec()).run().kinds["transfer"]
+    assert len(world.exchange.members.hosts) == members
+
+
+@pytest.mark.parametrize("parity", [0, 1])
+def test_a_replica_whose_checksum_comes_late_is_checked_before_it_is_saved_or_copied(parity):
+    corrupt, caught, copied = set(), [], []
+
+    def interfere(work, metrics):
+        worker = work.place.worker
+        if work.kind == "transfer" and "from" in work.params:
+            corrupt.discard(worker)
+        elif work.kind in ("export", "transfer"):
+            copied.append(worker in corrupt)
+        elif work.kind == "step":
+            if worker == "worker-0" and work.params["version"] % 2 == parity:
+                corrupt.add(worker)
+            return {**metrics, "checksum": 0.0, "unverified": 1.0}
+        elif work.kind in ("reduce", "verify"):
+            caught.append(work.kind == "verify" and worker in corrupt)
+            return {**metrics, "checksum": float(worker in corrupt)}
+        return metrics
+
+    world = World(make_spec(min_workers=1), interfere=interfere).run()
+    world.require_sound()
+    assert any(caught)
+    assert copied
+    assert not any(copied)
+
+
+def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded_too():
+    copied, committed = set(), []
+
+    def interfere(work, metrics):
+        worker = work.place.worker
+        if work.kind == "load" or (work.kind == "transfer" and "from" in work.params):
+            copied.add(worker)
+        if work.kind not in ("reduce", "step"):
+            return metrics
+        wrong = worker == "worker-0" and worker not in copied
+        metrics = {**metrics, "checksum": float(wrong), "copied": float(worker in copied)}
+        if work.kind == "step":
+            committed.append(wrong)
+            copied.discard(worker)
+        return metrics
+
+    world = World(make_spec(min_workers=1), interfere=interfere).run()
+    world.require_sound()
+    assert committed
+    assert not any(committed)
+    assert list(world.exchange.members.excluded) == ["worker-0"]
+
+
+@pytest.mark.parametrize(
+    "interfere",
+    [
+        spoil("join", "worker-2", {"machine.torch version": 2.0}),
+        spoil("connect", "worker-0", {"unreachable.1.2": 1.0, "unreachable.2.1": 1.0}),
+    ],
+)
+def test_unlike_or_unreachable_workers_end_a_collective_run_before_it_trains_and_make_auto_fall_back(interfere):
+    world = World(make_spec(), interfere=interfere)
+    with pytest.raises(RunFailed, match="worker-2"):
+        world.run()
+    assert world.kinds["gradient"] == 0
+    world = World(make_spec(exchange="auto"), interfere=interfere, remote=["worker-1"]).run().require_sound()
+    assert (world.kinds["step"], len(world.exchange.warnings)) == (0, 1)
+
+
+def test_a_newcomer_that_others_cannot_reach_is_excluded_and_training_goes_on():
+    def interfere(work, metrics):
+        cut_off = work.kind == "connect" and "worker-4" in work.params["members"]
+        return {f"unreachable.{rank}.4": 1.0 for rank in range(4)} if cut_off else metrics
+
+    world = World(make_spec(), faults=Faults(joins=[(4.0, "worker-4")]), interfere=interfere).run().require_sound()
+    assert list(world.exchange.members.excluded) == ["worker-4"]
+
+
+@pytest.mark.parametrize(("gradient_bytes", "excluded"), [(4e7, ["worker-2"]), (1e4, [])])
+def test_a_host_with_a_slow_link_is_excluded_if_that_is_faster(gradient_bytes, excluded):
+    def interfere(work, metrics):
+        if work.kind == "measure_link":
+            slow = work.place.worker in ("worker-2", "worker-3")  # into and out of worker-2
+            return {"bytes_per_s": 2e7 if slow else 1e9}
+        return {"gradient_bytes": gradient_bytes} if work.kind == "reduce" else metrics
+
+    world = World(make_spec(min_workers=1), interfere=interfere)
+    world.pool._latency = replace(world.pool._latency, by_kind={**world.pool._latency.by_kind, "reduce": Constant(3.0)})
+    assert list(world.run().require_sound().exchange.members.excluded) == excluded
+
+
+def test_a_counted_gradient_whose_backward_pass_fails_is_left_out():
+    failed = []
+
+    def interfere(work, metrics):
+        if (work.kind, work.place.worker, work.round) == ("reduce", "worker-1", 3) and not failed:
+            failed.append(work)
+            raise WorkFailed(Failure(Cause.NON_FINITE, "NaN"))
+        return metrics
+
+    world = World(make_spec(), interfere=interfere).run().require_sound()
+    assert [row.metrics["waited_for"] for row in world.rows if "loss" in row.metrics][1:4] == [4, 3, 4]
+
+
+def test_a_network_that_keeps_failing_ends_the_run():
+    def interfere(work, metrics):
+        if work.kind == "reduce" and work.round > 2:
+            raise WorkFailed(Failure(Cause.NETWORK, "connection reset"))
+        return metrics
+
+    with pytest.raises(RunFailed, match="connection reset"):
+        World(make_spec(), interfere=interfere).run()

@@ -1,0 +1,131 @@
+"""Site processes on loopback with mutual TLS, whose training blocks while a file exists."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from textwrap import dedent
+
+from ripieno.cluster.certificates import init_certificates
+from ripieno.orchestrator.core.records import EventBatch, Result
+from ripieno.orchestrator.errors import JournalDamaged
+from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from tests.support.forked_command import Command, command
+from tests.support.idx_files import write_idx
+
+TASK = """
+    '''The example's task, with two changes for this test: where the server's data are, and a file that holds a site.'''
+
+    import time
+    from pathlib import Path
+
+    from examples.fashion_mnist.task import FashionMnist
+
+
+    class Held(FashionMnist):
+        folder = Path("{server}")
+        rehearsed = False
+
+        def loss(self, model, batch):
+            while self.rehearsed and (self.folder / "hold").exists():
+                (self.folder / "held").touch()
+                time.sleep(0.01)
+            self.rehearsed = True  # by the first gradient, with which a site gets ready
+            return super().loss(model, batch)
+"""
+SPEC = """
+    task: held_task:Held
+    federate:
+      clients: sites
+      workers: {workers}
+      min_workers: {workers}
+      rounds: {rounds}
+      model: {{width: 2}}
+      local: {{epochs: 1, batch_size: 64}}
+      {options}
+    serve:
+      sites: [{sites}]
+      certificates: {certificates}
+    tracking: {{enabled: false}}
+    state: {state}
+"""
+
+
+class HeldSites:
+    """A folder with a server's spec, and of each site the data and certificate. options: further ones of `federate`."""
+
+    def __init__(self, folder: Path, ray: str, run: str, sites: Sequence[str], rounds: int, options: str) -> None:
+        self.folder, self.state, self.run, self.sites = folder, folder / "runs", run, sites
+        self.certificates = folder / "certificates"
+        self.certify()
+        server = write_idx(folder / "data" / "server", train=64, test=100)
+        for number, site in enumerate(sites):
+            write_idx(self.data(site), train=128 + 64 * (number % 4), test=1, first=500 * (number % 10))
+        (folder / "held_task.py").write_text(dedent(TASK.format(server=server)))
+        self.spec = folder / "federate.yaml"
+        spec = SPEC.format(
+            workers=len(sites),
+            rounds=rounds,
+            options=options,
+            sites=", ".join(sites),
+            certificates=self.certificates,
+            state=self.state,
+        )
+        self.spec.write_text(dedent(spec))
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.address = f"127.0.0.1:{free.getsockname()[1]}"
+        self.ray, self.started = ray, 0
+
+    def certify(self) -> None:
+        """Gives everybody new certificates, by a new authority."""
+        shutil.rmtree(self.certificates, ignore_errors=True)
+        init_certificates(self.certificates, ["127.0.0.1"], self.sites)
+
+    def hold(self, site: str) -> None:
+        (self.data(site) / "held").unlink(missing_ok=True)
+        (self.data(site) / "hold").touch()
+
+    def let_go(self, site: str) -> None:
+        (self.data(site) / "hold").unlink()
+
+    def held(self, site: str) -> bool:
+        """Whether it has begun to train, and stands still."""
+        return (self.data(site) / "held").exists()
+
+    def data(self, site: str) -> Path:
+        return self.folder / "data" / site
+
+    def serve(self) -> Command:
+        return self._running("run", str(self.spec), "--serve", self.address, "--name", self.run)
+
+    def resume(self) -> Command:
+        return self._running("resume", self.run, "--state", str(self.state))
+
+    def join(self, site: str, address: str = "") -> Command:
+        """address: by way of which; "": straight to the server."""
+        folder = self.certificates / f"site-{site}"
+        where = ("--data", str(self.data(site)), "--certificates", str(folder))
+        return self._running("site", "join", address or self.address, *where, "--once")
+
+    def answered(self, output: str) -> list[str]:
+        """By which sites, as the journal has it, for each of their answers with this output."""
+        folder = RunFolder(self.state / self.run)
+        with suppress(FileNotFoundError, JournalDamaged):  # it is just being made
+            return [
+                event.worker
+                for record in JournalReader(folder.journal, self.run).records()
+                if isinstance(record, EventBatch)
+                for event in record.events
+                if isinstance(event, Result) and event.worker in self.sites and output in event.outputs
+            ]
+        return []
+
+    def _running(self, *words: str) -> Command:
+        """The command, its output in a file of its own."""
+        self.started += 1
+        said = self.folder / f"output-{self.started}"
+        return command(*words, said=said, folder=self.folder, environment={"RAY_ADDRESS": self.ray})

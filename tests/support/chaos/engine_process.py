@@ -1,0 +1,75 @@
+"""The real command line, with workers started without Ray."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import ripieno.orchestrator.running.launch
+from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
+from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.orchestrator.cli import app
+from ripieno.orchestrator.core.interfaces import Pool
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.workers.pool_interface import OpenPool
+from ripieno.orchestrator.workers.ray_prestart import Prestart
+from ripieno.orchestrator.workers.worker import WorkerSettings
+from tests.support.chaos.task import MEMBER
+from tests.support.fork_server import warm
+
+LOOPBACK = "127.0.0.1"
+DISTANT = "worker-1"
+"""Dials in over TCP, through the proxy, as if from another host."""
+
+
+class WithDetour(LocalProcesses):
+    """Each member knows its name; a distant one is sent through a proxy, and not all are launched.
+
+    folder: where the engine's own address is left (`engine`), and what a worker is to be told that is not launched
+    (`guest`). place: the proxy's address, and the names of those to launch.
+    """
+
+    def __init__(self, folder: Path, place: Mapping[str, Any]) -> None:
+        super().__init__(warm() if place["host"] == LOOPBACK else None)  # which is on that host
+        self._folder, self._place = folder, place
+
+    def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
+        settings = WorkerSettings.from_json(members[-1].argument)
+        (self._folder / "engine").write_text(settings.endpoint.address)
+        guest = self._folder / "guest"
+        guest.touch(0o600)
+        guest.write_text(settings.to_json())
+        launched = [self._sent(member) for member in members if member.name in self._place["launched"]]
+        super().set_members(launched, watcher)
+
+    def _sent(self, member: Member) -> Member:
+        settings = WorkerSettings.from_json(member.argument)
+        if member.name == DISTANT:
+            endpoint = replace(settings.endpoint, address=self._place["proxy"])
+            settings = replace(settings, endpoint=endpoint, share=False)
+        return replace(member, argument=settings.to_json(), environment={**member.environment, MEMBER: member.name})
+
+
+def local(folder: Path) -> OpenPool:
+    """Workers of this host and, over TCP, of what they take for another. folder: see WithDetour, and `place.json`."""
+    place = json.loads((folder / "place.json").read_text())
+
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        return open_remote_pool(started, spec, values, WithDetour(folder, place), host=place["host"])
+
+    return open_pool
+
+
+def command(argument: str) -> None:
+    """argument: folder, see `local`, and the command's words, as JSON."""
+    folder, *words = json.loads(argument)
+    Prestart.begin = lambda self, spec: setattr(self, "zygote", warm())  # type: ignore[method-assign]
+    ripieno.orchestrator.running.launch.make_ray_pool_opener = lambda *_: local(Path(folder))
+    sys.argv = ["ripieno", *words]
+    app()

@@ -1,0 +1,167 @@
+"""A team's platform: controllers, their database, a Ray cluster and MLflow, each of which can be killed."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, chdir, contextmanager, nullcontext, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import psutil
+import pytest
+from ray.cluster_utils import Cluster
+
+from ripieno.orchestrator.cli import forkserver_entry_point
+from ripieno.orchestrator.client.access_file import Access, get_local_access_file
+from ripieno.orchestrator.controller import engine_processes
+from tests.support.fork_server import warm
+from tests.support.forked_command import Command
+from tests.support.mlflow_server import MlflowServer
+from tests.support.ports import free_port
+from tests.support.postgresql import Server
+from tests.support.ray_cluster import ATTEMPTS, HEAD, NODE
+from tests.support.ray_environment import ray_environment
+
+PATIENCE_S = 900.0  # machines may be busy
+CPUS = 2
+PROMPT = {  # how soon Ray says that a node or its head is gone
+    "RAY_health_check_initial_delay_ms": "1000",
+    "RAY_health_check_period_ms": "500",
+    "RAY_health_check_timeout_ms": "1000",
+    "RAY_health_check_failure_threshold": "3",
+    "RAY_gcs_rpc_server_reconnect_timeout_s": "5",
+}
+
+
+class Platform:
+    """In a folder, with as many nodes as it is told to have, of CPUS each. What is killed is there again afterwards.
+
+    shares: the controllers', by user.
+    """
+
+    def __init__(self, folder: Path, shares: Mapping[str, int], stack: ExitStack) -> None:
+        self.folder, self._shares, self._stack, self._port = folder, shares, stack, free_port()
+        self.database = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))  # nobody must get there
+        self.database.up()
+        stack.callback(self.database.down)
+        (folder / "mlflow").mkdir()
+        self.mlflow = MlflowServer(folder / "mlflow")
+        self.mlflow.start()
+        stack.callback(lambda: self.mlflow.stop())
+        self.ray = Cluster()
+        stack.callback(self.ray.shutdown)
+        self._starts_head()
+        self.controllers: list[Command] = []
+
+    def starts_nodes(self, count: int) -> None:
+        """Until there are so many."""
+        while len(self.ray.worker_nodes) < count:
+            self._starts_node(num_cpus=CPUS)
+
+    def starts_controller(self) -> None:
+        """To be at it, or to stand by."""
+        said = self.folder / f"controller {len(self.controllers)}"
+        given = json.dumps([self.database.url, self._shares])
+        environment = {"RAY_ADDRESS": self.ray.address}
+        started = Command(f"{__name__}:control", given, said=said, folder=self.folder, environment=environment)
+        self._stack.callback(started.close)
+        self.controllers.append(started)
+        eventually(lambda: "listening at" in started.said() or "takes over" in started.said())
+
+    def kills_controller(self) -> None:
+        """The one that is at it; another one stands by."""
+        eventually(lambda: self._leads() is not None)
+        if (leads := self._leads()) is not None:
+            leads.close()
+
+    def kills_node(self) -> None:
+        count = len(self.ray.worker_nodes)
+        self.ray.remove_node(next(iter(self.ray.worker_nodes)), allow_graceful=False)
+        self.starts_nodes(count)
+
+    def kills_head(self) -> None:
+        """With all nodes: they do not know the next one."""
+        count = len(self.ray.worker_nodes)
+        for node in [*self.ray.worker_nodes, self.ray.head_node]:
+            self.ray.remove_node(node, allow_graceful=False)
+        self._starts_head()
+        self.starts_nodes(count)
+
+    def kills_mlflow(self) -> None:
+        self.mlflow.stop()
+        self.mlflow.start()
+
+    def kills_database(self) -> None:
+        self.database.down()
+        self.database.up()
+
+    def runs(self) -> list[psutil.Process]:
+        """All processes of runs: whatever else works in this folder."""
+        others, here = {os.getpid(), self.mlflow.pid, *(controller.pid for controller in self.controllers)}, []
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                if process.pid not in others and Path(process.cwd()).is_relative_to(self.folder):
+                    here.append(process)
+        return here
+
+    def _starts_head(self) -> None:
+        self._starts_node(**HEAD, num_cpus=0, gcs_server_port=self._port)
+
+    def _starts_node(self, **options: Any) -> None:
+        """Again if Ray gives up on its own processes, as it does on a busy machine after 30 s."""
+        this = psutil.Process()
+        for left in reversed(range(ATTEMPTS)):
+            before = this.children()
+            try:
+                with chdir("/"):  # whatever works in this folder is taken for a run's
+                    self.ray.add_node(**NODE, **options)
+                return
+            except Exception:  # Ray raises just that
+                if not left:
+                    raise
+                for process in {*this.children()} - {*before}:
+                    process.kill()
+
+    def _leads(self) -> Command | None:
+        port = int(Access.read(get_local_access_file(self.folder / "runs")).address.rpartition(":")[2])
+        for controller in self.controllers:
+            if controller.poll() is None:
+                connections = psutil.Process(controller.pid).net_connections("tcp")
+                if any(connection.laddr.port == port for connection in connections):
+                    return controller
+        return None
+
+
+@contextmanager
+def platform(folder: Path, shares: Mapping[str, int], environment: pytest.MonkeyPatch) -> Iterator[Platform]:
+    """Gone afterwards, with the runs that are left. environment: is told where all of it is."""
+    token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+    with ray_environment(**PROMPT, **token), ExitStack() as stack:
+        there = Platform(folder, shares, stack)
+        environment.setenv("MLFLOW_TRACKING_URI", there.mlflow.uri)
+        try:
+            yield there
+        finally:
+            for process in there.runs():
+                process.kill()
+
+
+def eventually(true: Callable[[], bool]) -> None:
+    """Looks twice a second: all else here needs the processors. Raises AssertionError after PATIENCE_S."""
+    last_s = time.monotonic() + PATIENCE_S
+    while not true():
+        assert time.monotonic() < last_s, f"not within {PATIENCE_S:g} s"
+        time.sleep(0.5)
+
+
+def control(given: str) -> None:
+    """In the new process."""
+    database, shares = json.loads(given)
+    engine_processes.start_warm_fork_server = lambda: nullcontext(warm())
+    options = [word for user, weight in shares.items() for word in ("--share", f"{user}={weight}")]
+    forkserver_entry_point.command(json.dumps(["controller", "--database", database, *options]))

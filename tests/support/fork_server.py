@@ -1,0 +1,32 @@
+"""The fork server of the tests: one process per session with all slow imports done."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+from functools import cache
+
+from ripieno.cluster.forkserver import ForkServer
+from ripieno.orchestrator.controller.engine_processes import MODULES
+from ripieno.orchestrator.workers.hash_seed import HASH_SEED
+
+RUN = "RIPIENO_TEST_RUN"
+"""Environment variable: the test run that a process is part of."""
+
+_held: list[socket.socket] = []
+
+
+def describe_fork_server() -> ForkServer:
+    run = os.environ.setdefault(RUN, os.environ.get("PYTEST_XDIST_TESTRUNUID", secrets.token_hex(8)))
+    return ForkServer(
+        f"tests-{run}", [*MODULES, "tests.support.fork_server_preloads"], {HASH_SEED: "0", "OMP_NUM_THREADS": "1"}
+    )
+
+
+@cache
+def warm() -> ForkServer:
+    """Lives as long as any process that asked for it."""
+    fork_server = describe_fork_server()
+    _held.append(fork_server.held())
+    return fork_server

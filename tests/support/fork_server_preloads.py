@@ -1,0 +1,10 @@
+"""Modules that the tests' fork server preloads for tracker writers; see `tests.support.fork_server`."""
+
+import mlflow.store.tracking.sqlalchemy_store  # noqa: F401
+import torch
+
+import ripieno.orchestrator.tracking.logged_model  # noqa: F401
+from ripieno.orchestrator.tracking import writer_process
+
+torch.export.export(torch.nn.Linear(1, 1), (torch.zeros(1, 1),))
+writer_process.IMPORT_DELAY_S = 0.0  # a writer puts its imports off for so long, and here they are done

@@ -1,0 +1,111 @@
+"""Commands run in processes forked from the fork server, which skips their import time."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from ripieno.cluster.child_entry_points import call_entry
+from ripieno.cluster.forkserver import ChildEnded, ForkServer
+from ripieno.orchestrator.controller.engine_processes import ENTRY
+from ripieno.orchestrator.workers.hash_seed import HASH_SEED
+from tests.support.fork_server import warm
+
+CLONE_NEWNS, MNT_DETACH = 0x20000, 2
+
+
+class Command:
+    """Leads a session of its own, and ends with its `with`.
+
+    entry, argument: see `cluster.child_entry_points.call_entry`. said: the file that it prints to. environment: added
+    to this process's.
+    namespaces: files of those that it enters first.
+    """
+
+    def __init__(
+        self,
+        entry: str,
+        argument: str,
+        *,
+        said: Path,
+        folder: Path,
+        environment: Mapping[str, str] = {},
+        namespaces: Sequence[str] = (),
+        fork_server: ForkServer | None = None,
+    ) -> None:
+        with Path(os.devnull).open() as nothing, said.open("ab") as output:
+            self._child = (fork_server or warm()).fork(
+                f"{__name__}:begin",
+                json.dumps([entry, argument, namespaces]),
+                path=sys.path,
+                environment={HASH_SEED: "0", **environment},
+                folder=str(folder),
+                streams=(nothing.fileno(), output.fileno(), output.fileno()),
+            )
+        self.pid, self._said = self._child.pid, said
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        with suppress(TimeoutError):
+            self.wait(0.0)
+        return self.returncode
+
+    def wait(self, timeout_s: float | None = None) -> int:
+        """Its exit status, as `subprocess` has it. Raises TimeoutError. ChildEnded: who forked it is gone."""
+        if self.returncode is None:
+            try:
+                self._child.wait(timeout_s)
+                self.returncode = 0
+            except ChildEnded as ended:
+                if ended.status is None:
+                    raise
+                self.returncode = ended.status
+        return self.returncode
+
+    def send_signal(self, number: signal.Signals) -> None:
+        os.kill(self.pid, number)
+
+    def said(self) -> str:
+        return self._said.read_text()
+
+    def close(self) -> None:
+        """Ends it at once, if it has not ended."""
+        self._child.kill()
+        self.wait()
+        self._child.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+def command(*words: str, said: Path, folder: Path, environment: Mapping[str, str] = {}) -> Command:
+    """`ripieno` with these words, as if it had been typed in that folder. What it starts is forked there too."""
+    return Command(ENTRY, json.dumps(words), said=said, folder=folder, environment=environment)
+
+
+def begin(argument: str) -> None:
+    """In the new process."""
+    entry, its_argument, namespaces = json.loads(argument)
+    if namespaces:
+        folder = Path.cwd()
+        with ExitStack() as stack:
+            for file in [stack.enter_context(Path(name).open()) for name in namespaces]:
+                assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0, f"{file.name} cannot be entered"
+        if not Path("/proc/self").exists():  # a testbed host's, among whose processes this one is not
+            libc = ctypes.CDLL(None)
+            assert (libc.unshare(CLONE_NEWNS), libc.umount2(b"/proc", MNT_DETACH)) == (0, 0)
+        os.chdir(folder)  # of another view of the file system
+    call_entry(entry, its_argument, ())

@@ -1,0 +1,51 @@
+"""Toy searches over a learning rate on a quadratic, where some rates diverge."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import torch
+
+from ripieno.orchestrator.quorum import First
+from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.searchers import SEARCHERS
+from ripieno.orchestrator.searching.space import Float, Parameter, Space
+from ripieno.orchestrator.searching.trial_settings import TrialSettings
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
+from tests.support.toy_problems.toy_problem import Answer, Case
+from tests.support.toy_problems.train import CURVATURE, evaluate, init
+
+SPACE = Space((Parameter("optimizer.lr", Float(0.01, 10.0, log=True)),))
+
+
+def trial(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
+    """Steps down the bowl, ten an epoch; above a rate of 5 it is left."""
+    start = init({}, {}, seed + params["number"], 0)[0]["weights"]
+    w, count = inputs.get("weights", start)["w"], inputs.get("optimizer", {"step": torch.zeros(())})["step"]
+    steps = round((params["end"] - params["start"]) * 10)
+    rate = params["optimizer"]["lr"]
+    if rate > 5:
+        return {}, {"diverged": 1.0, "samples": 1.0}
+    for _ in range(steps):
+        w = w - rate / 5 * CURVATURE * w
+    height = float((CURVATURE * w * w).sum() / 2)
+    metrics = {"diverged": 0.0, "samples": 10.0 * steps, "validation_loss": height}
+    if height > params.get("least", height):
+        return {}, {**metrics, "beaten": 1.0}
+    return {"weights": {"w": w}, "optimizer": {"step": count + steps}}, metrics
+
+
+def strategy(name: str, trials: int = 9) -> Trials:
+    training = TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10)
+    course = TrialPlan(training, "loss", "min", every=0.5, epochs=2.0)
+    settings = SearchSettings(course, trials=trials, epochs=2.0, top=2, seeds=2, keep=3)
+    options = {"startup": 3} if name == "tpe" else {}
+    return Trials(settings, SEARCHERS[name](Scope(SPACE, 3, trials, 2.0), **options))
+
+
+KINDS = {"trial": trial, "init": init, "evaluate": evaluate}
+
+CASES: Mapping[str, Case] = {f"search-{name}": Case(partial(strategy, name), First, KINDS) for name in SEARCHERS}

@@ -1,8 +1,0 @@
-"""A toy problem for every verb."""
-
-from collections.abc import Mapping
-
-from tests.support.toys import autohas, federate, merge, search, train
-from tests.support.toys.case import Case
-
-CASES: Mapping[str, Case] = {**autohas.CASES, **federate.CASES, **merge.CASES, **search.CASES, **train.CASES}

@@ -1,0 +1,110 @@
+"""Shell completion, help examples, run lookup across state folders, and quiet output."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import structlog
+from typer.main import get_command
+
+from ripieno import load
+from ripieno.orchestrator.cli import app
+from ripieno.orchestrator.cli.foreground_run import print_outcome, run_in_foreground
+from ripieno.orchestrator.cli.help_examples import EXAMPLES
+from ripieno.orchestrator.cli.inspect_runs import MAX_LISTED
+from ripieno.orchestrator.cli.log_config import log_to_stderr
+from ripieno.orchestrator.cli.options import _complete_run_name
+from ripieno.orchestrator.models.model_references import SourceMissing
+from ripieno.orchestrator.storage.recent_state_folders import list_state_folders, remember_state_folder
+from tests.support.recorded_events import spec_of
+from tests.unit.cli.test_commands import ripieno
+from tests.unit.cli.test_run_listing import an_outcome, make
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A user's state, and a folder to begin from."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    return tmp_path
+
+
+def commands(group: Any, of: str = "") -> Iterator[tuple[str, Any]]:
+    for name, command in group.commands.items():
+        yield f"{of}{name}", command
+        if hasattr(command, "commands"):
+            yield from commands(command, f"{of}{name} ")
+
+
+COMMANDS = dict(commands(get_command(app)))
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_example_of_each_command_is_understood_by_it(name: str) -> None:
+    command = COMMANDS[name]
+    if name in EXAMPLES:
+        assert command.epilog == f"Example: ripieno {name} {EXAMPLES[name]}"
+        command.make_context(name, shlex.split(EXAMPLES[name].partition(">")[0]))
+    else:
+        assert hasattr(command, "commands")
+
+
+def test_a_run_is_found_from_any_folder(home: Path) -> None:
+    make(home / "project" / "runs", "r-7f3", started_s=1.7e9)
+    assert "no runs in runs" in ripieno("show", "r-7f3")[2]
+    remember_state_folder(home / "gone")
+    remember_state_folder(home / "project" / "runs")
+    assert list_state_folders() == [home / "project" / "runs"]
+    for name in ("r-7", "last"):
+        assert ripieno("show", name)[1].startswith("stopped  r-7f3")
+    with pytest.raises(SourceMissing):  # the run is found from Python too, and has left no model
+        load("r-7")
+    assert f"ripieno list --state {home}/project/runs" in ripieno("list")[1]
+    assert ripieno("show", "r-7f3", "--state", "other")[0] == 2
+
+
+def test_the_newest_runs_are_listed_and_the_others_counted(home: Path) -> None:
+    for number in range(MAX_LISTED + 2):
+        make(home / "here" / "runs", f"r-{number:04}", started_s=1.7e9 + number)
+    listed = ripieno("list")[1]
+    assert f"r-{MAX_LISTED + 1:04}" in listed
+    assert "r-0001" not in listed
+    assert ("2 more" in listed, "--all" in listed) == (True, True)
+    assert "r-0000" in ripieno("list", "--all")[1]
+    assert len(ripieno("list", "--json")[1].splitlines()) == MAX_LISTED + 2
+
+
+def test_one_that_is_here_comes_before_those_elsewhere(home: Path) -> None:
+    for place in ("project", "here"):
+        make(home / place / "runs", f"r-7-{place}", started_s=1.7e9)
+    remember_state_folder(home / "project" / "runs")
+    assert "r-7-here" in ripieno("show", "r-7")[1]
+    assert _complete_run_name("r") == ["r-7-here"]
+    assert _complete_run_name("") == ["last", "r-7-here"]
+
+
+def test_a_quiet_run_prints_its_name_alone(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    outcome = an_outcome(home / "r-7f3")
+    assert run_in_foreground(spec_of(), lambda observers, stop: outcome, show="quiet") is outcome
+    print_outcome(outcome, "quiet")
+    assert capsys.readouterr() == ("r-7f3\n", "")
+
+
+def test_who_wants_no_colour_gets_none(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    for wanted in ("", "1"):
+        monkeypatch.setenv("NO_COLOR", wanted)
+        log_to_stderr("info")
+        structlog.get_logger().info("worker_joined")
+        assert ("\x1b[" in capsys.readouterr().err) is (not wanted)
+
+
+def test_log_lines_of_a_run_show_its_elapsed_time(capsys: pytest.CaptureFixture[str]) -> None:
+    log_to_stderr("info", lambda: 75.0)
+    structlog.get_logger().info("worker_joined")
+    assert capsys.readouterr().err.startswith("[0:01:15] ")

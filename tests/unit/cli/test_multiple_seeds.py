@@ -1,0 +1,46 @@
+"""`ripieno run --seeds`: statistics over the completed runs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from ripieno.orchestrator.cli.multi_seed_runs import render_seed_summary, run_with_seeds
+from ripieno.orchestrator.cli.render_runs import render_text
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.summary.outcome import Outcome
+from tests.unit.cli.test_run_listing import an_outcome
+
+SPEC = Spec.model_validate({"task": "line:Line", "train": {"workers": 1}, "seed": 7})
+ENDS = {"done": [0.8, 0.9, 1.0], "failed": [0.8, None, 1.0], "interrupted": [0.8, None]}
+
+
+@pytest.mark.parametrize("worst", ENDS)
+def test_the_runs_that_are_done_have_a_mean_and_a_deviation(worst: str, tmp_path: Path) -> None:
+    seeds = []
+
+    def do(spec: Spec) -> Outcome:
+        accuracy = ENDS[worst][len(seeds)]
+        seeds.append(spec.seed)
+        ended = replace(an_outcome(tmp_path / f"r-{spec.seed}"), metrics={"test_accuracy": accuracy or 0.0})
+        return ended if accuracy else replace(ended, outcome=worst)
+
+    result = run_with_seeds(SPEC, 3, do)
+    assert seeds == [7, 8, 9][: len(ENDS[worst])]
+    assert result.outcome == worst
+    done = [accuracy for accuracy in ENDS[worst] if accuracy]
+    figure = result.metrics["test_accuracy"]
+    assert figure.mean == pytest.approx(sum(done) / len(done))
+    assert figure.deviation == pytest.approx({3: 0.1, 2: 0.02**0.5, 1: 0.0}[len(done)])
+
+
+def test_they_are_told_in_a_line_each(tmp_path: Path) -> None:
+    ended = replace(an_outcome(tmp_path / "r"), metrics={"test_loss": 0.25, "test_accuracy": 0.9})
+    text = render_text(render_seed_summary(run_with_seeds(SPEC, 2, lambda _: ended)))
+    assert [line.split() for line in text.splitlines() if line.strip()] == [
+        ["done", "2", "runs", "mean", "±", "standard", "deviation"],
+        ["test", "accuracy", "0.9", "±", "0"],
+        ["test", "loss", "0.25", "±", "0"],
+    ]

@@ -1,0 +1,94 @@
+"""`ripieno new` creates a working project, and a task file alone is enough to train."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+from ripieno.orchestrator.cli.new_project import TASKS, create_project
+from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.running.lifecycle import start
+from tests.support.digits_runs import inline
+from tests.unit.cli.test_commands import ripieno
+
+LESS = {
+    "train": ["train.epochs=1"],
+    "federate": ["federate.rounds=1"],
+    "search": ["search.trials=3", "search.epochs=1", "search.confirm=null"],
+    "merge": ["merge.parents.epochs=1"],
+    "gpt": ["train.epochs=0.05", "train.evaluate_every.epochs=0.05"],
+}
+"""Of what a template does, so that it takes a second."""
+
+
+@pytest.fixture
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """An empty folder of a user, whose task is nobody else's."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    sys.modules.pop("task", None)
+    yield tmp_path
+    sys.modules.pop("task", None)
+
+
+@pytest.mark.parametrize("template", TASKS)
+def test_what_is_new_passes_its_own_test_and_runs(here: Path, template: str) -> None:
+    folder = here / "mine"
+    files = create_project(folder, template)
+    assert sorted(files) == sorted(file.name for file in folder.iterdir())
+    sys.path.insert(0, str(folder))
+    (test,) = (test for name, test in runpy.run_path(str(folder / "test_task.py")).items() if name.startswith("test_"))
+    test()
+    spec = check(folder / f"{template}.yaml", [*LESS[template], "tracking.enabled=false", f"state={here}"])
+    assert start(spec, open_pool=inline).metrics["test_loss"] < 10
+
+
+def test_nothing_is_written_over(here: Path) -> None:
+    assert ripieno("new", "mine")[0] == 0
+    (here / "mine" / "task.py").write_text("")
+    before = {file: file.read_text() for file in (here / "mine").iterdir()}
+    code, _, errors = ripieno("new", "mine", "--template", "gpt")
+    assert (code, errors.startswith("mine already exists")) == (2, True)
+    assert {file: file.read_text() for file in (here / "mine").iterdir()} == before
+
+
+def test_a_task_alone_is_enough_and_the_spec_is_told(here: Path) -> None:
+    create_project(here / "mine", "merge")
+    code, out, _ = ripieno("run", "mine/task.py", "--check", "--set", "train.epochs=2", "--state", "there")
+    assert code == 0
+    told = yaml.safe_load(out.partition("\n\n")[0])
+    assert Path(told["state"]).name == "there"
+    assert told["task"] == "task:MyTask"
+    assert told["train"]["epochs"] == 2
+    assert check(told).train == check({**told, "seed": 1}).train
+
+
+def test_a_task_in_a_package_is_imported_as_one(here: Path) -> None:
+    create_project(here / "lab", "train")
+    (here / "lab" / "__init__.py").write_text("")
+    (here / "lab" / "other.py").write_text(
+        "from .task import MyTask\nclass Mine(MyTask):\n  def data(self, split): return super().data(split)\n"
+    )
+    code, out, _ = ripieno("run", "lab/other.py", "--check")
+    assert (code, out.splitlines()[1]) == (0, "task: lab.other:Mine")
+
+
+@pytest.mark.usefixtures("here")
+@pytest.mark.parametrize(
+    ("code", "sentence"),
+    [
+        ("class A(X):\n  def data(self): ...\nclass B(A):\n  def data(self): ...", "ripieno run task.py:B"),
+        ("class Net(Module): ...", "`data`"),
+        ("class", "invalid syntax"),
+    ],
+)
+def test_a_file_with_no_task_or_several_says_what_to_do(code: str, sentence: str) -> None:
+    Path("task.py").write_text(code)
+    status, _, errors = ripieno("run", "task.py")
+    assert status == 2
+    assert sentence in errors

@@ -1,0 +1,52 @@
+"""Ranking, filtering and comparing stored runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from ripieno.orchestrator.cli.render_runs import render_diff, render_text
+from ripieno.orchestrator.replay.run_diff import diff_json, diff_runs
+from ripieno.orchestrator.replay.run_listing import filter_runs, list_all_runs, rank_runs
+from ripieno.orchestrator.running.lifecycle import start
+from tests.support.digits_runs import digits_spec, inline
+
+
+@pytest.fixture(scope="module")
+def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    state = tmp_path_factory.mktemp("runs")
+    for name, epochs in (("short", 0.1), ("long", 2.0)):
+        start(digits_spec(state, epochs=epochs), open_pool=inline, name=name)
+    return state
+
+
+@pytest.mark.parametrize("metric", ["accuracy", "test_accuracy", "test_loss"])
+def test_the_best_run_comes_first(state: Path, metric: str) -> None:
+    assert [run.name for run in rank_runs(list_all_runs(state), metric)] == ["long", "short"]
+    assert rank_runs(list_all_runs(state), "f1") == []
+
+
+def test_runs_are_found_by_what_was_asked(state: Path) -> None:
+    for wanted, names in (
+        ({"train.epochs": 2}, ["long"]),
+        ({"train.optimizer.name": "sgd", "status": "done"}, ["long", "short"]),
+        ({"train.nothing.there": 1}, []),
+    ):
+        assert sorted(run.name for run in filter_runs(list_all_runs(state), wanted)) == names
+
+
+def test_two_runs_differ_in_what_was_asked_and_in_what_came_of_it(state: Path) -> None:
+    found = list(diff_runs(state / "short", state / "long"))
+    names = {difference.name for difference in found}
+    assert {name for name in names if name.startswith(("train", "task", "seed"))} == {"train.epochs"}
+    assert {"test_accuracy", "test_loss"} <= names
+    text = render_text(render_diff("short", "long", found))
+    assert "train.epochs" in text
+    assert list(diff_runs(state / "long", state / "long")) == []
+    assert "no recorded differences" in render_text(render_diff("long", "long", []))
+
+
+def test_keys_that_only_one_has_differ_from_nothing() -> None:
+    found = diff_json({"a": {"b": 1, "c": 2}}, {"a": {"b": 1}, "d": 3})
+    assert [tuple(difference) for difference in found] == [("a.c", 2, None), ("d", None, 3)]

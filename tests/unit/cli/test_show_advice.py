@@ -1,0 +1,75 @@
+"""`ripieno show RUN --advice`: the parts add up to the elapsed time, and each large part gets a suggestion."""
+
+from __future__ import annotations
+
+import pytest
+
+from ripieno.orchestrator.cli.render_runs import render_text
+from ripieno.orchestrator.cli.show_advice import render_advice
+from ripieno.orchestrator.pools.latency_models import Constant, Latency
+from ripieno.orchestrator.replay.wall_time_advice import RunAdvice
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.summary.accumulator import Summary
+from ripieno.orchestrator.summary.speed_advice import suggest_speedups
+from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
+from tests.support.recorded_events import played, spec_of
+
+LONG = {"epochs": 4, "evaluate_every": {"epochs": 4}}
+
+
+def seen(spec: Spec, latency: Latency) -> tuple[dict[TimeCategory, float], list[str], float]:
+    """Of a whole run on the virtual clock: where its time went, what is advised, and how long it took."""
+    spent, summary = TimeBreakdown(), Summary()
+    for wake, actions in played(spec, latency):
+        spent.seen(wake, actions)
+        summary.seen(wake, actions)
+    uses_s = spent.seconds()
+    return dict(uses_s), list(suggest_speedups(spec, spent, uses_s, summary.workers)), summary.elapsed_s
+
+
+SLOW_ONE = Latency(Constant(1.0), by_worker={3: Constant(4.0)}, by_kind={"aggregate": Constant(0.01)})
+
+
+@pytest.mark.parametrize(
+    ("train", "latency", "use", "parts"),
+    [
+        (
+            {"quorum": "full"},
+            SLOW_ONE,
+            TimeCategory.OTHERS,
+            ("worker-3", "4.00 s", "1.00 s", "train.quorum=dynamic"),
+        ),
+        (
+            {"quorum": {"static": {"k": 3}}},
+            SLOW_ONE,
+            TimeCategory.UNUSED,
+            ("3 of 4", "train.workers=3"),
+        ),
+        (
+            {"quorum": "full"},
+            Latency(Constant(0.1), by_kind={"aggregate": Constant(0.4)}),
+            TimeCategory.BETWEEN,
+            ("100 ms", "400 ms", "train.batch_size"),
+        ),
+        (
+            {"quorum": "full", "evaluate_every": {"rounds": 1}},
+            Latency(Constant(0.1), by_kind={"aggregate": Constant(0.01), "evaluate": Constant(3.0)}),
+            TimeCategory.EVALUATION,
+            ("train.evaluate_every",),
+        ),
+    ],
+)
+def test_what_takes_much_time_is_named_with_a_remedy(
+    train: dict[str, object], latency: Latency, use: TimeCategory, parts: tuple[str, ...]
+) -> None:
+    uses_s, sentences, elapsed_s = seen(spec_of(**{**LONG, **train}), latency)
+    assert sum(uses_s.values()) == pytest.approx(elapsed_s)
+    assert uses_s[use] > 0.15 * elapsed_s
+    assert any(all(part in each for part in parts) for each in sentences), sentences
+
+
+def test_a_run_that_only_computes_is_advised_nothing() -> None:
+    latency = Latency(Constant(1.0), by_kind={"aggregate": Constant(0.01), "evaluate": Constant(0.01)})
+    uses_s, sentences, _ = seen(spec_of(quorum="full", **LONG), latency)
+    assert sentences == []
+    assert "no suggestions" in render_text(render_advice(RunAdvice("r-1", uses_s, ())))

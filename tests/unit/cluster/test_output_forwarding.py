@@ -1,0 +1,155 @@
+"""What launched processes print reaches the run's folder and the terminal, bounded and without secrets."""
+
+import json
+import threading
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ripieno.cluster.launchers import LocalProcesses, Member
+from ripieno.cluster.output import OUTPUT_ENV, OutputConnection, relay
+from ripieno.cluster.output.connection import SYNC, TEXT
+from ripieno.cluster.output.lines import MAX_LINE_CHARS, LineSplitter
+from ripieno.cluster.redaction import SECRETS_ENV, redact
+from ripieno.orchestrator.progress.output_echo import TAIL_LINES, TERMINAL, OutputEcho
+from ripieno.orchestrator.running.run_output import RunOutput
+from ripieno.orchestrator.storage import output_log
+from ripieno.orchestrator.storage.output_log import OutputLog, OutputReader
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from tests.support.forked_command import Command
+
+SECRET = "s3cr3t/'value"
+
+
+@pytest.fixture
+def secret(monkeypatch):
+    monkeypatch.setenv("TOKEN", SECRET)
+    monkeypatch.setenv(SECRETS_ENV, "TOKEN")
+
+
+class Deaths(threading.Event):
+    def died(self, member, reason):
+        self.set()
+
+
+def launch(folder, function, argument="", host=""):
+    """Run a member to its end, and return the run's output file."""
+    launcher, died = LocalProcesses(), Deaths()
+    with RunOutput(RunFolder(folder)) as output:
+        entry = f"tests.support.printing_entry_points:{function}"
+        member = Member("worker-0", entry, argument, environment=output.get_environment(host), restarts=0)
+        launcher.set_members([member], died)
+        for thread in launcher._threads:
+            thread.join(60)
+        launcher.close()
+    assert died.is_set() == ("crash" in function)
+    return (folder / "output.log").read_text()
+
+
+@pytest.mark.parametrize("host", ["", "127.0.0.1"])
+def test_every_kind_of_output_survives_a_crash(tmp_path, capsys, secret, host):
+    stored = launch(tmp_path, "print_and_crash", host=host)
+    for text in (stored, capsys.readouterr().err):
+        for origin in ("print", "stderr", "logging", "C", "a child"):
+            assert f"(worker-0) from {origin}\n" in text
+        for part in ("UserWarning: from warnings", "token ***", "--debug", "unfinished \\xff", "in print_and_crash"):
+            assert part in text
+        assert "s3cr3t" not in text
+
+
+def test_a_flood_is_bounded_and_keeps_its_first_and_last_lines(tmp_path, capsys):
+    stored, shown = launch(tmp_path, "flood", "24"), capsys.readouterr().err
+    assert relay.BURST_BYTES * 0.9 < len(stored) < relay.BURST_BYTES * 1.5
+    assert len(shown) < TERMINAL.burst
+    for text in (stored, shown):
+        assert "(worker-0) first\n" in text
+        assert "(worker-0) last\n" in text
+        assert "skipped" in text
+
+
+def test_a_receiver_that_is_unreachable_does_not_block_the_writer(monkeypatch):
+    monkeypatch.setattr(relay, "STALL_S", 0.01)
+    reachable, received = threading.Event(), []
+    pipe = relay.OutputRelay(lambda chunk: reachable.wait() and not received.append(chunk), lambda: None)
+    with open(pipe.descriptor, "wb", closefd=False) as file:
+        file.write(b"line\n" * 400_000 + b"last\n")
+    reachable.set()
+    pipe.close()
+    assert b"".join(received).endswith(b"line\nlast\n")
+
+
+def test_a_sender_without_the_secret_is_rejected(tmp_path):
+    with RunOutput(RunFolder(tmp_path)) as output:
+        address = json.loads(output.get_environment()[OUTPUT_ENV]) | {"secret": "0"}
+        connection = OutputConnection(json.dumps(address), "stranger")
+        connection.send(TEXT, b"hello\n")
+        assert not connection.send(SYNC)
+    assert not (tmp_path / "output.log").exists()
+
+
+@given(st.lists(st.integers(0, 60), max_size=5))
+def test_lines_do_not_depend_on_the_chunks(cuts):
+    data = "é \x1b[31mred\x1b[0m\r\n 1%\r50%\r100%\nhttp://u:p@h\n\x07\n\nend".encode()
+    splitter, ends = LineSplitter(), [*sorted(cuts), len(data)]
+    lines = [line for start, end in zip([0, *ends], ends, strict=False) for line in splitter.feed(data[start:end])]
+    assert [*lines, *splitter.feed(b"", final=True)] == ["é red", "100%", "http://h", "\\x07", "", "end"]
+
+
+def test_a_secret_is_hidden_where_an_endless_line_is_split(secret):
+    splitter = LineSplitter()
+    chunks = ["x" * MAX_LINE_CHARS + SECRET[:6], SECRET[6:] + "\n"]
+    assert "".join(line for chunk in chunks for line in splitter.feed(chunk.encode())).lstrip("x") == "***"
+
+
+def test_secrets_are_hidden_when_quoted_or_on_several_lines(monkeypatch, secret):
+    monkeypatch.setenv("KEY", "{\nfirst-line\nsecond-line\n}")
+    monkeypatch.setenv(SECRETS_ENV, "TOKEN,KEY,UNSET")
+    assert redact("s3cr3t%2F%27value { second-line {\\nfirst-line\\nsecond-line\\n}") == "*** { *** ***"
+
+
+@pytest.mark.slow
+def test_an_engine_s_own_output_has_no_secret(tmp_path, secret):
+    entry, said = "ripieno.orchestrator.cli.forkserver_entry_point:command", tmp_path / "said"
+    with Command(entry, json.dumps(["run", SECRET]), said=said, folder=tmp_path) as engine:
+        assert engine.wait(60) != 0
+    until(lambda: "***" in said.read_text())
+    assert "s3cr3t" not in said.read_text()
+
+
+def until(condition):
+    assert any(condition() or threading.Event().wait(0.05) for _ in range(600))
+
+
+def test_repeats_are_folded_and_counted():
+    echo = OutputEcho(TERMINAL, "output.log")
+    shown = echo.add("a", ["same", "same", "other", "same"], 0.0) + echo.add("b", ["same", "own"], 0.1)
+    assert shown == ["(a) same", "(a) other", "(a) same", "(b) own"]
+    assert echo.tick(1.0) == []
+    assert echo.tick(6.0) == ["(a, b) same [repeated 2x]"]
+    assert echo.add("b", ["same"], 7.0) == ["(b) same"]
+
+
+def test_a_flood_does_not_hide_the_last_lines_of_another_worker():
+    echo, shown = OutputEcho(TERMINAL, "output.log"), []
+    for second in range(60):
+        shown += echo.add("a", [f"{second} {number} {'x' * 50}" for number in range(2000)], second)
+        shown += echo.add("b", ["crash"] * (second == 30), second) + echo.tick(second)
+    shown += echo.finish()
+    assert "(b) crash" in shown
+    assert shown[-TAIL_LINES].startswith(f"(a) 59 {2000 - TAIL_LINES} ")
+    assert sum(map(len, shown)) < 1.1 * (TERMINAL.burst + 60 * TERMINAL.per_s)
+
+
+def test_long_output_keeps_its_start_and_its_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(output_log, "FIRST_BYTES", 40)
+    monkeypatch.setattr(output_log, "PART_BYTES", 20)
+    follower, followed = OutputReader(tmp_path), b""
+    for number in range(102):
+        OutputLog(tmp_path).append(f"{number:04}\n")  # as after a resume
+        followed += b"".join(iter(follower.read, b""))
+    assert followed.split() == [b"%04d" % number for number in range(102)]
+    lines = b"".join(iter(OutputReader(tmp_path).read, b"")).splitlines()
+    assert (lines[:8], lines[-6:]) == (followed.split()[:8], followed.split()[-6:])
+    assert b"deleted" in lines[8]
+    assert len(list(tmp_path.iterdir())) == 3

@@ -1,0 +1,79 @@
+"""Engine processes: an earlier engine's outcome is not attributed to the next one."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import psutil
+import pytest
+
+from ripieno.cluster.forkserver import ForkServer
+from ripieno.orchestrator.controller.engine_processes import EngineExit, LocalEngines
+from ripieno.orchestrator.controller.queue import Entry
+from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.journal.lock import JournalLock
+from ripieno.orchestrator.preflight.cluster_capacity import require_capacity
+from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.workers.ray_prestart import Prestart
+from ripieno.orchestrator.workers.resources import NODES_VARIABLE
+from tests.support.digits_runs import StopAfter, digits_spec, inline
+
+
+def test_an_engine_that_dies_before_it_goes_on_has_not_ended_as_the_one_before_it(tmp_path: Path) -> None:
+    stop = StopAfter(3)
+    start(digits_spec(tmp_path), open_pool=inline, name="run", stop=stop, observers=[stop])
+    entry = Entry(run="run", spec={"state": str(tmp_path)}, cwd="", folder="", kind="CPU", submitted_s=0.0)
+    engines = LocalEngines(tmp_path, ForkServer.new())
+    (tmp_path / "run.json").touch()  # where earlier releases put it
+    assert engines.end(entry).outcome == ""
+    os.utime(tmp_path / "run.json", (0, 0))
+    assert engines.end(entry) == EngineExit("interrupted", "")
+    (tmp_path / "run.json").unlink()
+    assert engines.end(entry).outcome == "", "a run whose files are taken away ends no controller"
+
+
+def test_an_engine_on_another_host_is_alive_while_it_holds_the_journal(tmp_path: Path) -> None:
+    journal = tmp_path / "run" / "journal"
+    journal.mkdir(parents=True)
+    entry = Entry(run="run", spec={"state": str(tmp_path)}, cwd="", folder="", kind="CPU", submitted_s=0.0)
+    engines = LocalEngines(tmp_path, ForkServer.new())
+    held = JournalLock(journal)
+    (journal / "lock").write_text("1 another-machine\n")
+    assert engines.alive(entry)
+    held.release()
+    assert not engines.alive(entry)
+
+
+def test_a_frozen_engine_can_be_killed(tmp_path: Path) -> None:
+    with subprocess.Popen(["sleep", "60"]) as process:
+        process.send_signal(signal.SIGSTOP)
+        identity = {"pid": process.pid, "born_s": psutil.Process(process.pid).create_time()}
+        entry = Entry(
+            run="run", spec={"state": str(tmp_path)}, cwd="", folder="", kind="CPU", submitted_s=0, **identity
+        )
+        try:
+            LocalEngines(tmp_path, ForkServer.new()).kill(entry)
+            assert process.wait(30) == -signal.SIGKILL
+        finally:
+            process.kill()
+
+
+def test_a_run_that_selects_one_node_of_a_pool_keeps_that_label(tmp_path: Path) -> None:
+    spec = {"task": "task:T", "train": {"workers": 1}}
+    entry = Entry(run="run", spec=spec, cwd="", folder="", kind="CPU host=n1", part="CPU zone=a", submitted_s=0.0)
+    _, environment = LocalEngines(tmp_path, ForkServer.new(), ["CPU zone=a"])._build_command(entry)
+    assert json.loads(environment[NODES_VARIABLE]) == {"zone": "a", "host": "n1"}
+
+
+def test_an_engine_waits_for_nodes_that_are_just_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    wide = {"task": "task:Task", "train": {"workers": 1}, "resources": {"per_worker": {"gpu": 1000}}}
+    spec, ahead = Spec.model_validate(wide), Prestart(None)
+    with pytest.raises(NoPlace, match=r"needs 1000 GPUs at once"):
+        require_capacity(spec, ahead)
+    monkeypatch.setenv(NODES_VARIABLE, "{}")  # by a controller, which has found room
+    require_capacity(spec, ahead)

@@ -1,0 +1,190 @@
+"""Worker preparation: until it ends, a worker is neither counted nor timed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+import pytest
+
+from ripieno.orchestrator.core.records import (
+    AGGREGATOR,
+    PREPARE,
+    WORKER,
+    Actions,
+    Cause,
+    Counts,
+    EventBatch,
+    Joined,
+    Json,
+    Left,
+    Result,
+)
+from ripieno.orchestrator.errors import RunFailed
+from tests.support.invariant_checking_core import CheckedCore, by_snapshot
+from tests.unit.core.test_core import Script, WaitFor, answer, failing, given, gradient
+
+PARAMS: Mapping[str, Mapping[str, Json]] = {WORKER: {"splits": ["train"]}, AGGREGATOR: {"splits": []}}
+
+
+class Preparing:
+    """A core whose workers get ready first, and its clock."""
+
+    def __init__(self, strategy: Script, quorum: WaitFor, workers: int = 2, patience_s: float = 100) -> None:
+        self.quorum = quorum
+        self.core = CheckedCore(strategy, quorum, workers=workers, patience_s=patience_s, preparation=PARAMS)
+
+    def at(self, now_s: float, *events: Result | Joined | Left) -> Actions:
+        return self.core.handle(EventBatch(now_s, events))
+
+
+def test_who_joins_is_asked_to_get_ready_first_whatever_its_role() -> None:
+    stage = Preparing(Script(), WaitFor(1))
+    actions = stage.at(0.0, Joined("a"), Joined("agg", role=AGGREGATOR))
+    assert [(item.work.id, item.work.kind, item.worker) for item in actions.submit] == [
+        (-1, PREPARE, "a"),
+        (-2, PREPARE, "agg"),
+    ]
+    assert [item.work.params for item in actions.submit] == [PARAMS[WORKER], PARAMS[AGGREGATOR]]
+    assert {item.work.counts for item in actions.submit} == {Counts.ASIDE}
+
+
+def test_who_joins_and_leaves_in_one_wake_is_asked_for_nothing() -> None:
+    stage = Preparing(Script(gradient(0, "b")), WaitFor(1))
+    actions = stage.at(0.0, Joined("a"), Joined("b"), Left("a", Cause.PREEMPTED), Joined("a"))
+    assert [(item.work.id, item.worker) for item in actions.submit] == [(-2, "b"), (-3, "a")]
+    assert list(stage.core.state.placement.flights) == [-2, -3]
+
+
+def test_work_begins_when_all_that_are_expected_are_ready_and_no_round_trip_knows_of_it() -> None:
+    strategy, quorum = Script(gradient(0, "a"), gradient(1, "b")), WaitFor(2)
+    stage = Preparing(strategy, quorum)
+    stage.at(0.0, Joined("a"), Joined("b"))
+    waiting = stage.at(2.0, answer(-1, "a", 2.0))
+    assert (waiting.submit, waiting.waiting) == ([], "1 of at least 2 workers are ready")
+    assert given(stage.at(9.0, answer(-2, "b", 9.0))) == [(0, "a", 1), (1, "b", 1)]
+    stage.at(10.0, answer(0, "a", 10.0))
+    strategy.finished = True
+    stage.at(10.5, answer(1, "b", 10.5))
+    evidence = quorum.seen[0]
+    trips = {worker: [trip.duration_s for trip in window] for worker, window in evidence.round_trips.items()}
+    assert trips == {"a": [1.0], "b": [1.5]}
+    assert strategy.told[0].dispatched_s == 9.0
+    assert [told.work.id for told in strategy.told] == [0, 1]  # of getting ready nobody is told
+
+
+def test_a_worker_that_joins_late_is_not_waited_for_before_it_is_ready() -> None:
+    strategy, quorum = Script(gradient(0, "a")), WaitFor(2)
+    stage = Preparing(strategy, quorum, workers=1)
+    stage.at(0.0, Joined("a"))
+    stage.at(1.0, answer(-1, "a", 1.0))
+    stage.at(1.5, Joined("late"))
+    stage.at(2.0, answer(0, "a", 2.0))
+    assert [evidence.present for evidence in quorum.seen] == [1]
+    assert "late" not in quorum.seen[0].in_flight_s
+    strategy.to_ask = [gradient(1, "late", round_=1)]
+    assert given(stage.at(3.0, answer(-2, "late", 3.0))) == [(1, "late", 1)]
+
+
+def test_getting_ready_is_not_held_against_patience_but_missing_workers_are() -> None:
+    stage = Preparing(Script(gradient(0)), WaitFor(1), workers=1, patience_s=10)
+    stage.at(0.0, Joined("a"), Joined("agg", role=AGGREGATOR))
+    assert re.match(r"0 .* 1 .*ready", stage.at(500.0).waiting)
+    gone = (answer(-1, "a", failure=failing(Cause.LOST_WORKER)), Left("a", Cause.LOST_WORKER))
+    assert re.match(r"0 .* 1 .*connected", stage.at(501.0, *gone).waiting)
+    with pytest.raises(RunFailed, match="connected for 10 s"):
+        stage.at(511.0)
+
+
+def test_who_cannot_get_ready_is_asked_all_the_same_unless_nobody_can() -> None:
+    failure = failing(Cause.USER_ERROR, "KeyError: 1")
+    stage = Preparing(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(1))
+    stage.at(0.0, Joined("a"), Joined("b"))
+    stage.at(1.0, answer(-1, "a", failure=failure))
+    assert given(stage.at(2.0, answer(-2, "b"))) == [(0, "a", 1), (1, "b", 1)]
+    nobody = Preparing(Script(), WaitFor(1))
+    nobody.at(0.0, Joined("a"), Joined("b"), Joined("agg", role=AGGREGATOR))
+    nobody.at(1.0, answer(-1, "a", failure=failure))
+    with pytest.raises(RunFailed, match="every connected worker raised KeyError: 1") as told:
+        nobody.at(2.0, answer(-2, "b", failure=failure))
+    assert told.value.traceback == "Traceback: user code"
+
+
+def test_a_run_that_lost_everybody_begins_again_with_all_that_are_expected() -> None:
+    stage = Preparing(Script(gradient(0, "a")), WaitFor(1))
+    stage.at(0.0, Joined("a"), Joined("b"))
+    stage.at(1.0, answer(-1, "a"), answer(-2, "b"))
+    lost = answer(0, "a", failure=failing(Cause.PREEMPTED))
+    stage.at(2.0, lost, Left("a", Cause.PREEMPTED), Left("b", Cause.PREEMPTED), Joined("a"))
+    assert re.match(r"1 .* 2 .*connected", stage.at(3.0, answer(-3, "a")).waiting)
+    assert stage.core.deadline_s == 33.0
+
+
+def test_when_the_results_came_of_a_round_that_lost_everybody_is_no_arrival() -> None:
+    strategy, quorum = Script(gradient(0, "a"), gradient(1, "b")), WaitFor(2)
+    stage = Preparing(strategy, quorum)
+    stage.at(0.0, Joined("a"), Joined("b"))
+    stage.at(1.0, answer(-1, "a"), answer(-2, "b"))
+    stage.at(2.0, answer(0, "a", 2.0))
+    lost = answer(1, "b", failure=failing(Cause.PREEMPTED))
+    strategy.to_ask = [gradient(2)]
+    stage.at(2.5, lost, Left("b", Cause.PREEMPTED), Left("a", Cause.PREEMPTED), Joined("a"), Joined("b"))
+    stage.at(60.0, answer(-3, "a"), answer(-4, "b"))
+    strategy.to_ask = [gradient(3, "a", round_=1), gradient(4, "b", round_=1)]
+    stage.at(61.0, answer(2, "a", 61.0))
+    strategy.finished = True
+    stage.at(62.0, answer(3, "a", 62.0), answer(4, "b", 62.0))
+    assert [list(evidence.arrivals) for evidence in quorum.seen if evidence.round == 1][-1] == []
+
+
+def test_a_core_in_the_midst_of_getting_ready_is_the_same_after_it_was_stored() -> None:
+    def begun() -> Preparing:
+        stage = Preparing(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(1), workers=3)
+        stage.at(0.0, Joined("a"), Joined("b"), Joined("agg", role=AGGREGATOR))
+        stage.at(1.0, answer(-1, "a"))
+        return stage
+
+    stage, again = begun(), Preparing(Script(), WaitFor(1), workers=3)
+    by_snapshot(stage.core, again.core)
+    assert again.core.deadline_s == stage.core.deadline_s == 31.0
+    assert again.core.state == stage.core.state
+    for core in (stage.core, again.core):
+        joined = core.handle(EventBatch(2.0, (answer(-3, "agg"), answer(-2, "b"), Joined("c"))))
+        assert [item.work.id for item in joined.submit] == [-4]
+        assert given(core.handle(EventBatch(3.0, (answer(-4, "c"),)))) == [(0, "a", 1), (1, "b", 1)]
+
+
+def told(work_id: int, worker: str, likeness: float) -> Result:
+    return answer(work_id, worker, 1.0)._replace(metrics={"likeness.train": likeness, "train_samples": 10.0})
+
+
+def test_a_worker_that_finds_other_samples_ends_the_run_before_they_count() -> None:
+    stage = Preparing(Script(gradient(0, "a")), WaitFor(2))
+    stage.at(0.0, Joined("a"), Joined("b"))
+    stage.at(1.0, told(-1, "a", 7.25))
+    with pytest.raises(RunFailed, match=r"b and a .* train samples"):
+        stage.at(1.0, told(-2, "b", 7.5))
+
+
+def test_what_machines_round_otherwise_and_what_another_process_found_there_before_is_no_difference() -> None:
+    stage = Preparing(Script(gradient(0, "c")), WaitFor(2), workers=3)
+    stage.at(0.0, Joined("a"), Joined("b"))
+    stage.at(1.0, told(-1, "a", 7.25), told(-2, "b", 7.250001))
+    stage.at(2.0, Left("a", Cause.LOST_WORKER), Joined("a"))
+    with pytest.raises(RunFailed, match=r"a and b .* train samples"):
+        stage.at(3.0, told(-3, "a", 8.0))
+    stage.at(4.0, Left("a", Cause.LOST_WORKER), Left("b", Cause.LOST_WORKER), Joined("b"))
+    stage.at(5.0, told(-4, "b", 8.0))
+
+
+def test_so_does_one_that_judges_by_other_samples() -> None:
+    """Which it reads only then."""
+    asked = [
+        gradient(number, worker)._replace(kind="evaluate", counts=Counts.ASIDE) for number, worker in enumerate("ab")
+    ]
+    stage = Preparing(Script(*asked), WaitFor(1))
+    stage.at(0.0, Joined("a"), Joined("b"))
+    stage.at(1.0, answer(-1, "a"), answer(-2, "b"))
+    stage.at(2.0, answer(0, "a")._replace(metrics={"likeness.test": 7.25}))
+    with pytest.raises(RunFailed, match=r"b and a .* test samples"):
+        stage.at(2.0, answer(1, "b")._replace(metrics={"likeness.test": 7.5}))

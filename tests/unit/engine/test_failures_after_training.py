@@ -1,0 +1,155 @@
+"""What was trained is not lost to a mistake that shows late; and a run that failed goes on once its cause is mended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import Tensor, nn
+from torch.utils.data import Dataset, Subset
+
+from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.running.lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.trainers import Split
+from tests.support.digits_runs import inline
+from tests.support.digits_task import Digits
+from tests.support.soak_marks import seldom
+from tests.unit.engine.test_chain import Stages
+from tests.unit.engine.test_reported_metrics import SPECS, require_own_figures, scores
+
+pytestmark = pytest.mark.slow
+
+TEST_SAMPLES = 397
+BROKEN = set[str]()
+"""What of the task is not mended yet."""
+
+
+class Mistaken(Digits):
+    """Its author's mistakes show where the data are, or the steps, for which they were not made."""
+
+    calls = 0
+
+    def data(self, split: Split) -> Dataset[Any]:
+        found = super().data(split)
+        return Subset(found, []) if split is Split.TEST and "no test data" in BROKEN else found
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        Mistaken.calls += 1
+        if "loss" in BROKEN and Mistaken.calls > 20:
+            raise ValueError("step 20 was not thought of")
+        return super().loss(model, batch)
+
+    def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
+        if "test" in BROKEN and len(batch[0]) == TEST_SAMPLES % 250:
+            raise ValueError("a label of the test data is -1")
+        return super().metrics(model, batch)
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_broken() -> Iterator[None]:
+    BROKEN.clear()
+    Mistaken.calls = 0
+    yield
+    BROKEN.clear()
+
+
+def spec_of(name: str, state: Path, **more: Any) -> Spec:
+    about = {
+        "task": "tests.unit.engine.test_failures_after_training:Mistaken",
+        "state": str(state),
+        "tracking": {"enabled": False},
+    }
+    return check({**about, **SPECS[name], **more})
+
+
+@pytest.mark.parametrize("name", ["federate", "merge", *seldom("train, stopped early", "search", "search, autohas")])
+def test_a_test_that_fails_leaves_the_model_and_is_made_up_for(tmp_path: Path, name: str) -> None:
+    BROKEN.add("test")
+    failed = start(spec_of(name, tmp_path), open_pool=inline)
+    assert failed.outcome == "failed"
+    assert "a label of the test data is -1" in failed.reason
+    assert "resume" in failed.reason
+    assert failed.model_file is not None
+    known = scores(failed.model_file)
+    scored = {metric: value for metric, value in failed.metrics.items() if metric != "loss"}  # the last round's
+    assert all(value == pytest.approx(known[metric], rel=1e-5) for metric, value in scored.items())
+    assert not [metric for metric in failed.metrics if metric.startswith("test_")]
+    assert resume(failed.folder, open_pool=inline).outcome == "failed"
+    BROKEN.clear()
+    done = resume(failed.folder, open_pool=inline)
+    require_own_figures(done)
+    assert done.weights_sha256 == failed.weights_sha256
+    assert done.rounds >= failed.rounds
+    again = replay(done.folder)
+    assert again.same
+    assert again.journalled_sha256 == done.weights_sha256
+
+
+def test_a_run_that_failed_in_the_midst_goes_on_once_its_cause_is_mended(tmp_path: Path) -> None:
+    whole = start(spec_of("train", tmp_path), open_pool=inline)
+    BROKEN.add("loss")
+    Mistaken.calls = 0
+    failed = start(spec_of("train", tmp_path), open_pool=inline)
+    assert (failed.outcome, failed.model_file) == ("failed", None)
+    assert 0 < failed.rounds < whole.rounds
+    for calls, where in ((0, "gradient"), (20, "recomputed")):
+        Mistaken.calls = calls
+        again = resume(failed.folder, open_pool=inline)
+        assert again.outcome == "failed"
+        assert "step 20 was not thought of" in again.reason
+        assert where in again.reason
+    BROKEN.clear()
+    done = resume(failed.folder, open_pool=inline)
+    require_own_figures(done)
+    assert done.done == whole.done
+    assert load_outcome(done.folder) == done
+    assert replay(done.folder).same
+    summary = summarize_journal(spec_of("train", tmp_path), JournalReader(done.folder / "journal").records())
+    assert not summary.failovers.engine_s  # its engine was ended by the run's failure, and not killed
+    assert resume(done.folder, open_pool=inline) == done
+
+
+def test_a_chain_goes_on_with_the_stage_that_failed(tmp_path: Path) -> None:
+    BROKEN.add("test")
+    chain = spec_of("merge", tmp_path, then=[{"federate": {"workers": 2, "clients": 3, "rounds": 1}}])
+    failed = run_chain(chain, do=Stages(10**9).do, name="c")
+    assert (failed.outcome, failed.done) == ("failed", 0.0)
+    assert failed.model_file is not None
+    BROKEN.clear()
+    done = resume_chain(tmp_path / "c", do=Stages(10**9).do)
+    assert (done.outcome, done.done) == ("done", 2.0)
+
+
+class InTheWay:
+    """A file where the run's pictures and tables are to lie."""
+
+    def __init__(self, state: Path) -> None:
+        self.state = state
+
+    def seen(self, wake: EventBatch, actions: Actions) -> None:
+        for folder in self.state.iterdir():
+            (folder / "results").write_text("")
+
+
+@pytest.mark.parametrize("name", ["federate", *seldom("train", "search", "merge")])
+def test_pictures_that_cannot_be_drawn_cost_no_run(tmp_path: Path, name: str) -> None:
+    done = start(spec_of(name, tmp_path), open_pool=inline, observers=[InTheWay(tmp_path)])
+    require_own_figures(done)
+    missing = [told for what, told in done.rows if what == "not written"]
+    assert missing
+    assert all("FileExistsError" in told for told in missing)
+
+
+def test_without_test_data_there_is_a_model_with_figures_of_validation_data(tmp_path: Path) -> None:
+    BROKEN.add("no test data")
+    done = start(spec_of("train", tmp_path), open_pool=inline)
+    assert done.outcome == "done"
+    assert done.metrics.keys() - {"loss"} == {"validation_accuracy", "validation_loss"}

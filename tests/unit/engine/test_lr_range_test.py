@@ -1,0 +1,88 @@
+"""The learning rate of a training, found by a run in which it grows."""
+
+from __future__ import annotations
+
+import json
+from math import inf, isclose
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.range_test import CannotTest, range_test
+from ripieno.orchestrator.range_test.measure import FACTOR, LOW, CurveRecorder
+from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.stop_signal import NeverStop
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.trainers.training.lr_range_curve import RangeCurve
+from tests.support.digits_runs import digits_spec, inline
+
+
+class Rates(list[float]):
+    """The learning rates of a run's steps."""
+
+    def seen(self, wake: EventBatch, actions: Actions) -> None:
+        self.extend(row.metrics["learning_rate"] for row in actions.rows if "loss" in row.metrics)
+
+
+def do(tested: Spec, measured: CurveRecorder) -> Outcome:
+    return start(tested, open_pool=inline, observers=[measured], stop=measured)
+
+
+def test_the_best_learning_rate_lies_within_its_bounds(tmp_path: Path) -> None:
+    def spec(learning_rate: float) -> Spec:
+        return digits_spec(tmp_path / "runs", workers=2, optimizer={"name": "adamw", "lr": learning_rate}, epochs=3)
+
+    def loss(learning_rate: float) -> float:
+        return start(spec(learning_rate), open_pool=inline).metrics["test_loss"]
+
+    found = range_test(spec(1.0), do, NeverStop())
+    assert found is not None
+    assert not (tmp_path / "runs").exists()
+    assert loss(found.best) < min(loss(found.least / 10), loss(found.most * 10))
+
+
+def test_the_bounds_for_a_search_hold_the_best_learning_rate_of_its_trials(tmp_path: Path) -> None:
+    def spec(**search: Any) -> Spec:
+        adamw = {"name": "adamw", "lr": 1.0}
+        given = digits_spec(tmp_path).model_dump(include={"task", "state", "tracking"})
+        return Spec.model_validate({**given, "search": {"workers": 2, "optimizer": adamw, "confirm": None, **search}})
+
+    found = range_test(spec(space={"model.width": {"choice": [16, 64]}}), do, NeverStop())
+    assert found is not None
+    rates = {"optimizer.lr": {"choice": [10.0**power for power in range(-6, 2)]}}
+    outcome = start(spec(space=rates, method="grid", epochs=2, model={"width": 16}), open_pool=inline)
+    best = json.loads(outcome.tags["ripieno.chosen"])["optimizer.lr"]
+    assert found.least_searched < best < found.most
+
+
+def test_the_curve_is_drawn_over_the_learning_rates_that_the_steps_had(tmp_path: Path) -> None:
+    rates = Rates()
+
+    def noted(tested: Spec, measured: CurveRecorder) -> Outcome:
+        return start(tested, open_pool=inline, observers=[measured, rates], stop=measured)
+
+    found = range_test(digits_spec(tmp_path, workers=1), noted, NeverStop())
+    assert found is not None
+    assert all(isclose(point.learning_rate, rate) for point, rate in zip(found.points, rates, strict=False))
+    assert isclose(found.points[-1].learning_rate, LOW * FACTOR ** (len(found.points) - 1))
+
+
+def test_where_nothing_trains_there_is_none(tmp_path: Path) -> None:
+    with pytest.raises(CannotTest, match="this spec is merge"):
+        range_test(Spec.model_validate({"task": "a:B", "merge": {"workers": 1, "sources": ["run:x"]}}), do, NeverStop())
+    broken = digits_spec(tmp_path).model_copy(update={"task": "tests.support.invalid_tasks:NotANumber"})
+    with pytest.raises(RunFailed, match="before the first step"):
+        range_test(broken, do, NeverStop())
+
+
+@pytest.mark.parametrize("zero", [0.0, -5.0])
+def test_training_breaks_down_where_the_loss_has_grown_by_all_that_it_fell(zero: float) -> None:
+    curve = RangeCurve()
+    assert all(curve.add(rate, zero + loss) for rate, loss in enumerate([5.0] * 9 + [4.0] * 9 + [3.0] * 9, start=1))
+    assert curve.knee == 27
+    assert not curve.add(28, 99.0)
+    assert not curve.add(29, inf)

@@ -1,0 +1,189 @@
+"""Every reported metric is what the saved model scores, for every verb and option."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from io import StringIO
+from math import nan
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from rich.console import Console
+from safetensors.torch import load_model
+from torch import nn
+from torch.nn import functional
+
+from ripieno.orchestrator.cli.render_runs import render_outcome
+from ripieno.orchestrator.formatting import format_progress
+from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.replay.journal_replay import replay_actions
+from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.time_saved import estimate_time_saved
+from ripieno.orchestrator.running.lifecycle import resume, start, summarize_journal
+from ripieno.orchestrator.running.multi_stage_run import run_chain
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.trainers import Split, build_model
+from tests.support.digits_runs import StopAfter, inline
+from tests.support.digits_task import Digits
+from tests.support.soak_marks import seldom
+from tests.unit.engine.test_chain import Stages
+
+pytestmark = pytest.mark.slow
+
+TRAIN: dict[str, Any] = {"workers": 2, "batch_size": 50, "epochs": 2, "optimizer": {"name": "sgd", "lr": 0.3}}
+WILD = {"optimizer": {"name": "sgd", "lr": 3.0, "momentum": 0.9}, "epochs": 9, "evaluate_every": {"rounds": 3}}
+FEDERATE: dict[str, Any] = {"workers": 2, "clients": 3, "rounds": 3, "local": {"batch_size": 100}}
+SEARCH: dict[str, Any] = {
+    "workers": 2,
+    "space": {"optimizer.lr": {"log": [0.01, 1.0]}, "model.width": {"choice": [4, 16]}},
+    "trials": 3,
+    "epochs": 0.5,
+    "batch_size": 50,
+    "method": "random",
+    "confirm": {"top": 2},
+}
+TRIES = {"autohas": {"updates": 2, "steps": 3, "validation_samples": 50}}
+MERGE: dict[str, Any] = {"workers": 2, "parents": {"count": 3, "start_epochs": 0.5, "epochs": 0.2}}
+SPECS: Mapping[str, dict[str, Any]] = {
+    "train": {"train": TRAIN},
+    "train, too short for an evaluation": {"train": {**TRAIN, "epochs": 0.1}},
+    "train, ema": {"train": {**TRAIN, "average": {"ema": {"decay": 0.9}}}},
+    "train, lawa": {"train": {**TRAIN, "average": {"lawa": {"checkpoints": 3, "every": {"rounds": 5}}}}},
+    "train, stopped early": {"train": {**TRAIN, **WILD, "early_stopping": {"patience": 4}}},
+    "train, stopped early by loss": {"train": {**TRAIN, **WILD, "early_stopping": {"metric": "loss", "patience": 4}}},
+    "train, the best in a file": {"train": {**TRAIN, **WILD, "epochs": 1, "checkpoints": {"best": {}}}},
+    "train, local steps": {"train": {**TRAIN, "local_steps": 3}},
+    "federate": {"federate": FEDERATE},
+    "federate, seldom evaluated": {"federate": {**FEDERATE, "evaluate_every": {"rounds": 2}}},
+    "federate, fedbuff": {"federate": {**FEDERATE, "aggregation": {"fedbuff": {"buffer": 2}}}},
+    "search": {"search": SEARCH},
+    "search, not confirmed": {"search": {**SEARCH, "confirm": None}},
+    "search on few samples, by loss": {"search": {**SEARCH, "metric": "loss", "validation_samples": 30}},
+    "search, pbt": {
+        "search": {**SEARCH, "method": "pbt", "space": {"optimizer.lr": {"log": [0.01, 9.0]}}, "trials": 4}
+    },
+    "search, autohas": {"search": {**SEARCH, "method": TRIES}},
+    "merge": {"merge": {**MERGE, "method": ["uniform", "task_arithmetic"], "metric": "loss"}},
+    "merge, greedy soup": {"merge": MERGE},
+    "merge, ensemble": {"merge": {**MERGE, "method": "ensemble"}},
+}
+SELDOM = (
+    "train, lawa",
+    "train, stopped early by loss",
+    "federate, seldom evaluated",
+    "search, not confirmed",
+    "search on few samples, by loss",
+    "search, pbt",
+    "merge, greedy soup",
+)
+
+
+def spec_of(name: str, state: Path) -> Spec:
+    about = {"task": "tests.support.digits_task:Digits", "state": str(state), "tracking": {"enabled": False}}
+    return check({**about, **SPECS[name]})
+
+
+def scores(file: Path) -> dict[str, float]:
+    """Of the model in a file, on all validation and test data, computed as anybody would."""
+    task, figures = Digits(), dict[str, float]()
+    model = build_model(task, read_model_arguments(file))
+    load_model(model, file)
+    model.eval()
+    for split in (Split.VALIDATION, Split.TEST):
+        x, y = task.data(split).tensors  # type: ignore[attr-defined]
+        with torch.no_grad():
+            outputs = model(x)
+        figures[f"{split}_accuracy"] = float((outputs.argmax(1) == y).double().mean())
+        figures[f"{split}_loss"] = float(functional.cross_entropy(outputs.double(), y))
+    return figures
+
+
+def require_own_figures(outcome: Outcome) -> None:
+    assert outcome.outcome == "done", outcome.reason
+    assert outcome.model_file is not None
+    scored = dict(outcome.metrics)
+    if "training loss" in dict(outcome.rows):  # the last round's, which the first release had among the metrics
+        assert dict(outcome.rows)["training loss"].startswith(f"{scored.pop('loss'):.4g} ")
+    assert scored == pytest.approx(scores(outcome.model_file), rel=1e-5)
+    assert load_outcome(outcome.folder) == outcome
+
+
+@pytest.mark.parametrize("name", [*(name for name in SPECS if name not in SELDOM), *seldom(*SELDOM)])
+def test_what_is_reported_is_what_the_file_scores(tmp_path: Path, name: str) -> None:
+    spec = spec_of(name, tmp_path)
+    outcome = start(spec, open_pool=inline)
+    require_own_figures(outcome)
+    journalled = summarize_journal(spec, JournalReader(outcome.folder / "journal").records())
+    assert (outcome.rounds, outcome.elapsed_s, outcome.time_saved) == (
+        journalled.rounds,
+        journalled.elapsed_s,
+        spec.train and estimate_time_saved(spec, journalled.timings),
+    )
+    assert (outcome.workers, outcome.faults) == (journalled.workers, journalled.faults)
+    assert (outcome.goodput, outcome.useful_time) == (journalled.goodput, journalled.useful_time)
+
+
+@pytest.mark.parametrize("name", ["train, stopped early", "search", *seldom("federate, fedbuff", "merge, greedy soup")])
+def test_so_it_is_of_a_run_that_was_stopped_and_resumed(tmp_path: Path, name: str) -> None:
+    whole = start(spec_of(name, tmp_path), open_pool=inline, name="whole")
+    stop = StopAfter(6)
+    stopped = start(spec_of(name, tmp_path), open_pool=inline, observers=[stop], stop=stop)
+    assert stopped.outcome == "interrupted"
+    resumed = resume(stopped.folder, open_pool=inline)
+    require_own_figures(resumed)
+    assert resumed.metrics.keys() == whole.metrics.keys()
+
+
+def test_a_run_that_stopped_early_says_so_and_what_it_kept(tmp_path: Path) -> None:
+    outcome = start(spec_of("train, stopped early", tmp_path), open_pool=inline)
+    read = read_run(outcome.folder)
+    history = [
+        (row.step, row.metrics["validation_accuracy"])
+        for _, actions in replay_actions(build_core(read.spec), read.journal.records(), read.started.code)
+        for row in actions.rows
+        if "validation_accuracy" in row.metrics and not any(name.startswith("test_") for name in row.metrics)
+    ]
+    step, value = max(history, key=lambda seen: (seen[1], -seen[0]))
+    assert len([seen for seen in history if seen[0] > step]) == 4  # its patience
+    told = dict(outcome.rows)
+    assert ("accuracy" in told["stopped early"], " 4 " in told["stopped early"]) == (True, True)
+    assert f"after step {step:,}," in told["kept"]
+    assert outcome.tags["ripieno.kept_step"] == str(step)
+    assert outcome.tags["ripieno.stopped_early"] == "true"
+    assert outcome.metrics["validation_accuracy"] == value
+    printed = StringIO()
+    Console(file=printed, width=200).print(render_outcome(outcome))
+    assert format_progress(outcome.done, 9, "epochs") in printed.getvalue()
+    whole = start(spec_of("train", tmp_path), open_pool=inline)
+    assert "stopped early" not in dict(whole.rows)
+
+
+class Unheard(Digits):
+    """A figure that is no number, whatever the model."""
+
+    def metrics(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
+        return {**super().metrics(model, batch), "auc": nan}
+
+
+def test_so_does_one_that_stopped_for_a_metric_that_was_never_a_number(tmp_path: Path) -> None:
+    stopping = {**TRAIN, "epochs": 9, "evaluate_every": {"rounds": 3}, "early_stopping": {"metric": "auc"}}
+    spec = spec_of("train", tmp_path).model_dump(mode="json")
+    outcome = start(check({**spec, "task": f"{__name__}:Unheard", "train": stopping}), open_pool=inline)
+    assert outcome.done < 9
+    assert outcome.tags["ripieno.stopped_early"] == "true"
+    assert f"after step {outcome.rounds}," in dict(outcome.rows)["kept"]
+
+
+def test_so_it_is_of_a_chain(tmp_path: Path) -> None:
+    """Whose figures are those of its last stage's model."""
+    spec = spec_of("search", tmp_path).model_dump(mode="json")
+    del spec["search"]["space"]["model.width"]
+    chain = check({**spec, "then": [{"merge": {"workers": 2, "method": "ensemble"}}]})
+    require_own_figures(run_chain(chain, do=Stages(10**9).do))

@@ -1,0 +1,28 @@
+"""What a run would do, told without doing it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.workers.local_task import LocalTask
+from tests.support.digits_runs import digits_spec
+from tests.support.message_assertions import Mentions
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, "1,200 samples … 24 gradients, 6 to 24 rounds"),
+        ({"workers": 1}, "1,200 samples … 24 gradients, 24 rounds"),
+        ({"local_steps": 4}, "1,200 samples … 6 gradients, 2 to 6 rounds"),
+    ],
+)
+def test_the_rounds_of_an_epoch_are_those_of_its_blocks(
+    settings: dict[str, Any], expected: str, tmp_path: Path
+) -> None:
+    spec = digits_spec(tmp_path, **settings)
+    assert ("data", Mentions(expected)) in get_verb(spec).plan(spec, LocalTask(spec))

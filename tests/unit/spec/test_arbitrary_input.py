@@ -1,0 +1,135 @@
+"""Validation accepts or rejects any input, with messages that name the key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.preflight.unexpected_errors import run_guarded
+from ripieno.orchestrator.spec import Spec, SpecInvalid
+from ripieno.orchestrator.spec.json_schema_lookup import walk_keys
+from ripieno.orchestrator.spec.validation_errors import Violation
+from ripieno.trainers.yaml_reader import MAX_BYTES
+from tests.fuzz.spec_validation import fault
+from tests.support.message_assertions import Mentions
+
+TASK = "tests.support.invalid_tasks:Good"
+GOOD: dict[str, Any] = {"task": TASK, "train": {"workers": 1}}
+MUTANTS = 60
+
+
+@pytest.mark.parametrize("seed", range(MUTANTS))
+@pytest.mark.slow
+def test_a_mutant_is_begun_or_told_what_is_wrong_with_it(seed: int) -> None:
+    """More of them: `python -m tests.fuzz FIRST LAST`."""
+    assert fault(seed) == ""
+
+
+def told(*overrides: str, **more: Any) -> list[str]:
+    with pytest.raises(SpecInvalid) as invalid:
+        check({**GOOD, **more}, overrides)
+    return [str(problem) for problem in invalid.value.problems]
+
+
+@pytest.mark.parametrize(
+    ("override", "facts"),
+    [
+        ('state="a\\0b"', "state … 0000"),
+        ('task="\\ud800:X"', "task … D800"),
+        (f"seed={10**400}", "seed … integer … 64"),
+        (f"train.epochs={10**400}", "train.epochs … integer … 64"),
+        ("train.epochs=1e308", "train.epochs … 1e+308 … 1e+30"),
+        ("train.epochs=1e9", "train.epochs: 1000000000 … number > 0 … <= 1,000,000"),
+        ("train.workers=1000000", "train.workers: 1000000 … integer >= 1 … <= 10,000 … mapping"),
+        ("search.epochs=1e-300", "search.epochs … 1e-300 … 1e-100"),
+        ("storage=~/copies", "storage: ~/copies … /root/copies"),
+        ("storage=/dev/null", "storage: /dev/null"),
+        ("train.model.width=1e300", "train.model.width … 1e+300 … 1e+30"),
+        ("train.optimizer={name: adam, lr: 0.1, betas: []}", "train.optimizer.betas: 'adam'"),
+        (
+            f"train.model.x={'[' * 60}{']' * 60}",
+            "train.model.x … nested … 50",
+        ),
+        (f"train.model.x={'y' * 20_000}", "train.model.x … 20,000 … 10,000"),
+        (f"train.model.x=[{'1,' * 12_000}]", "10,000 values … aliases"),
+        (f"{'a.' * 60}b=1", "is … key.key=value … train.workers=8"),
+        ("seed=!!bool maybe", "is … YAML … KeyError: 'maybe'"),
+        (
+            "train.learning_rate_schedule={name: StepLR, step_size: 0}",
+            "train.learning_rate_schedule: 'StepLR' … ZeroDivisionError",
+        ),
+        ("then=[" + "{}," * 30 + "]", "then … 30 … 20"),
+    ],
+)
+def test_what_no_spec_can_hold_is_said(override: str, facts: str) -> None:
+    assert Mentions(facts) in told(override)
+
+
+def test_of_a_default_that_goes_by_a_broken_value_nothing_is_said() -> None:
+    assert told("train.local_steps=some") == [Mentions("train.local_steps: 'some' … integer >= 1")]
+
+
+def test_thousands_of_mistakes_are_told_as_far_as_anybody_reads() -> None:
+    messages = told(train={"workers": 1, **{f"key{number}": number for number in range(5000)}})
+    assert len(messages) == 101
+    assert Mentions("4,900") in messages
+
+
+def test_what_a_search_or_a_merge_would_try_is_bounded() -> None:
+    space = {f"model.a{number}": {"choice": [1, 2]} for number in range(1000)}
+    assert any(
+        "search.space has 1,000 parameters" in m for m in told(train=None, search={"workers": 1, "space": space})
+    )
+    ties = {"ties": {"density": [0.5] * 100, "alpha": [0.5] * 100}}
+    merge = {"workers": 1, "parents": {"count": 2}, "method": [ties]}
+    assert Mentions("merge.method … 10,000 … 1,000") in told(train=None, merge=merge)
+
+
+def test_a_file_without_end_is_no_spec() -> None:
+    with pytest.raises(SpecInvalid, match=f"/dev/zero: .* {MAX_BYTES:,} bytes"):
+        check(Path("/dev/zero"))
+
+
+def test_data_that_hold_themselves_are_no_spec() -> None:
+    endless: dict[str, Any] = {}
+    endless["x"] = endless
+    assert any("is nested deeper than 50 levels" in message for message in told(train={"workers": 1, "model": endless}))
+
+
+def test_every_number_of_a_spec_has_an_upper_end() -> None:
+    """So that no list, loop or sum that a number drives is without end."""
+
+    def numbers(schema: Any, path: str) -> Iterator[str]:
+        if isinstance(schema, dict):
+            if schema.get("type") in ("integer", "number") and not {"maximum", "exclusiveMaximum"} & schema.keys():
+                yield path
+            for key, value in schema.items():
+                yield from numbers(value, f"{path}.{key}")
+        elif isinstance(schema, list):
+            for number, value in enumerate(schema):
+                yield from numbers(value, f"{path}.{number}")
+
+    assert [*numbers(Spec.model_json_schema(), "")] == []
+    assert len([*walk_keys(())]) > 100
+
+
+def test_what_a_check_did_not_foresee_is_a_sentence_with_its_key() -> None:
+    def check_(spec: dict[str, Any]) -> Iterator[Violation]:
+        yield Violation((("a",),), "a: first")
+        raise ZeroDivisionError("division\nby zero")
+
+    first, second = run_guarded(("train",), check_, {})
+    assert first == Violation((("a",),), "a: first")
+    assert (second.about, second.message) == ((("train",),), Mentions("train … ZeroDivisionError: division by zero"))
+
+
+@pytest.mark.parametrize("verb", ["search", "federate"])
+def test_an_invalid_stage_causes_no_error_about_the_next(verb: str) -> None:
+    with pytest.raises(SpecInvalid) as invalid:
+        check({**GOOD, "then": [{verb: {"workers": 2, "space": 3}}, {"merge": {}}]})
+    assert {problem.keys[:3] for problem in invalid.value.problems} <= {("then", 0, verb), ("then", 1, "merge")}
+    assert invalid.value.problems[0].keys == ("then", 0, verb, "space")

@@ -1,0 +1,138 @@
+"""Local steps whose exchange overlaps with the next ones: real training on the digits, on the virtual clock."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from ripieno.orchestrator.core.records import RECEIVE, SEND, Cause, Failure, Ref, Work, WorkResult
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.pools.event_loop import run_event_loop
+from ripieno.orchestrator.pools.executor_interface import WorkFailed
+from ripieno.orchestrator.pools.latency_models import Constant, Latency
+from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.trainers import Context, Split
+from ripieno.trainers.weights.flat_layout import PARAMETERS
+from tests.support.digits_runs import digits_spec
+from tests.support.digits_task import Digits
+
+WORKERS, STEPS, BLOCKS = 2, 3, 48
+ROUNDS = BLOCKS // (WORKERS * STEPS)
+SGD = {"name": "sgd", "lr": 0.1}
+
+
+class Run:
+    """A round's steps take a second, those of the second worker `slower` times that. diverges: from this round on."""
+
+    def __init__(
+        self, send_s: float = 0.5, faults: Faults | None = None, slower: float = 1, diverges: int = 10**6, **train: Any
+    ) -> None:
+        spec = digits_spec(Path(), **{"workers": WORKERS, "local_steps": STEPS, "overlap": True, **train})
+        self.values, core = MemoryValues(), build_core(spec, ready=True)
+        real = LocalTask(spec).execute(self.values)
+
+        def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+            if work.kind == "local_steps" and work.round >= diverges:
+                raise WorkFailed(Failure(Cause.NON_FINITE, "the loss is nan"))
+            return real(work)
+
+        seconds = {"init": 0.0, "evaluate": 0.0, "aggregate": 0.0, SEND: send_s, RECEIVE: 0.75}
+        latency = Latency(factors={1: slower}, by_kind={kind: Constant(each) for kind, each in seconds.items()})
+        pool = VirtualPool(spec.section.most_workers, execute, latency=latency, faults=faults, slots=spec.section.slots)
+        self.told = [told for _, actions in run_event_loop(core, pool) for told in actions.told]
+        assert core.strategy.model is not None
+        self.weights, self.took_s = self.values.get(core.strategy.model.weights)[PARAMETERS], core.state.now_s
+
+    def of(self, kind: str) -> list[WorkResult]:
+        return [told for told in self.told if told.work.kind == kind and told.result.failure is None]
+
+
+def blocks_of(told: WorkResult) -> list[tuple[int, int]]:
+    """Epoch and number of those that it took a step with."""
+    parts: Any = told.work.params["blocks"]
+    blocks = [(epoch, first + further) for epoch, first, count in parts for further in range(count)]
+    return blocks[: int(told.result.metrics["steps"])]
+
+
+def test_the_weights_are_those_of_a_plain_loop_in_which_workers_are_a_round_ahead() -> None:
+    run, context, model = Run(optimizer=SGD), Context(Digits(), seed=0), Digits().model()
+    shared = torch.nn.Parameter(run.values.get(run.of("init")[0].result.outputs["weights"])[PARAMETERS].clone())
+    outer = torch.optim.SGD([shared], lr=0.5, momentum=0.9, nesterov=True)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    batches = (context.batch(Split.TRAIN, block) for epoch in (0, 1) for block in context.order(epoch).split(50))
+
+    def way_from(start: torch.Tensor) -> torch.Tensor:
+        vector_to_parameters(start.clone(), model.parameters())
+        for _ in range(STEPS):
+            inputs, labels = next(batches)
+            inner.zero_grad()
+            torch.autograd.backward(cross_entropy(model(inputs), labels))
+            inner.step()
+        return start - parameters_to_vector(model.parameters()).detach()
+
+    ways = [way_from(shared.detach()) for _ in range(WORKERS)]
+    for left in reversed(range(ROUNDS)):
+        shared.grad = torch.stack(ways).mean(0)
+        coasted = shared.detach() - 0.5 * 0.9**2 * outer.state[shared].get("momentum_buffer", 0.0)
+        ways = [way_from(coasted - own) for own in ways] if left else []
+        outer.step()
+    torch.testing.assert_close(run.weights, shared.detach())
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        None,
+        {"name": "StepLR", "step_size": 3},
+        {"name": "StepLR", "step_size": 1, "per": "epoch"},
+        {"name": "CosineAnnealingLR", "T_max": "100%"},
+    ],
+)
+def test_a_worker_that_is_alone_takes_the_steps_that_it_takes_without(schedule: Any) -> None:
+    one, other = (Run(workers=1, overlap=overlap, learning_rate_schedule=schedule) for overlap in (True, False))
+    assert torch.equal(one.weights, other.weights)
+
+
+def test_a_round_takes_as_long_as_the_slower_of_steps_and_exchange_and_no_bit_depends_on_which() -> None:
+    hidden, too_long = Run(send_s=0.5), Run(send_s=3.0)
+    assert (hidden.took_s, too_long.took_s) == (ROUNDS + 0.5, 1 + 3.0 * ROUNDS)
+    assert torch.equal(hidden.weights, too_long.weights)
+
+
+def test_weights_are_on_their_way_to_a_worker_before_the_steps_that_begin_with_them() -> None:
+    run = Run()
+    sent_s = {(told.result.worker, told.work.inputs["weights"]): told.dispatched_s for told in run.of(RECEIVE)}
+    for told in run.of("local_steps")[2 * WORKERS :]:
+        assert sent_s[told.result.worker, told.work.inputs["weights"]] < told.dispatched_s
+
+
+@pytest.mark.parametrize("quorum", ["bell", "full"])
+def test_every_block_is_in_the_model_once_though_ways_are_lost_while_they_travel(quorum: str) -> None:
+    run = Run(faults=Faults(crash=0.12), slower=3, quorum=quorum, min_workers=1)
+    assert any(told.work.kind == SEND and told.result.failure for told in run.told)
+    steps = {f"gradient.{told.work.id}": told for told in run.of("local_steps")}
+    ways = [steps[name] for told in run.of("aggregate") for name in told.work.inputs if name in steps]
+    used = Counter(block for way in ways for block in blocks_of(way))
+    assert set(used.values()) == {1}
+    assert used.keys() >= {divmod(block, BLOCKS // 2) for block in range(BLOCKS)}
+
+
+def test_a_worker_that_can_still_receive_has_diverged_all_the_same() -> None:
+    with pytest.raises(RunFailed, match="every connected worker returned NaN or Inf"):
+        Run(slower=3, diverges=3)
+
+
+@pytest.mark.parametrize("remembered", [{"local_steps": STEPS}, {"local_steps": 1, "compression": "int4"}])
+def test_also_without_overlap_no_bit_depends_on_who_is_faster_where_all_are_waited_for(remembered: Any) -> None:
+    one, other = (Run(slower=slower, overlap=False, **remembered) for slower in (0.5, 2))
+    assert torch.equal(one.weights, other.weights)

@@ -1,0 +1,76 @@
+"""An open page receives only what changed, and the server rereads only that."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from ripieno.orchestrator.replay.run_status import Run
+from ripieno.orchestrator.result_files.chart import Chart, Series
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.ui import rendering
+from ripieno.orchestrator.ui.pages import NoSuchPage, PageContent
+from ripieno.orchestrator.ui.rendering import stream_events
+from ripieno.orchestrator.ui.run_cache import RunCache
+from tests.unit.cli.test_run_listing import DONE, append, make
+
+
+class Pages:
+    """One page as it is at each look; then it is gone."""
+
+    title = "some"
+
+    def __init__(self, *looks: PageContent) -> None:
+        self._looks = iter(looks)
+
+    def look(self) -> PageContent:
+        if (look := next(self._looks, None)) is None:
+            raise NoSuchPage("some", "")
+        return look
+
+
+async def first(count: int, told: AsyncIterator[str]) -> Sequence[str]:
+    return [await anext(told) for _ in range(count)]
+
+
+def test_each_event_has_what_has_changed_since_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rendering, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(rendering, "DRAW_EVERY_S", 0.0)
+    monkeypatch.setattr(rendering, "IDLE_RATIO", 0.0)
+    calm = PageContent({"problem": "", "log": "a"}, lambda: [Chart("loss", "", [Series([1], [1.0])])])
+    further = PageContent({"problem": "", "log": "a & b"}, lambda: [Chart("loss", "", [Series([1, 2], [1.0, 0.5])])])
+    told = asyncio.run(first(4, stream_events(Pages(calm, calm, further))))
+    news = [json.loads(event.removeprefix("data: ")) if event.startswith("data: ") else None for event in told]
+    assert [set(event["sections"]) if event else None for event in news] == [
+        {"problem", "log", "drawn"},
+        None,
+        {"log", "drawn"},
+        {"problem"},
+    ]
+    assert news[2]["charts"][0]["data"][0]["y"] == [1.0, 0.5]
+    assert "a &amp; b</pre>" in news[2]["sections"]["log"]
+    assert "&#39;some&#39;" in news[3]["sections"]["problem"]
+
+
+def test_of_many_runs_only_those_are_read_again_that_have_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(5):
+        make(tmp_path, f"r-{number}", started_s=1_000.0 + number)
+    known = RunCache(tmp_path)
+
+    def seen() -> dict[str, Run]:
+        return {run.name: run for run in known.look(for_s=60.0)}
+
+    before = seen()
+    assert list(before) == ["r-4", "r-3", "r-2", "r-1", "r-0"]
+    append(RunFolder(tmp_path / "r-2"), DONE)
+    make(tmp_path, "r-5", started_s=2_000.0)
+    after = seen()
+    assert next(iter(after)) == "r-5"
+    assert after["r-2"].status == "done"
+    assert [name for name in before if after[name] is not before[name]] == ["r-2"]

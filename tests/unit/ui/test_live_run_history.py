@@ -1,0 +1,79 @@
+"""Following a running run gives the same history as reading it afterward."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ripieno.orchestrator.html_report.chart_data import History, read_history
+from ripieno.orchestrator.html_report.worker_timeline import CELLS, Timeline
+from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Started
+from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
+from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.summary.result_classifier import Verdict
+from tests.support.recorded_events import spec_of, wakes_of
+
+SPEC = spec_of(epochs=0.1)
+WAKES = [wake for wake, _ in wakes_of(SPEC)]
+STARTED = Started("followed", SPEC.model_dump(mode="json", exclude_unset=True), "", "", {}, 0, "")
+FAILED, RESUMED = Ended("failed", "the disk is full", "", ""), Resumed(2, {}, "")
+
+
+def records(failed_at: int | None) -> list[Record]:
+    """Of a run, or of the same that failed at one of its wakes, and was gone on with."""
+    if failed_at is None:
+        return [STARTED, *WAKES]
+    lost = WAKES[failed_at]._replace(now_s=WAKES[failed_at].now_s - 1e-9)
+    return [STARTED, *WAKES[:failed_at], lost, FAILED, RESUMED, *WAKES[failed_at:]]
+
+
+def as_it_was() -> History:
+    """By whoever saw it happen."""
+    history = History()
+    for wake, actions in wakes_of(SPEC):
+        history.seen(wake, actions)
+    return history
+
+
+@pytest.mark.parametrize("failed_at", [None, 5, len(WAKES) - 1])
+@pytest.mark.parametrize("each", [1, 7])
+def test_followed_record_by_record_it_has_the_history_of_one_that_is_read_at_once(
+    tmp_path: Path, failed_at: int | None, each: int
+) -> None:
+    follower: JournalFollower[History] | None = None
+    with closing(FileJournal(tmp_path / "followed" / "journal", "followed")) as journal:
+        for number, record in enumerate(records(failed_at)):
+            journal.append(record)
+            follower = follower or JournalFollower(read_run(tmp_path / "followed"), History)
+            if number % each == 0:
+                assert follower.read_new_records()
+        assert follower is not None
+        while not follower.read_new_records(for_s=0.0):
+            pass
+    assert follower.observer == as_it_was()
+    assert read_history(tmp_path / "followed").observer == as_it_was()
+
+
+def test_a_failure_is_no_end_while_nobody_goes_on(tmp_path: Path) -> None:
+    with closing(FileJournal(tmp_path / "followed" / "journal", "followed")) as journal:
+        for record in [STARTED, *WAKES[:9], FAILED]:
+            journal.append(record)
+    assert read_history(tmp_path / "followed").observer.elapsed_s == WAKES[8].now_s
+
+
+@given(st.lists(st.tuples(st.sampled_from(list(Verdict)), st.floats(1e-3, 1e3)), min_size=1, max_size=50))
+def test_however_long_a_run_is_no_second_of_its_workers_is_lost(works: list[tuple[Verdict, float]]) -> None:
+    timeline, now_s = Timeline(), 0.0
+    for verdict, took_s in works:
+        timeline.reach(now_s + took_s)
+        timeline.add("worker", now_s, now_s + took_s, verdict)
+        now_s += took_s
+    assert now_s <= CELLS * timeline.cell_s
+    for verdict, cells in timeline.spent_s["worker"].items():
+        assert sum(cells) == pytest.approx(sum(took_s for is_, took_s in works if is_ is verdict))
+        assert max(cells) <= timeline.cell_s * (1 + 1e-9)

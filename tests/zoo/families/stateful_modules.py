@@ -1,0 +1,302 @@
+"""Modules that change their own state while they compute."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, normalize
+
+from tests.zoo.model_case import CLASSES, Animal, Batch, labelled
+
+FEATURES = labelled(6)
+
+
+class Assigned(nn.Module):
+    """Its mean is another tensor after each step."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(6))
+        self.register_buffer("steps", torch.zeros((), dtype=torch.int64))
+        self.head = nn.Linear(6, CLASSES)
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            self.mean = 0.9 * self.mean + 0.1 * x.mean(dim=0).detach()
+            self.steps = self.steps + 1
+        outputs: Tensor = self.head(x - self.mean)
+        return outputs
+
+
+class Aliased(nn.Module):
+    """Its buffers become views of its input, or also of its weight."""
+
+    def __init__(self, of_weight: bool) -> None:
+        super().__init__()
+        self.head, self.of_weight = nn.Linear(6, CLASSES), of_weight
+        self.register_buffer("before", torch.zeros(CLASSES, 6))
+        self.register_buffer("last", torch.zeros(6))
+
+    def forward(self, x: Tensor) -> Tensor:
+        outputs: Tensor = self.head(x + 0.1 * self.last) + 0.1 * x @ self.before.T
+        if self.training:
+            weight = self.head.weight.detach()
+            self.before, self.last = weight if self.of_weight else weight.clone(), x[0]
+        return outputs
+
+
+class Codebook(nn.Module):
+    """A quantiser whose codes follow what falls to them, in buffers."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.encoder, self.decoder = nn.Linear(6, 4), nn.Linear(4, 6)
+        self.register_buffer("codes", torch.randn(5, 4))
+        self.register_buffer("counts", torch.ones(5))
+
+    def forward(self, x: Tensor) -> Tensor:
+        hidden = self.encoder(x)
+        nearest = torch.cdist(hidden, self.codes).argmin(dim=1)
+        chosen = self.codes[nearest]
+        if self.training:
+            with torch.no_grad():
+                self.counts.mul_(0.9).add_(torch.bincount(nearest, minlength=5), alpha=0.1)
+                moved = torch.zeros_like(self.codes).index_add_(0, nearest, hidden - chosen)
+                self.codes += 0.1 * moved / self.counts[:, None]
+        outputs: Tensor = self.decoder(hidden + (chosen - hidden).detach())
+        return outputs
+
+
+def reconstruct(model: nn.Module, batch: Batch) -> Tensor:
+    return (model(batch[0]) - batch[0]).square().mean()
+
+
+class Queue(nn.Module):
+    """Keys of earlier batches, in a ring."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = nn.Linear(6, 4)
+        self.register_buffer("keys", normalize(torch.randn(8, 4)))
+        self.register_buffer("at", torch.zeros(1, dtype=torch.long))
+
+    def forward(self, x: Tensor) -> Tensor:
+        outputs: Tensor = normalize(self.body(x))
+        scores = torch.cat([(outputs * outputs.roll(1, 0)).sum(1, keepdim=True), outputs @ self.keys.clone().T], dim=1)
+        if self.training:
+            at = int(self.at)
+            self.keys[at : at + 4] = outputs.detach()[:4]
+            self.at[0] = (at + 4) % 8
+        return scores
+
+
+def against_queue(model: nn.Module, batch: Batch) -> Tensor:
+    return cross_entropy(model(batch[0]), batch[0].new_zeros(len(batch[0]), dtype=torch.long))
+
+
+class TeacherOfBuffers(nn.Module):
+    """The teacher follows the student, in buffers."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.student = nn.Linear(6, 4)
+        self.register_buffer("teacher", self.student.weight.detach().clone())
+
+    def forward(self, x: Tensor) -> Tensor:
+        with torch.no_grad():
+            if self.training:
+                self.teacher.lerp_(self.student.weight, 0.1)
+            aim = x @ self.teacher.T
+        outputs: Tensor = (self.student(x + 0.1 * torch.randn_like(x)) - aim).square().mean()
+        return outputs
+
+
+class Teacher(nn.Module):
+    """The teacher follows the student, in frozen parameters: one through `.data`, one in place, one anew."""
+
+    def __init__(self, how: str) -> None:
+        super().__init__()
+        self.student, self.how = nn.Linear(6, 4), how
+        self.teacher = copy.deepcopy(self.student).requires_grad_(False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        for mine, its in zip(self.teacher.parameters(), self.student.parameters(), strict=True):
+            followed = 0.9 * mine.data + 0.1 * (its.data + 0.01)
+            if self.how == "data":
+                mine.data = followed
+            elif self.how == "in place":
+                mine.data.copy_(followed)
+        if self.how == "anew":
+            self.teacher.weight = nn.Parameter(self.teacher.weight.data * 0.9, requires_grad=False)
+        outputs: Tensor = (self.student(x) - self.teacher(x)).square().mean()
+        return outputs
+
+
+def own_loss(model: Any, batch: Batch) -> Tensor:
+    loss: Tensor = model(batch[0])
+    return loss
+
+
+class Prototypes(nn.Module):
+    """Normalised before use, in place or through `.data`."""
+
+    def __init__(self, in_place: bool) -> None:
+        super().__init__()
+        self.body, self.in_place = nn.Linear(6, 4), in_place
+        self.prototypes = nn.Parameter(torch.randn(CLASSES, 4))
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.in_place:
+            with torch.no_grad():
+                self.prototypes.div_(self.prototypes.norm(dim=1, keepdim=True))
+        else:
+            self.prototypes.data = normalize(self.prototypes.data)
+        return normalize(self.body(x)) @ self.prototypes.T
+
+
+class Clipped(nn.Module):
+    """A critic whose weights are kept small, as Wasserstein's first had it: nothing notices but their bytes."""
+
+    def __init__(self, limit: float) -> None:
+        super().__init__()
+        self.critic, self.limit = nn.Linear(6, CLASSES), limit
+
+    def forward(self, x: Tensor) -> Tensor:
+        for parameter in self.parameters():
+            parameter.data.clamp_(-self.limit, self.limit)
+        outputs: Tensor = self.critic(x)
+        return outputs
+
+
+class Flattened(nn.Module):
+    """Moves its weights in memory without changing them, as cuDNN's recurrent layers do."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.head = nn.Linear(6, CLASSES)
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.head.weight.data = self.head.weight.data.clone()
+        outputs: Tensor = self.head(x)
+        return outputs
+
+
+class Late(nn.Module):
+    """Makes something in its first forward."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__()
+        self.head, self.what = nn.Linear(6, CLASSES), what
+        self.register_buffer("history", torch.zeros(0, 6))
+        self.register_buffer("nothing", None)
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.what == "layer" and not hasattr(self, "extra"):
+            self.extra = nn.Linear(6, CLASSES)
+        if self.what == "buffer":
+            self.register_buffer("shift", x.mean(dim=0))
+        if self.what == "none":
+            self.nothing = x.mean(dim=0)
+        if self.what == "cache":
+            self.register_buffer("cache", x.mean(dim=0), persistent=False)
+        if self.what == "history":
+            self.history = torch.cat([self.history, x.detach()])[-5:]
+        outputs: Tensor = self.head(x)
+        return outputs
+
+
+class Parted(nn.Module):
+    """One buffer under two names, of which one is another after the first step."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.head = nn.Linear(6, CLASSES)
+        self.register_buffer("mean", torch.zeros(6))
+        self.register_buffer("start", self.mean)
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.mean = self.mean + 0.1 * x.mean(dim=0)
+        outputs: Tensor = self.head(x - self.mean + self.start)
+        return outputs
+
+
+class Outside(nn.Module):
+    """Goes by something that is neither a parameter nor in the file."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__()
+        self.head, self.what, self.calls = nn.Linear(6, CLASSES), what, 0
+        self.drawn, self.fused = torch.randn(6), torch.zeros(0)
+        self.register_buffer("mean", torch.zeros(6), persistent=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.what == "count":
+            self.calls += self.training
+            x = x / (1 + 0.01 * self.calls)
+        if self.what == "drawn":
+            x = x * self.drawn
+        if self.what == "mean":
+            self.mean.lerp_(x.mean(dim=0), 0.1)
+            x = x - self.mean
+        if self.what == "fused":  # in eval mode, until it is trained again
+            self.fused = self.fused if len(self.fused) and not self.training else self.head.weight.detach().clone()
+            return x @ self.fused.T + self.head(x)
+        outputs: Tensor = self.head(x)
+        return outputs
+
+
+class Unfreezing(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.body, self.head = nn.Linear(6, 5).requires_grad_(False), nn.Linear(5, CLASSES)
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.body.requires_grad_(True)
+        outputs: Tensor = self.head(torch.relu(self.body(x)))
+        return outputs
+
+
+def late(what: str) -> Any:
+    return lambda: Late(what)
+
+
+def outside(name: str, what: str) -> Animal:
+    return Animal(name, lambda: Outside(what), FEATURES, outside=True)
+
+
+FROZEN = r"teacher\.weight is frozen.* modified"
+VIEW = r"before shares memory with head\.weight"
+MOVED = "was modified in the forward"
+
+ANIMALS = [
+    Animal("buffers assigned anew", Assigned, FEATURES),
+    Animal("buffers that are views", lambda: Aliased(False), FEATURES),
+    Animal("buffer in a weight's memory", lambda: Aliased(True), FEATURES, changes=VIEW, locally_too=True),
+    Animal("codebook", Codebook, FEATURES, reconstruct),
+    Animal("queue", Queue, FEATURES, against_queue),
+    Animal("teacher in buffers", TeacherOfBuffers, FEATURES, own_loss),
+    Animal("teacher through data", lambda: Teacher("data"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
+    Animal("teacher in place", lambda: Teacher("in place"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
+    Animal(
+        "teacher anew", lambda: Teacher("anew"), FEATURES, own_loss, changes="weight was replaced", locally_too=True
+    ),
+    Animal("prototypes in place", lambda: Prototypes(True), FEATURES, changes=f"prototypes {MOVED}"),
+    Animal("prototypes through data", lambda: Prototypes(False), FEATURES, changes=f"prototypes {MOVED}"),
+    Animal("clipped", lambda: Clipped(0.05), FEATURES, changes=rf"critic\.weight {MOVED}"),
+    Animal("clipped far out", lambda: Clipped(50.0), FEATURES),
+    Animal("moved in memory", Flattened, FEATURES),
+    Animal("layer made late", late("layer"), FEATURES, changes=r"extra\.weight was added", locally_too=True),
+    Animal("buffer made late", late("buffer"), FEATURES, changes="shift was added", locally_too=True),
+    Animal("buffer out of none", late("none"), FEATURES, changes="nothing was added", locally_too=True),
+    Animal("cache made late", late("cache"), FEATURES),
+    Animal("growing buffer", late("history"), FEATURES, changes=r"history .* shape \[\d, 6\]", locally_too=True),
+    Animal("buffers parted", Parted, FEATURES, changes="start .*untied.* mean", locally_too=True),
+    outside("count of its calls", "count"),
+    outside("drawn attribute", "drawn"),
+    outside("mean in no file", "mean"),
+    outside("fused in eval", "fused"),
+    Animal("unfrozen later", Unfreezing, FEATURES, changes=r"body\.weight was unfrozen", locally_too=True),
+]

@@ -1,0 +1,203 @@
+"""The state dicts that a plain PyTorch loop and each verb produce for a zoo model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from ripieno.trainers import Context, Split, Tensors, run_kind
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.training.epoch_batches import get_block
+from ripieno.trainers.training.subset_loader import SubsetLoader
+from ripieno.trainers.weights.flat_layout import BUFFER, PARAMETERS
+from ripieno.trainers.weights.model_file import load_model, save_model
+from tests.zoo.model_case import SAMPLES, Animal, Cage
+
+SEED = 5
+BATCH = 4
+STEPS = 4
+ADAMW: Mapping[str, Any] = {"name": "adamw", "lr": 0.01, "weight_decay": 0.1}
+SGD: Mapping[str, Any] = {"name": "sgd", "lr": 0.01, "momentum": 0.9, "weight_decay": 0.1}
+CLIP_NORM = 1.0
+
+Step: TypeAlias = tuple[Any, AbstractContextManager[None]]
+"""The batch of a step, and the chance that it draws from."""
+
+
+class Compared(NamedTuple):
+    ours: Mapping[str, Tensor]
+    plain: Mapping[str, Tensor]
+
+
+class Keeper:
+    """One process that trains an animal, work by work."""
+
+    def __init__(self, animal: Animal) -> None:
+        self.animal = animal
+        self.context = Context(Cage(animal), SEED)
+        self.work_id = 0
+
+    def run(self, kind: str, inputs: Mapping[str, Tensors], **params: Any) -> tuple[Mapping[str, Tensors], Any]:
+        self.work_id += 1
+        return run_kind(kind, inputs, {"model": {}, **params}, self.context.for_work(self.work_id))
+
+    def born(self, optimizer: Mapping[str, Any]) -> Mapping[str, Tensors]:
+        return self.run("init", {}, optimizer=optimizer)[0]
+
+    @property
+    def model(self) -> FlatModel:
+        return self.context.model({})
+
+    def named(self, weights: Tensors) -> Mapping[str, Tensor]:
+        return self.model.layout.to_state_dict(weights)
+
+    def gradient(self, weights: Tensors, block: int) -> Tensors:
+        return self.run("gradient", {"weights": weights}, epoch=0, block=block, batch_size=BATCH)[0]["gradient"]
+
+    def batches(self, order: Tensor, block: int, count: int = 1) -> list[Any]:
+        """Those of a block of so many, by torch's own loader."""
+        parts = torch.split(get_block(order, block, count * BATCH), BATCH)
+        numbers = [part.tolist() for part in parts]
+        return [*DataLoader(self.context.dataset(Split.TRAIN), batch_sampler=numbers, collate_fn=self.animal.collate)]
+
+
+def made(animal: Animal) -> nn.Module:
+    torch.manual_seed(SEED)
+    return animal.make()
+
+
+def state_of(model: nn.Module) -> Mapping[str, Tensor]:
+    """As torch has it, whatever the module's own state_dict leaves out."""
+    return {name: tensor.detach().clone() for name, tensor in nn.Module.state_dict(model).items()}
+
+
+def train_plainly(
+    animal: Animal, model: nn.Module, settings: Mapping[str, Any], steps: Iterable[Step], clip_norm: float | None
+) -> torch.optim.Optimizer:
+    """The loop that a user would write."""
+    options = {name: value for name, value in settings.items() if name != "name"}
+    optimizer = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[settings["name"]](model.parameters(), **options)
+    model.train()
+    for batch, chance in steps:
+        with chance:
+            optimizer.zero_grad()
+            loss = animal.loss(model, batch)
+            loss.backward()  # type: ignore[no-untyped-call]
+            if clip_norm is not None:
+                nn.utils.clip_grad_norm_(model.parameters(), clip_norm)
+            optimizer.step()
+    optimizer.zero_grad()
+    return optimizer
+
+
+def by_gradients(animal: Animal, after: Callable[[Keeper, Tensors, nn.Module], None] | None = None) -> Compared:
+    """`train` with one worker. after: looks at the weights and at the plain model."""
+    keeper = Keeper(animal)
+    outputs = keeper.born(ADAMW)
+    weights, optimizer = outputs["weights"], outputs["optimizer"]
+    chances = []
+    for block in range(STEPS):
+        gradient = keeper.gradient(weights, block)
+        number = keeper.work_id
+        chances.append(keeper.context.for_work(number))
+        outputs, _ = keeper.run(
+            "aggregate",
+            {"weights": weights, "optimizer": optimizer, f"gradient.{number}": gradient},
+            gradients=[number],
+            samples=[float(BATCH)],
+            optimizer=ADAMW,
+            clip_norm=CLIP_NORM,
+            keep_mean=False,
+        )
+        weights, optimizer = outputs["weights"], outputs["optimizer"]
+    model = made(animal)
+    order = keeper.context.order(0)
+    steps = [(keeper.batches(order, block)[0], chance.randomness()) for block, chance in enumerate(chances)]
+    train_plainly(animal, model, ADAMW, steps, CLIP_NORM)
+    compared = Compared(keeper.named(weights), state_of(model))
+    if after is not None:
+        after(keeper, weights, model)
+    return compared
+
+
+def by_local_steps(animal: Animal) -> Compared:
+    """Local steps of `train`: the way that they went, and the buffers."""
+    keeper = Keeper(animal)
+    weights = keeper.born(ADAMW)["weights"]
+    settings = {"blocks": [[0, 3, 3]], "batch_size": BATCH, "stop_after": 3, "optimizer": SGD, "clip_norm": CLIP_NORM}
+    outputs, _ = keeper.run("local_steps", {"weights": weights}, **settings)
+    model = made(animal)
+    batches = keeper.batches(keeper.context.order(0), 1, count=3)
+    with keeper.context.for_work(keeper.work_id).randomness():
+        train_plainly(animal, model, SGD, [(batch, nullcontext()) for batch in batches], CLIP_NORM)
+    layout, gradient = keeper.model.layout, outputs["gradient"]
+    plain = state_of(model)
+    before = layout.to_state_dict(weights)
+    ways = {piece.name: before[piece.name] - plain[piece.name] for piece in layout.pieces}
+    ours = dict(zip(ways, layout.views(gradient[PARAMETERS]), strict=True))
+    return Compared(
+        {**ours, **{name: gradient[BUFFER + name] for name in layout.buffers}},
+        {**ways, **{name: plain[name] for name in layout.buffers}},
+    )
+
+
+def by_epochs(animal: Animal) -> Compared:
+    """`federate`: the only client's update, in a round of FedAvg."""
+    keeper = Keeper(animal)
+    weights = keeper.born(ADAMW)["weights"]
+    settings = {"client": "0", "simulated": None, "epochs": 2, "batch_size": BATCH, "optimizer": SGD}
+    outputs, metrics = keeper.run("local_update", {"weights": weights}, **settings)
+    number = keeper.work_id
+    context = keeper.context.for_work(number)
+    model = made(animal)
+    shuffled = SubsetLoader(context, Split.TRAIN, torch.arange(SAMPLES), BATCH)
+    batches = [batch for epoch in range(2) for _, batch in shuffled.epoch(epoch)]
+    with context.randomness():
+        train_plainly(animal, model, SGD, [(batch, nullcontext()) for batch in batches], None)
+    combined, _ = keeper.run(
+        "combine",
+        {"weights": weights, f"update.{number}": outputs["update"]},
+        updates=[{"id": number, "client": "0", "samples": metrics["samples"]}],
+        rule={"name": "fedavg"},
+        population=1,
+        proxy={"split": "validation", "samples": 3},
+    )
+    return Compared(keeper.named(combined["weights"]), state_of(model))
+
+
+def by_trial(animal: Animal) -> Compared:
+    """`search`: a trial in two segments."""
+    keeper = Keeper(animal)
+    settings = {"number": 1, "batch_size": BATCH, "optimizer": ADAMW, "clip_norm": CLIP_NORM, "validation": 0}
+    first, _ = keeper.run("trial", {}, start=0.0, end=0.5, **settings)
+    second, _ = keeper.run("trial", first, start=0.5, end=1.0, **settings)
+    own = keeper.context.drawing(derive_seed(SEED, "trial", 1))
+    model = made(animal)
+    steps = [
+        (keeper.batches(own.order(0), step)[0], own.for_work(step).randomness()) for step in range(SAMPLES // BATCH)
+    ]
+    train_plainly(animal, model, ADAMW, steps, CLIP_NORM)
+    return Compared(keeper.named(second["weights"]), state_of(model))
+
+
+def validation_loss(keeper: Keeper, model: nn.Module) -> float:
+    """Of a plain model, as a user would take it; on the last work's chance."""
+    model.eval()
+    with keeper.context.for_work(keeper.work_id).randomness(), torch.no_grad():
+        batch = keeper.context.batch(Split.VALIDATION, torch.arange(SAMPLES))
+        return keeper.animal.loss(model, batch).item()
+
+
+def through_a_file(keeper: Keeper, weights: Tensors, folder: Path) -> nn.Module:
+    """The weights saved, and loaded into a new model of another drawing."""
+    file = folder / "model.safetensors"
+    save_model(keeper.model.layout, weights, file, {})
+    torch.manual_seed(SEED + 1)
+    return load_model(keeper.animal.make(), file)

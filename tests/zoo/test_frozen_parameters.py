@@ -1,0 +1,35 @@
+"""Freezing parameters in the spec equals freezing them in the task, bit for bit, in every verb."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.workers.local_task import read_model_arguments
+from tests.support.digits_runs import inline
+from tests.support.soak_marks import seldom
+from tests.zoo.test_whole_runs import AUTOHAS, LOCAL, VERBS, require_delivered, spec_of
+
+FROZEN = ["0.*", "1.*"]
+TRIALS = {"workers": 2, "space": {"optimizer.lr": {"choice": [0.1, 0.01]}}, "metric": "loss", "epochs": 1}
+PARENTS = {"count": 2, "batch_size": 4, "optimizer": LOCAL["optimizer"]}
+SECTIONS: dict[str, dict[str, Any]] = {
+    **{name: verb for name, verb in VERBS.items() if name != "train with an average"},
+    "search": {"search": {**TRIALS, "method": "grid", "confirm": None}},
+    "autohas": {"search": {**TRIALS, "method": {"autohas": AUTOHAS}, "confirm": {"top": 1, "seeds": 2}}},
+    "merge": {"merge": {"workers": 2, "metric": "loss", "parents": PARENTS, "method": "uniform"}},
+}
+
+
+@pytest.mark.parametrize("name", ["train", "federate", "search", *seldom("local steps", "autohas", "merge")])
+def test_it_is_as_if_the_task_had_frozen_it(tmp_path: Path, name: str) -> None:
+    ((verb, section),) = SECTIONS[name].items()
+    ours = start(spec_of(tmp_path, "NothingFrozen", {verb: {**section, "frozen": FROZEN}}), open_pool=inline)
+    theirs = start(spec_of(tmp_path, "HeadAlone", {verb: section}), open_pool=inline)
+    require_delivered(ours, "NothingFrozen")
+    assert ours.weights_sha256 == theirs.weights_sha256 != ""
+    assert ours.model_file is not None
+    assert not read_model_arguments(ours.model_file)

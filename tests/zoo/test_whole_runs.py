@@ -1,0 +1,114 @@
+"""Whole runs of animals: what a run prints is what its file scores, and it is its own replay, for every verb."""
+
+from __future__ import annotations
+
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from ripieno.orchestrator.pools.simulated_pool import Faults
+from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.trainers import Split, build_model
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.model_file import load_model
+from tests.support.digits_runs import StopAfter, inline, virtual
+from tests.zoo import tasks
+from tests.zoo.model_case import SAMPLES
+
+STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
+OPTIMIZER = {"name": "adamw", "lr": 0.01, "weight_decay": 0.1}
+ANIMALS = ["Codebook", "Experts", "HeadAlone", "FrozenNorm", "WithoutPart", "Quantised"]
+FEW = ["AssignedAnew", "MergedInEval", "Counting"]
+TRAIN = {"workers": 3, "batch_size": 4, "quorum": {"static": {"k": 2}}, "epochs": 2, "optimizer": OPTIMIZER}
+LOCAL = {"epochs": 1, "batch_size": 4, "optimizer": {"name": "sgd", "lr": 0.01, "momentum": 0.9}}
+FEDERATE = {"workers": 2, "clients": 3, "rounds": 2, "partition": "iid", "local": LOCAL, "proxy": {"samples": 9}}
+VERBS: dict[str, dict[str, Any]] = {
+    "train": {"train": TRAIN},
+    "train with an average": {"train": {**TRAIN, "average": {"ema": {"decay": 0.9}}}},
+    "local steps": {"train": {**TRAIN, "local_steps": 2}},
+    "federate": {"federate": FEDERATE},
+}
+OFTEN = [("AssignedAnew", "train with an average"), ("Counting", "local steps"), ("MergedInEval", "federate")]
+
+
+def spec_of(state: Path, task: str, verb: dict[str, Any]) -> Spec:
+    about = {"task": f"tests.zoo.tasks:{task}", "state": str(state), "tracking": {"enabled": False}}
+    return Spec.model_validate({**about, **verb})
+
+
+def require_delivered(outcome: Outcome, task: str) -> None:
+    """What was printed is what the file scores, in a model that was made by nobody but the user."""
+    assert outcome.outcome == "done", outcome.reason
+    assert outcome.model_file is not None
+    torch.manual_seed(99)
+    cage: Any = getattr(tasks, task)()
+    model = load_model(build_model(cage, read_model_arguments(outcome.model_file)), outcome.model_file).eval()
+    with torch.no_grad():
+        loss = cage.metrics(model, Context(cage, 0).batch(Split.TEST, torch.arange(SAMPLES)))["loss"]
+    assert outcome.metrics["test_loss"] == pytest.approx(loss, rel=1e-6)
+    again = replay(outcome.folder)
+    assert again.same
+    assert again.weights_sha256 == outcome.weights_sha256 != ""
+
+
+@pytest.mark.parametrize(
+    ("task", "verb"),
+    [
+        *((task, "train") for task in ANIMALS),
+        *OFTEN,
+        *(pytest.param(*both, marks=pytest.mark.soak) for both in product(FEW, VERBS) if both not in OFTEN),
+    ],
+)
+def test_a_run_delivers_what_it_prints_and_is_its_replay(tmp_path: Path, task: str, verb: str) -> None:
+    outcome = start(spec_of(tmp_path, task, VERBS[verb]), open_pool=virtual(STORM))
+    require_delivered(outcome, task)
+
+
+def test_a_run_that_was_stopped_goes_on_with_its_buffers_and_what_was_not_used(tmp_path: Path) -> None:
+    for task in ("AssignedAnew", "Experts"):
+        spec = spec_of(tmp_path / task, task, VERBS["train"])
+        whole = start(spec, open_pool=virtual())
+        stop = StopAfter(9)
+        stopped = start(spec, open_pool=virtual(), observers=[stop], stop=stop, name="stopped")
+        assert stopped.outcome == "interrupted"
+        outcome = resume(stopped.folder, open_pool=virtual())
+        require_delivered(outcome, task)
+        assert outcome.model_file is not None
+        assert whole.model_file is not None
+        assert load_file(outcome.model_file).keys() == load_file(whole.model_file).keys()
+
+
+@pytest.mark.parametrize("rule", ["fedavg", "fedlaw", "fine_tuning", {"fedbuff": {"buffer": 2}}], ids=str)
+def test_no_rule_of_aggregation_moves_what_is_frozen(tmp_path: Path, rule: Any) -> None:
+    outcome = start(spec_of(tmp_path, "HeadAlone", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=inline)
+    require_delivered(outcome, "HeadAlone")
+    assert outcome.model_file is not None
+    torch.manual_seed(0)
+    fresh, ours = tasks.HeadAlone().model().state_dict(), load_file(outcome.model_file)
+    assert torch.equal(ours["0.weight"], fresh["0.weight"])
+    assert not torch.equal(ours["2.weight"], fresh["2.weight"])
+
+
+AUTOHAS = {"updates": 2, "steps": 3, "candidates": 2, "warm_up": 1}
+
+
+@pytest.mark.parametrize(
+    "method",
+    ["random", "pbt", {"autohas": {**AUTOHAS, "weights": "kept"}}, {"autohas": {**AUTOHAS, "weights": "fresh"}}],
+    ids=["random", "pbt", "autohas, kept", "autohas, fresh"],
+)
+def test_a_search_keeps_what_is_frozen_with_the_weights_that_were_trained_above_it(tmp_path: Path, method: Any) -> None:
+    """Each first seed freezes other numbers; the file has those that its trial had."""
+    space = {"optimizer.lr": {"log": [0.001, 0.1]}} if method == "pbt" else {"model.width": {"choice": [3, 5]}}
+    search = {"workers": 2, "method": method, "space": space, "epochs": 2.0, "confirm": {"top": 2, "seeds": 2}}
+    search |= {"metric": "loss"} if isinstance(method, dict) else {"metric": "loss", "trials": 4}
+    outcome = start(spec_of(tmp_path, "Wide", {"search": search}), open_pool=inline)
+    require_delivered(outcome, "Wide")
