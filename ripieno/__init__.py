@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from ripieno.aliases import AliasFinder
 
 if TYPE_CHECKING:
-    from ripieno.calls import load, replay, resume, run, runs, simulate
-    from ripieno.orchestrator.callbacks import Callback, RunHandle
     from ripieno.orchestrator.client.client import Client
     from ripieno.orchestrator.objectives.trial_api import Trial, TrialStopped, get_trial, report
     from ripieno.orchestrator.searching import Choice, Float, Int, Option
     from ripieno.orchestrator.spec import Spec
+    from ripieno.orchestrator.user_callback_api import Callback, RunHandle
+    from ripieno.run_functions import load, replay, resume, run, runs, simulate
     from ripieno.run_logging import log_file, log_image, log_metrics, log_params, log_text
     from ripieno.searching import SearchResult, search
     from ripieno.trainers import Each, Split, Step, Task, Total, Weighted
@@ -71,8 +71,8 @@ __all__ = [
 _MODULES = {
     "Client": "ripieno.orchestrator.client.client",
     "Spec": "ripieno.orchestrator.spec",
-    **dict.fromkeys(("load", "replay", "resume", "run", "runs", "simulate"), "ripieno.calls"),
-    **dict.fromkeys(("Callback", "RunHandle"), "ripieno.orchestrator.callbacks"),
+    **dict.fromkeys(("load", "replay", "resume", "run", "runs", "simulate"), "ripieno.run_functions"),
+    **dict.fromkeys(("Callback", "RunHandle"), "ripieno.orchestrator.user_callback_api"),
     **dict.fromkeys(("log_file", "log_image", "log_metrics", "log_params", "log_text"), "ripieno.run_logging"),
     **dict.fromkeys(("Choice", "Float", "Int", "Option"), "ripieno.orchestrator.searching"),
     **dict.fromkeys(("SearchResult", "search"), "ripieno.searching"),

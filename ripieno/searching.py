@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from ripieno.calls import run
+from ripieno.run_functions import run
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -25,7 +25,7 @@ from ripieno.orchestrator.pools.in_process_pool import InlinePool
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import keep_freed_memory, make_deterministic
 from ripieno.trainers.compression import CODECS, make_codec
 from ripieno.trainers.compression.chunked_encoding import decode, describe_codes, encode

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 from benchmarks.fedlaw import pfllib_reproduction
 from benchmarks.harness import Report, Target
 from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LR, OPTIMIZER, Perceptron
-from ripieno.testing.rounds import Federation
+from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.aggregation import RULES
 from ripieno.trainers.data.image_dataset import Images

@@ -23,7 +23,7 @@ from benchmarks.harness import Target
 from benchmarks.method_accuracy.fedlaw import CLIENTS, FOLDER
 from ripieno.orchestrator.journal.code_version import COMPUTE_SOURCES, hash_sources
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.testing.rounds import Federation
+from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Split, Task, decode, encode, make_deterministic
 from ripieno.trainers.data import fashion_mnist
 from ripieno.trainers.data.image_dataset import Images

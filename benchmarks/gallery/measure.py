@@ -31,7 +31,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stages import extract_stage
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.task_import_path import add_import_paths
 from ripieno.trainers import load_task
 

@@ -26,7 +26,7 @@ from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.simulation.virtual_run import VirtualRun, run_virtually
 from ripieno.orchestrator.simulation.work_executors import TaskLearner
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Split
 
 WORKERS, STEPS, BATCH = 8, 30, 16

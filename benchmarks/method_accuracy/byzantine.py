@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from benchmarks.harness import Target
-from ripieno.testing.tasks import Digits
+from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, Tensors, make_deterministic, run_kind
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 

@@ -12,7 +12,7 @@ from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.simulation.virtual_run import run_virtually
 from ripieno.orchestrator.simulation.work_executors import TaskLearner
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 SEEDS, QUICK_SEEDS = 5, 1
 SAMPLES, WORKERS, EPOCHS = 32, 8, 10

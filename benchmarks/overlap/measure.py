@@ -23,8 +23,8 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.simulation.virtual_run import run_virtually
 from ripieno.orchestrator.simulation.work_executors import TaskLearner
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.launch import open_remote_pool
-from ripieno.orchestrator.workers.local_task import LocalTask
 
 MBIT_PER_S = (1000, 40, 20, 10)
 INNER = {"adamw": {"name": "adamw", "lr": 0.001}, "sgd": {"name": "sgd", "lr": 0.05}}

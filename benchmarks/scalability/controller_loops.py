@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from benchmarks.scalability.loop_interface import Loop, Run
-from ripieno.orchestrator.controller.controller import Controller
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.queue import Entry, Queue
+from ripieno.orchestrator.controller.reconciliation import Controller
 from ripieno.orchestrator.scheduling import Goodput
 from tests.support.virtual_engines import Virtual
 

@@ -21,11 +21,11 @@ from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Float, Parameter, Space
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.summary.accumulator import Summary
+from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from ripieno.orchestrator.verbs.merge.strategy.merging import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from ripieno.orchestrator.cli.json_output import encode_json
-from ripieno.orchestrator.cli.options import RUNS, Json, State
+from ripieno.orchestrator.cli.shared_options import RUNS, Json, State
 from ripieno.orchestrator.formatting import format_count
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def delete(
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
         kept = _connect(state).delete(*names, check_registry=not without_mlflow)
     else:
-        from ripieno.orchestrator.deletion.removal import delete_local_runs
+        from ripieno.orchestrator.deletion.delete_runs import delete_local_runs
 
         kept = delete_local_runs(state, names, check_registry=not without_mlflow)
     for name in names:

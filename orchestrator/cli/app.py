@@ -20,23 +20,14 @@ from typer.core import TyperGroup
 
 from ripieno.orchestrator.cli import admin_commands, inspect_runs, queue_commands
 from ripieno.orchestrator.cli.certs import certs
-from ripieno.orchestrator.cli.command_options import (
-    Cpus,
-    Gpus,
-    Nodes,
-    Processes,
-    Retries,
-    TrailingCommand,
-    make_command_overrides,
-    make_tracking_overrides,
-)
 from ripieno.orchestrator.cli.controller import service
 from ripieno.orchestrator.cli.help_examples import add_examples
 from ripieno.orchestrator.cli.json_output import print_text_or_json
 from ripieno.orchestrator.cli.logs import logs
 from ripieno.orchestrator.cli.lr_range_test import range_test
 from ripieno.orchestrator.cli.merge import merge
-from ripieno.orchestrator.cli.options import (
+from ripieno.orchestrator.cli.remote_commands import forward_if_remote
+from ripieno.orchestrator.cli.shared_options import (
     RUNS,
     Check,
     Json,
@@ -52,16 +43,25 @@ from ripieno.orchestrator.cli.options import (
     State,
     StateOfRun,
 )
-from ripieno.orchestrator.cli.remote_commands import forward_if_remote
 from ripieno.orchestrator.cli.simulate import simulate
 from ripieno.orchestrator.cli.sites import site
+from ripieno.orchestrator.cli.user_program_options import (
+    Cpus,
+    Gpus,
+    Nodes,
+    Processes,
+    Retries,
+    TrailingCommand,
+    make_command_overrides,
+    make_tracking_overrides,
+)
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.workers.task_import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.cluster.forkserver import ForkServer
     from ripieno.orchestrator.cli.foreground_run import OutputMode
-    from ripieno.orchestrator.preflight.check import SpecInput
+    from ripieno.orchestrator.preflight.validate_spec import SpecInput
     from ripieno.orchestrator.replay.recorded_run import RecordedRun
     from ripieno.orchestrator.spec import Spec
     from ripieno.orchestrator.summary.outcome import Outcome
@@ -170,8 +170,8 @@ def run(
     overrides = [*make_command_overrides(context, spec, nodes, gpus, cpus, processes, retries), *(overrides or ())]
     if resume and name is None:
         raise typer.BadParameter("--resume needs --name to identify the run to resume.")
-    from ripieno.orchestrator.cli.default_spec import build_default_spec, format_spec
     from ripieno.orchestrator.cli.log_config import log_to_stderr
+    from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
     from ripieno.orchestrator.preflight import check as checked
     from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
     from ripieno.orchestrator.storage.recent_state_folders import remember_state_folder
@@ -242,7 +242,7 @@ def _prestart(ahead: Prestart, name: str | None, spec: Spec) -> ForkServer | Non
 
 def _prestart_for_check(ahead: Prestart, spec: Spec) -> ForkServer | None:
     """Prestart Ray and the fork server if the dry run needs a worker."""
-    from ripieno.orchestrator.workers.single_worker import needs_worker
+    from ripieno.orchestrator.workers.temporary_worker import needs_worker
 
     return ahead.begin(spec) if spec.task and needs_worker(spec, ahead.address) else None
 
@@ -440,7 +440,7 @@ def sync(run: RunName, state: State = RUNS) -> None:
     """Send a run's missing records to MLflow. Exits with 1 if some are still missing."""
     forward_if_remote("track sync", [run], state)
     from ripieno.orchestrator.replay.chain_stages import list_stage_folders
-    from ripieno.orchestrator.replay.tracking_sync import sync_tracking
+    from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
     from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
 
     folder = find_run_anywhere(run, state).resolve()

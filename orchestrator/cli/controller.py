@@ -13,8 +13,8 @@ import typer
 
 from ripieno.orchestrator.cli import admin_commands, scheduling_commands
 from ripieno.orchestrator.cli.interrupts import end_command
-from ripieno.orchestrator.cli.options import RUNS, State, parse_address
 from ripieno.orchestrator.cli.scheduling_commands import Database, require_policy
+from ripieno.orchestrator.cli.shared_options import RUNS, State, parse_address
 from ripieno.orchestrator.formatting import format_count
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ def controller(
     if context.invoked_subcommand is not None:
         return
     from ripieno.orchestrator.controller.account_limits import Limits
-    from ripieno.orchestrator.controller.database_password import take_database_password
+    from ripieno.orchestrator.controller.database import take_database_password
     from ripieno.orchestrator.controller.startup import ControllerOptions
 
     require_policy(policy)

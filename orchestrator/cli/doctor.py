@@ -19,7 +19,7 @@ import psutil
 from packaging.requirements import Requirement
 
 from ripieno.orchestrator.cli.controller import LOOPBACK
-from ripieno.orchestrator.cli.options import RUNS
+from ripieno.orchestrator.cli.shared_options import RUNS
 from ripieno.orchestrator.client.access_file import Access, NobodyServes, find_access_file
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.plugins import KINDS, plugins

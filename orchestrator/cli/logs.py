@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from ripieno.orchestrator.cli.options import RUNS, RunName, State
+from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
 
 POLL_S = 0.25
 

@@ -13,11 +13,11 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
 from ripieno.orchestrator.cli.interrupts import INTERRUPTED, Interrupts
-from ripieno.orchestrator.cli.options import Overrides, SpecFile
+from ripieno.orchestrator.cli.shared_options import Overrides, SpecFile
 from ripieno.orchestrator.workers.task_import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.range_test import RangeTestResult
+    from ripieno.orchestrator.lr_range_test import RangeTestResult
 
 
 def range_test(
@@ -29,10 +29,10 @@ def range_test(
     """Suggest a learning rate, or a search range, by raising it until the loss diverges."""
     add_import_paths(Path.cwd(), spec.absolute().parent)
     from ripieno.orchestrator.cli.log_config import log_to_stderr
+    from ripieno.orchestrator.lr_range_test import range_test
+    from ripieno.orchestrator.lr_range_test.plot import draw
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.range_test import range_test
-    from ripieno.orchestrator.range_test.plot import draw
     from ripieno.orchestrator.running.launch import launch_run
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
@@ -58,7 +58,7 @@ def _print_result(found: RangeTestResult, training: Path | None, picture: Path, 
     """Print the suggested learning rate. `training` is the spec file, or None if the spec is a search."""
     from ripieno.orchestrator.cli.output import print_blocks
     from ripieno.orchestrator.cli.render_runs import render_commands, render_pairs
-    from ripieno.orchestrator.range_test.plot import render_curve
+    from ripieno.orchestrator.lr_range_test.plot import render_curve
 
     least, best, most = (f"{value:.2g}" for value in (found.least, found.best, found.most))
     if json:

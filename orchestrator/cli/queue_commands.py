@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from ripieno.orchestrator.cli.command_options import Cpus, Gpus, Nodes, Processes, Retries, make_command_overrides
-from ripieno.orchestrator.cli.options import RUNS, Name, Overrides, SpecOrCommand, State
 from ripieno.orchestrator.cli.remote_commands import concerns_controller, may_use_local_runs
+from ripieno.orchestrator.cli.shared_options import RUNS, Name, Overrides, SpecOrCommand, State
+from ripieno.orchestrator.cli.user_program_options import Cpus, Gpus, Nodes, Processes, Retries, make_command_overrides
 from ripieno.orchestrator.workers.task_import_path import add_import_paths
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from ripieno.orchestrator.cli.options import RUNS, State
+from ripieno.orchestrator.cli.shared_options import RUNS, State
 from ripieno.orchestrator.formatting import format_count
 
 Database = Annotated[

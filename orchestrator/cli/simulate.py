@@ -155,7 +155,7 @@ def _print_result(result: Simulated, out: Path, json: bool) -> None:
     import msgspec
 
     from ripieno.orchestrator.simulation.plot import plot_simulation
-    from ripieno.orchestrator.simulation.table import COLUMNS, build_quorum_table
+    from ripieno.orchestrator.simulation.results_table import COLUMNS, build_quorum_table
 
     out.mkdir(parents=True, exist_ok=True)
     plot_simulation(result, out / PLOT_FILE)

@@ -19,9 +19,9 @@ from ripieno.orchestrator.client.access_file import (
     get_local_access_file,
 )
 from ripieno.orchestrator.client.admin_calls import AdminCalls
-from ripieno.orchestrator.client.command_output import receive_output
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.client.records import Cluster, Holder, Submitted, parse_run_info
+from ripieno.orchestrator.client.remote_command_output import receive_output
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState
 from ripieno.protos import controller_pb2 as pb
 

@@ -12,7 +12,7 @@ from typing import Any
 from ripieno.orchestrator.environment.packages import list_local_files
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.preflight.check import check, check_statically, read_source
+from ripieno.orchestrator.preflight.validate_spec import check, check_statically, read_source
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment import Environment
 from ripieno.orchestrator.storage.code_package import has_untracked_files, pack_folder

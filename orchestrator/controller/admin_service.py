@@ -10,7 +10,7 @@ from msgspec import structs
 from ripieno.cluster.sanitize_text import sanitize_text
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.auth import Caller, Role
-from ripieno.orchestrator.controller.rpc_guard import MAX_SHOWN_CHARS, GuardedService, require_role
+from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_deletion import DAY_S, delete_runs
 from ripieno.orchestrator.controller.team_policy import (
     Maintenance,

@@ -1,10 +1,12 @@
-"""Connections to the controller's database, and its migration."""
+"""Connections to the controller's database, its migration, and the protection of its password."""
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from alembic import command
 from alembic.config import Config
@@ -36,6 +38,10 @@ CLIENT_SETTINGS = {
 """libpq's defaults here. A leader that is cut off notices it before PostgreSQL lets another one lead."""
 
 _UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
+
+
+LIBPQ_VARIABLES = {"PGPASSWORD": "password", "PGPASSFILE": "passfile", "PGSSLPASSWORD": "sslpassword"}
+"""Variables that PostgreSQL's client reads on every connection, with their URL parameters."""
 
 
 class SafeString(TypeDecorator[str]):
@@ -125,3 +131,31 @@ def _disable_implicit_transactions(connection: Any, _: object) -> None:
 def _begin(connection: Connection) -> None:
     """Begin a write transaction at once, because a read transaction cannot wait to be upgraded."""
     connection.exec_driver_sql("BEGIN IMMEDIATE")
+
+
+def take_database_password(database: str) -> str:
+    """Remove every variable that holds the password of this database URL. Return a URL that needs none of them."""
+    os.environ.pop("RIPIENO_DATABASE", None)
+    try:
+        url = make_url(database)
+    except (ArgumentError, ValueError):  # SQLite by default, or reported by the queue
+        return database
+    if url.get_backend_name() == "postgresql":
+        given = {key: value for name, key in LIBPQ_VARIABLES.items() if (value := os.environ.pop(name, ""))}
+        inherited = given.pop("password", None)
+        url = url.update_query_dict({**given, **{key: str(url.query[key]) for key in given if key in url.query}})
+        if not url.password and "password" not in url.query and inherited:
+            url = url.set(password=inherited) if url.username else url.update_query_dict({"password": inherited})
+    if password := url.password or str(url.query.get("password", "")):
+        forms = [f"{before}{text}{after}" for text in (password, quote(password, safe="")) for before, after in FORMS]
+        for name, value in list(os.environ.items()):
+            if (value == password and name not in KEPT) or any(form in value for form in forms):
+                del os.environ[name]
+    return url.render_as_string(hide_password=False)
+
+
+FORMS = ((":", "@"), ("password=", ""))
+"""The text around a password in a connection string."""
+
+KEPT = ("USER", "LOGNAME", "PGUSER", "PGDATABASE", "PGHOST")
+"""Variables that equal a weak password only by coincidence."""

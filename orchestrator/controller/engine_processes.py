@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -15,7 +16,6 @@ import psutil
 from ripieno.cluster.child_entry_points import make_pythonpath_env
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE, FILE
-from ripieno.orchestrator.controller.engine_errors import read_last_error, summarize_failure
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
 from ripieno.orchestrator.controller.queue import Entry
 from ripieno.orchestrator.controller.submissions import make_submission_environment
@@ -27,7 +27,7 @@ from ripieno.orchestrator.storage.permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from ripieno.orchestrator.tracking.queue_tags import encode_queue_tags
+from ripieno.orchestrator.tracking.queue_time_tags import encode_queue_tags
 from ripieno.orchestrator.workers.hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES as WORKERS
 from ripieno.orchestrator.workers.ray_prestart import build_base_environment
@@ -47,6 +47,15 @@ MODULES = (
     "matplotlib.figure",
 )
 """Modules that an engine, its workers and its MLflow writer import."""
+
+
+TAIL_BYTES = 1 << 18
+_FATAL = "Fatal Python error: "
+_STACK_DUMP = re.compile(
+    r"\s|$|\*\*\* |PC: @|(Current t|T)hread 0x|Stack \(most recent|Extension modules:|Python runtime state:"
+    r"|\S*\(\S*\+0x[0-9a-f]+\)|\S*\(\) \[0x|frame #\d+|Exception raised from |\[.*\] logging\.cc:\d+: +(@|PC: @|\*\*\*)"
+)
+"""A line of a stack dump by faulthandler, Ray, Abseil or c10."""
 
 
 class Process(NamedTuple):
@@ -237,3 +246,23 @@ def find_local_engine(entry: Entry) -> psutil.Process | None:
         if (holder := find_engine(_get_run_folder(entry))) is not None:
             return psutil.Process(holder.pid)
     return None
+
+
+def summarize_failure(reason: str) -> str:
+    """Return the line that names a failure: the exception of the last traceback, if any, or else the first line."""
+    lines = reason.rpartition("Traceback (most recent call last):\n")[2].splitlines()
+    return next((line for line in lines if line and not line[0].isspace()), reason)
+
+
+def read_last_error(log: Path) -> str:
+    """Return the last message in a log, skipping the stack dumps that follow a crash. Raises OSError."""
+    with log.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+        lines = file.read().decode(errors="replace").splitlines()
+    fatal = ""
+    for line in reversed(lines):
+        if line.startswith(_FATAL):
+            fatal = fatal or line
+        elif line.lstrip().startswith("what():") or not _STACK_DUMP.match(line):
+            return f"{line.strip()} ({fatal})" if fatal else line.strip()
+    return fatal or next((line.strip() for line in reversed(lines) if line.strip()), "(none)")

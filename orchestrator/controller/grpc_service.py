@@ -30,12 +30,12 @@ from ripieno.orchestrator.controller.code_packages import PACKAGES, Packages
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
 from ripieno.orchestrator.controller.queue import Entry, Queue
+from ripieno.orchestrator.controller.queue_entries_to_jobs import count_allocated, has_allocation, list_size_options
 from ripieno.orchestrator.controller.remote_commands import CommandService
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
-from ripieno.orchestrator.controller.rpc_guard import MAX_SHOWN_CHARS, require_role
-from ripieno.orchestrator.controller.run_info import RunDescriber
+from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
+from ripieno.orchestrator.controller.run_info_messages import RunDescriber
 from ripieno.orchestrator.controller.run_references import resolve_references
-from ripieno.orchestrator.controller.scheduler_jobs import count_allocated, has_allocation, list_size_options
 from ripieno.orchestrator.controller.submission_checks import (
     require_free_name,
     require_shared_storage,

@@ -5,21 +5,23 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from threading import Event, Thread
 from typing import NoReturn
 
 import structlog
 
 from ripieno.orchestrator.client.access_file import FILE
 from ripieno.orchestrator.controller import prometheus_metrics
-from ripieno.orchestrator.controller.background_tasks import run_background_tasks
-from ripieno.orchestrator.controller.controller import Controller
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.leader_election import acquire_leadership
 from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.reconciliation import Controller
+from ripieno.orchestrator.controller.run_deletion import PackageSweep, Retention
+from ripieno.orchestrator.controller.webhooks import deliver_notifications
 
 RECONCILE_S = 0.5
 SLEEP_FACTOR, MAX_SLEEP_S = 3.0, 5.0
@@ -30,6 +32,9 @@ SWITCH_S = 0.0005
 
 RETRY_S = 2.0  # between attempts to reach the database
 _log = structlog.get_logger()
+
+
+INTERVAL_S = 1.0
 
 
 def serve(
@@ -92,3 +97,30 @@ def _serve_once(
             time.sleep(min(MAX_SLEEP_S, SLEEP_FACTOR * (time.thread_time() - began_s)))
             heartbeats.asked.wait(RECONCILE_S)
             heartbeats.asked.clear()
+
+
+@contextmanager
+def run_background_tasks(queue: Queue) -> Iterator[None]:
+    """Repeat each task on its own thread for the duration of the context."""
+    ended = Event()
+
+    def repeat(task: Callable[[float], None]) -> None:
+        while not ended.wait(INTERVAL_S):
+            try:
+                task(time.time())
+            except QueueUnusable:
+                pass  # the scheduling pass reports it
+            except Exception:
+                prometheus_metrics.PASS_ERRORS.inc()
+                _log.exception("background_task_failed")
+
+    for task in (
+        lambda now_s: deliver_notifications(queue, now_s),
+        Retention(queue).enforce,
+        PackageSweep(queue).enforce,
+    ):
+        Thread(target=repeat, args=[task], name="background", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()

@@ -7,7 +7,7 @@ from math import inf
 
 from ripieno.orchestrator.controller.node_pools import get_cpu_pool
 from ripieno.orchestrator.controller.queue import Entry
-from ripieno.orchestrator.controller.scheduler_jobs import has_allocation
+from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 from ripieno.orchestrator.scheduling import Job
 
 TOLERANCE_GB = 1e-6

@@ -25,7 +25,7 @@ from ripieno.orchestrator.client.access_file import VARIABLE
 from ripieno.orchestrator.client.errors import NotSubmitted, Refused
 from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.queue import Entry
-from ripieno.orchestrator.controller.rpc_guard import GuardedService, require_role
+from ripieno.orchestrator.controller.rpc_authorization import GuardedService, require_role
 from ripieno.orchestrator.controller.submissions import make_secrets_environment
 from ripieno.orchestrator.replay.model_download import is_mlflow_reference
 from ripieno.orchestrator.storage.recent_state_folders import DEFAULT_STATE

@@ -11,20 +11,20 @@ from typing import NamedTuple
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
 from ripieno.orchestrator.controller.account_limits import Limits
 from ripieno.orchestrator.controller.admission import AdmissionRules
-from ripieno.orchestrator.controller.capacity import (
+from ripieno.orchestrator.controller.cluster_capacity import (
     Capacity,
     check_ray_reachable,
     get_local_capacity,
     make_autoscaling,
     watch_cluster_capacity,
 )
-from ripieno.orchestrator.controller.controller import Controller
 from ripieno.orchestrator.controller.engine_processes import LocalEngines, start_warm_fork_server
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import serve
 from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.controller.ray_jobs import RayJobEngines
+from ripieno.orchestrator.controller.reconciliation import Controller
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.scheduling import POLICIES
 

@@ -11,7 +11,7 @@ from sqlalchemy import Column, Double, Insert, Integer, MetaData, Table, case, f
 from ripieno.orchestrator.controller.database import SafeString
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.queue import Entry, Queue
-from ripieno.orchestrator.controller.scheduler_jobs import has_allocation
+from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 
 _TABLE = Table(
     "usage",

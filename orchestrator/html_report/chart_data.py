@@ -11,7 +11,7 @@ from ripieno.orchestrator.html_report.worker_timeline import Timeline
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
-from ripieno.orchestrator.strategies.hook_metrics import HOOK_PREFIXES
+from ripieno.orchestrator.strategies.worker_metrics import HOOK_PREFIXES
 from ripieno.orchestrator.summary.result_classifier import ResultClassifier
 
 EVALUATION_PREFIXES = ("test_", "validation_")

@@ -8,8 +8,8 @@ from math import ceil, nan
 from ripieno.orchestrator.html_report.chart_data import ENTROPY, History
 from ripieno.orchestrator.html_report.downsampling import Point
 from ripieno.orchestrator.html_report.worker_timeline import split_into_cells
-from ripieno.orchestrator.result_files.chart import PALETTE, TIME, Chart, Heatmap, Series
-from ripieno.orchestrator.strategies.hook_metrics import HOOK_PREFIXES
+from ripieno.orchestrator.result_files.chart_types import PALETTE, TIME, Chart, Heatmap, Series
+from ripieno.orchestrator.strategies.worker_metrics import HOOK_PREFIXES
 from ripieno.orchestrator.summary.result_classifier import Verdict
 
 SPLITS = ("validation", "test")

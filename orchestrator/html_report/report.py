@@ -20,7 +20,7 @@ from ripieno.orchestrator.html_report.run_content import (
     select_headline_metrics,
 )
 from ripieno.orchestrator.replay.run_status import read_status
-from ripieno.orchestrator.result_files.chart import Chart
+from ripieno.orchestrator.result_files.chart_types import Chart
 from ripieno.orchestrator.storage.run_folder import RunFolder
 
 

@@ -13,7 +13,7 @@ from ripieno.orchestrator.html_report.chart_data import EVALUATION_PREFIXES, His
 from ripieno.orchestrator.html_report.charts import chart_entropy, chart_hooks, chart_learning, chart_workers
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.replay.run_status import Run
-from ripieno.orchestrator.result_files.chart import Chart
+from ripieno.orchestrator.result_files.chart_types import Chart
 from ripieno.orchestrator.result_files.timing_charts import chart_rounds
 from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients

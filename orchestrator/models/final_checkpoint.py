@@ -11,8 +11,7 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.models.model_references import SourceMissing
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.locations import locate_part
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.values.persistent_store import PersistedValues
 from ripieno.trainers import Tensors, decode

@@ -21,7 +21,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.model_integrity import ModelFileChanged, verify_model_file
-from ripieno.orchestrator.workers.local_task import ARGUMENTS, TASK
+from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK
 from ripieno.trainers import Tensors, TrainersError
 from ripieno.trainers.merging import Source, open_source
 from ripieno.trainers.merging.errors import SourceInvalid
@@ -219,7 +219,7 @@ def _resolve_registered(source: str, tracking_uri: str) -> str:
         raise SourceMissing(source, "is not of the form models:/NAME@ALIAS or models:/NAME/VERSION")
     _require_database(source, tracking_uri)
     return _run_module(
-        source, "resolved in MLflow", "ripieno.orchestrator.tracking.registered_run", tracking_uri, source
+        source, "resolved in MLflow", "ripieno.orchestrator.tracking.registered_model_source_run", tracking_uri, source
     ).strip()
 
 

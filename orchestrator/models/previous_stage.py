@@ -13,8 +13,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stages import list_stage_names
 from ripieno.orchestrator.spec.stored_specs import read_stored
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.locations import locate_part
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.model_integrity import verify_model_file
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import PersistedValues

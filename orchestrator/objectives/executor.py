@@ -21,7 +21,7 @@ from ripieno.orchestrator.objectives.trial_processes import (
     build_arguments,
 )
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.searching.objective_work import ENDED, METRIC, POINT, SECONDS, STOP_TRIAL, thin_points
+from ripieno.orchestrator.searching.objective_work_items import ENDED, METRIC, POINT, SECONDS, STOP_TRIAL, thin_points
 
 MAX_METRICS = 1000
 LONGEST_WAIT_S = 3600.0

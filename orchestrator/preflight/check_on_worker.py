@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.preflight.environment import check_user_code, check_without_task
+from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
 from ripieno.orchestrator.preflight.unexpected_errors import run_guarded
 from ripieno.orchestrator.spec.field_errors import validate_fields
 from ripieno.orchestrator.spec.top_level import Spec
@@ -37,7 +37,7 @@ def check_on_worker(
     Args:
         source: The data that `spec` was validated from.
     """
-    from ripieno.orchestrator.workers.single_worker import launch_single_worker, needs_worker
+    from ripieno.orchestrator.workers.temporary_worker import launch_single_worker, needs_worker
 
     if not needs_worker(spec, cluster.address):
         return check_here(spec)

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
-from ripieno.orchestrator.preflight.environment import check_user_code
+from ripieno.orchestrator.preflight.check_environment import check_user_code
 from ripieno.orchestrator.preflight.unexpected_errors import run_guarded
 from ripieno.orchestrator.spec.field_errors import validate_fields
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.spec.yaml_loading import Source
-from ripieno.orchestrator.workers.typed_calls import decode_result, encode_value
+from ripieno.orchestrator.workers.json_function_calls import decode_result, encode_value
 
 
 def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Sequence[Violation]:

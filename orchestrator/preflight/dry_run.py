@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 
 from ripieno.orchestrator.formatting import did_you_mean
-from ripieno.orchestrator.preflight.hooks import check_hook_support
+from ripieno.orchestrator.preflight.check_step_hooks import check_hook_support
 from ripieno.orchestrator.searching.metric_direction import infer_direction
 from ripieno.orchestrator.spec.stages import UNFINISHED, fill_stage_inputs, preview_stage
 from ripieno.orchestrator.spec.top_level import Spec

@@ -6,13 +6,16 @@ from collections.abc import Iterator
 
 from ripieno.orchestrator.spec.stages import resolve_stage
 from ripieno.orchestrator.spec.top_level import VERBS, Spec
-from ripieno.orchestrator.spec.validation.compute import validate_compute
-from ripieno.orchestrator.spec.validation.environment import validate_environment
-from ripieno.orchestrator.spec.validation.registered_model_name import validate_registered_name
+from ripieno.orchestrator.spec.validation.performance_options import validate_compute
 from ripieno.orchestrator.spec.validation.resources import validate_resources
-from ripieno.orchestrator.spec.validation.site_server import validate_serve
+from ripieno.orchestrator.spec.validation.shared_sections import (
+    locate_max_workers,
+    validate_environment,
+    validate_registered_name,
+    validate_serve,
+    validate_workers,
+)
 from ripieno.orchestrator.spec.validation.stages import validate_chain, validate_previous
-from ripieno.orchestrator.spec.validation.workers import locate_max_workers, validate_workers
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.verbs.registry import get_verb
 

@@ -12,7 +12,7 @@ from rich.live import Live
 
 from ripieno.orchestrator.progress import jsonl, plain_log, terminal
 from ripieno.orchestrator.progress.live_view import ProgressUpdate, View
-from ripieno.orchestrator.progress.tracker import Frame, ProgressTracker, WorkerStatus
+from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker, WorkerStatus
 from ripieno.orchestrator.strategies.progress_target import Goal
 
 __all__ = [

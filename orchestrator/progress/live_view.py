@@ -12,7 +12,7 @@ from typing import Self, TypeAlias
 import structlog
 
 from ripieno.orchestrator.core.records import Actions, DecisionRecord, EventBatch, Row
-from ripieno.orchestrator.progress.tracker import Frame, ProgressTracker
+from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.strategies.progress_target import Goal
 
 ProgressUpdate: TypeAlias = Row | DecisionRecord

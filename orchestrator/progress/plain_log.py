@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ripieno.orchestrator.formatting import format_count, format_duration, format_metric, format_progress
-from ripieno.orchestrator.progress.tracker import Frame
+from ripieno.orchestrator.progress.progress_statistics import Frame
 
 SAVING = "saving the results"
 STARTING = "engine starting"

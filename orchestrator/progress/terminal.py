@@ -11,7 +11,7 @@ from rich.text import Text
 
 from ripieno.orchestrator.formatting import format_amount, format_duration, format_metric, format_seconds
 from ripieno.orchestrator.progress.plain_log import SAVING, format_rates, format_remaining
-from ripieno.orchestrator.progress.tracker import RUNNING, Frame, WorkerStatus
+from ripieno.orchestrator.progress.progress_statistics import RUNNING, Frame, WorkerStatus
 
 
 def render_frame(title: str, frame: Frame) -> RenderableType:

@@ -1,4 +1,4 @@
-"""Quorums: pure rules for how many results close a round, one per file.
+"""Quorums: pure rules for how many results close a round.
 
 To add one, write its file, register it in `QUORUMS` and document it. Validation, simulation and the contract suite use
 the registry. A quorum's options are its fields, annotated with `Meta`; an option named `k` always means a number of
@@ -12,16 +12,13 @@ from inspect import signature
 
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.quorum.adasync import AdaSync
-from ripieno.orchestrator.quorum.bell_partial_results import Bell
-from ripieno.orchestrator.quorum.dbw import Dbw
-from ripieno.orchestrator.quorum.deadline import Deadline
-from ripieno.orchestrator.quorum.dynamic import Dynamic
-from ripieno.orchestrator.quorum.first import First
-from ripieno.orchestrator.quorum.full import Full
-from ripieno.orchestrator.quorum.minimum_results import MIN_RESULTS, MinimumResults
-from ripieno.orchestrator.quorum.rate import Rate
+from ripieno.orchestrator.quorum.deadline_and_minimum import MIN_RESULTS, Deadline, MinimumResults
+from ripieno.orchestrator.quorum.dynamic_backup_workers import Dynamic
+from ripieno.orchestrator.quorum.dynamic_backup_workers_paper import Dbw
+from ripieno.orchestrator.quorum.fixed_backup_workers import First, Full, Static
+from ripieno.orchestrator.quorum.maximize_throughput import Rate
+from ripieno.orchestrator.quorum.partial_local_steps import Bell
 from ripieno.orchestrator.quorum.requirements import Need
-from ripieno.orchestrator.quorum.static import Static
 from ripieno.plugins import Registry
 
 __all__ = [

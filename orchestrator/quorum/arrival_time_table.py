@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ripieno.orchestrator.core.records import Arrivals, Json
-from ripieno.orchestrator.quorum.candidate_sizes import choose_k_grid
+from ripieno.orchestrator.quorum.quorum_size_grid import choose_k_grid
 from ripieno.orchestrator.quorum.round_times import RoundTimes
 
 SIDE = 24

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ripieno.orchestrator.core.records import Evidence, RoundTrip
-from ripieno.orchestrator.quorum.candidate_sizes import choose_k_grid
-from ripieno.orchestrator.quorum.change_points import count_since_change
+from ripieno.orchestrator.quorum.latency_change_detection import count_since_change
+from ripieno.orchestrator.quorum.quorum_size_grid import choose_k_grid
 from ripieno.orchestrator.quorum.round_overhead import NO_TAIL, Tail, estimate_tail
 from ripieno.orchestrator.quorum.round_times import RoundTimes
 

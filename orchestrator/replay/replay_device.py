@@ -19,7 +19,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stored_specs import parse_stored
 from ripieno.orchestrator.spec.trainer import count_ranks
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.trainers.devices import find_accelerator, get_device_name
 
@@ -87,7 +87,7 @@ def _require_device(used: str, available: str, where: str) -> None:
 @contextmanager
 def _open_on_worker(spec: Spec, started: Started, used: str, address: str, values: Values) -> Iterator[Execute]:
     from ripieno.orchestrator.workers.ray_prestart import Prestart
-    from ripieno.orchestrator.workers.single_worker import CodeLocation, launch_single_worker
+    from ripieno.orchestrator.workers.temporary_worker import CodeLocation, launch_single_worker
 
     with ExitStack() as stack:
         code = CodeLocation(started.folder, started.paths, started.hash_seed)

@@ -10,7 +10,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.replay.journal_replay import replay_actions
 from ripieno.orchestrator.replay.recorded_run import read_replayable
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.accumulator import Summary
+from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.summary.speed_advice import suggest_speedups
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
 from ripieno.orchestrator.verbs.core_factory import build_core

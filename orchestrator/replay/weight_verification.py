@@ -15,15 +15,14 @@ from ripieno.orchestrator.journal.records import Ended
 from ripieno.orchestrator.models.streaming_merge import build_merge_plan, compute_merge_digest
 from ripieno.orchestrator.pools.executor_interface import Execute
 from ripieno.orchestrator.replay.chain_stages import find_model_folder, list_stage_folders
-from ripieno.orchestrator.replay.data_changes import find_changed_splits
+from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, register_checksums
 from ripieno.orchestrator.replay.recompute_lost_values import Lineage
 from ripieno.orchestrator.replay.recorded_run import read_replayable, require_folders
 from ripieno.orchestrator.replay.replay_device import DeviceLog, OtherDevice, open_replay_executor
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.locations import locate_part
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.outcome import Replayed
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.values.memory_store import MemoryValues

@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ripieno.cluster.sanitize_text import MAX_REASON_CHARS, sanitize_text
-from ripieno.orchestrator.callbacks import Callback, RunHandle
 from ripieno.orchestrator.core.records import Actions, EventBatch
-from ripieno.orchestrator.running.open_run import OpenRun
-from ripieno.orchestrator.running.run_end import RunEnd
+from ripieno.orchestrator.running.final_status import RunEnd
+from ripieno.orchestrator.running.open_run_storage import OpenRun
 from ripieno.orchestrator.storage.user_log import UserLog
-from ripieno.orchestrator.summary.accumulator import Summary
+from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.user_callback_api import Callback, RunHandle
 from ripieno.orchestrator.workers.callback_loading import load_callback
 from ripieno.orchestrator.workers.task_import_path import add_import_paths
 from ripieno.orchestrator.workers.user_code_isolation import isolate_user_code

@@ -10,9 +10,9 @@ from ripieno.orchestrator.core.interfaces import Strategy
 from ripieno.orchestrator.core.records import Actions, EventBatch, Model
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.running.model_writer import ModelWriter
-from ripieno.orchestrator.running.open_run import OpenRun
+from ripieno.orchestrator.running.open_run_storage import OpenRun
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.locations import locate_part
+from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.uris import join_uri
 
 SUFFIX = ".safetensors"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import bdb
 import io
+import socket
+import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stderr, redirect_stdout
@@ -12,19 +14,21 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
 
+import msgspec
+
+from ripieno.cluster.sessions import SessionCredentials
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.callbacks import Callback
 from ripieno.orchestrator.core.interfaces import Observer, Pool
-from ripieno.orchestrator.core.records import ADDRESS, PREPARE, Cause, Failure, Ref, Work
+from ripieno.orchestrator.core.records import ADDRESS, FIND_PORT, PREPARE, Cause, Failure, Ref, Work
 from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.pools.in_process_pool import InlinePool
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.check import SpecInput
-from ripieno.orchestrator.preflight.environment import check_user_code, check_without_task
+from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
+from ripieno.orchestrator.preflight.validate_spec import SpecInput
 from ripieno.orchestrator.running import lifecycle
-from ripieno.orchestrator.running.debug_command import LOOPBACK, make_command_executor
+from ripieno.orchestrator.running.command_worker_launch import describe_command_members
 from ripieno.orchestrator.running.existing_run import find_existing_run, has_started
 from ripieno.orchestrator.running.launch import RunWrapper, run_unobserved
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
@@ -36,10 +40,12 @@ from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.user_log import UserLog
 from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.tracking.destination_check import require_experiment
+from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
+from ripieno.orchestrator.user_callback_api import Callback
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.command_environment import CommandSettings, build_environments, expand_arguments
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.objective_worker import make_debug_executor
 from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.orchestrator.workers.work_execution import classify_error
@@ -53,6 +59,9 @@ IN_ONE_PROCESS: Mapping[str, Mapping[str, Any]] = {
     "command": {"workers": 1, "processes": 1, "retries": 0},
 }
 """By verb, the values that replace those which need several processes."""
+
+
+LOOPBACK = "127.0.0.1"
 
 
 class CannotDebug(BadInput):
@@ -192,3 +201,27 @@ def _load_executor(started: Started, spec: Spec, values: SharedValues, stop: Sto
     if spec.searches_objective:
         return make_debug_executor(spec, started, values)
     return LocalTask(spec, started.paths, GPU if spec.resources.per_worker.gpu else "cpu").execute(values)
+
+
+def make_command_executor(started: Started, spec: Spec, stopped: Callable[[], bool]) -> Execute:
+    """Return an executor for the work items of a command with one node and one rank."""
+    (member,) = describe_command_members(started, spec, SessionCredentials(started.run, "", "", ""), stopped)
+    settings = msgspec.json.decode(member.argument, type=CommandSettings)
+
+    def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+        if work.kind == FIND_PORT:
+            with socket.create_server((LOOPBACK, 0)) as listener:
+                return {}, {"port": listener.getsockname()[1]}
+        (environment,) = build_environments(settings, work.params, LOOPBACK).values()
+        arguments = expand_arguments(settings)
+        try:
+            code = subprocess.run(arguments, env=environment, check=False).returncode
+        except OSError as error:
+            message = f"the program {arguments[0]!r} cannot be started: {error.strerror}"
+            raise WorkFailed(Failure(Cause.UNFIT, message)) from None
+        if code:
+            cause = Cause.PREEMPTED if stopped() else Cause.USER_ERROR
+            raise WorkFailed(Failure(cause, f"the command exited with code {code}"))
+        return {}, {}
+
+    return execute

@@ -14,7 +14,7 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.models.previous_stage import resolve_previous
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.replay.run_diff import diff_json
-from ripieno.orchestrator.running.last_run import resolve_last
+from ripieno.orchestrator.running.last_run_reference import resolve_last
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.registry import get_verb

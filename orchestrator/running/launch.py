@@ -8,14 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
-from ripieno.orchestrator.callbacks import Callback
 from ripieno.orchestrator.core.interfaces import Observer
 from ripieno.orchestrator.environment.activation import activate_environment
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check, require_capacity
 from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_run
 from ripieno.orchestrator.running import lifecycle
-from ripieno.orchestrator.running.command_members import describe_command_members
+from ripieno.orchestrator.running.command_worker_launch import describe_command_members
 from ripieno.orchestrator.running.existing_run import has_started
 from ripieno.orchestrator.running.heartbeat import send_heartbeats
 from ripieno.orchestrator.running.legacy_run_resume import name_successor, plan_remainder
@@ -25,7 +24,8 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from ripieno.orchestrator.tracking.destination_check import require_experiment
+from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
+from ripieno.orchestrator.user_callback_api import Callback
 from ripieno.orchestrator.workers.hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.launch import make_ray_pool_opener
 from ripieno.orchestrator.workers.ray_prestart import Prestart

@@ -24,12 +24,11 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stages import list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.top_level import BEHAVIOR
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.locations import locate_part
 from ripieno.orchestrator.storage.permissions import private_files
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.values.persistent_store import PersistedValues
-from ripieno.orchestrator.workers.local_task import ARGUMENTS, TASK, read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK, read_model_arguments
 from ripieno.orchestrator.workers.task_import_path import add_import_paths
 from ripieno.trainers import Tensors, build_model, decode, load_task
 

@@ -12,7 +12,6 @@ from pathlib import Path
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.callbacks import Callback
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.interfaces import Observer, Pool
 from ripieno.orchestrator.core.records import DEVICE, EventBatch
@@ -24,34 +23,32 @@ from ripieno.orchestrator.models.previous_stage import resolve_previous
 from ripieno.orchestrator.pools.remote_pool import RemotePool
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.recorded_run import read_replayable, require_folders, require_records
-from ripieno.orchestrator.replay.time_saved import estimate_time_saved
-from ripieno.orchestrator.running.artifacts import (
+from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
+from ripieno.orchestrator.running.callback_runner import CallbackRunner
+from ripieno.orchestrator.running.checkpoints import CheckpointFiles
+from ripieno.orchestrator.running.engine import Engine, freeze_gc, reconcile, run_now
+from ripieno.orchestrator.running.existing_run import clean_up_failed_start
+from ripieno.orchestrator.running.final_artifacts import (
     finish_failed_run,
     write_model,
     write_results,
     write_table,
     write_timing_results,
 )
-from ripieno.orchestrator.running.callback_runner import CallbackRunner
-from ripieno.orchestrator.running.checkpoints import CheckpointFiles
-from ripieno.orchestrator.running.direct_execution import DirectExecutor
-from ripieno.orchestrator.running.engine import Engine, freeze_gc, reconcile, run_now
-from ripieno.orchestrator.running.existing_run import clean_up_failed_start
-from ripieno.orchestrator.running.file_merge import merge_files
+from ripieno.orchestrator.running.final_status import RunEnd
 from ripieno.orchestrator.running.journal_retention import JournalRetention
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
 from ripieno.orchestrator.running.model_writer import ModelWriter
-from ripieno.orchestrator.running.open_run import OpenRun, open_run
+from ripieno.orchestrator.running.open_run_storage import OpenRun, open_run
 from ripieno.orchestrator.running.outcome_reporting import report_outcome
+from ripieno.orchestrator.running.output_collection import RunOutput
 from ripieno.orchestrator.running.restore_from_journal import (
     log_device_change,
     recompute,
     recover_optimizer_state,
     restore_core,
 )
-from ripieno.orchestrator.running.run_end import RunEnd
-from ripieno.orchestrator.running.run_output import RunOutput
-from ripieno.orchestrator.running.run_records import (
+from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
     create_run_folder,
     describe_this_machine,
@@ -62,19 +59,22 @@ from ripieno.orchestrator.running.run_records import (
     name_device,
 )
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
+from ripieno.orchestrator.running.streaming_merge_run import merge_files
+from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
 from ripieno.orchestrator.running.warning_log import WarningLog
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_specs import parse_stored
 from ripieno.orchestrator.storage.permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from ripieno.orchestrator.summary.accumulator import Summary
 from ripieno.orchestrator.summary.model_integrity import hash_model_files
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.tracking import Tracker
-from ripieno.orchestrator.tracking.destination_check import warn_of_deleted_experiment
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
+from ripieno.orchestrator.tracking.mlflow_preflight import warn_of_deleted_experiment
+from ripieno.orchestrator.user_callback_api import Callback
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs, find_root_refs
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb

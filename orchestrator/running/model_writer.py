@@ -10,10 +10,10 @@ from typing import Any
 
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.core.records import AGGREGATOR, PREVIOUS, WORKER, Place, Ref, Work
-from ripieno.orchestrator.running.direct_execution import DirectExecutor
+from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
 from ripieno.orchestrator.spec.gradient_exchange import has_single_worker
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.workers.local_task import ARGUMENTS, TASK
+from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK
 from ripieno.trainers import Tensors
 from ripieno.trainers.models.reserved_arguments import strip_freeze_patterns
 from ripieno.trainers.operations.model_file import describe_weights, fill_template

@@ -14,9 +14,9 @@ from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.previous_stage import resolve_previous
 from ripieno.orchestrator.replay.recorded_run import read_replayable
 from ripieno.orchestrator.running.existing_run import clean_up_failed_start
-from ripieno.orchestrator.running.last_run import resolve_last
+from ripieno.orchestrator.running.last_run_reference import resolve_last
 from ripieno.orchestrator.running.outcome_reporting import TRACKER_TIMEOUT_S
-from ripieno.orchestrator.running.run_records import (
+from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
     create_run_folder,
     end_journal,
@@ -35,7 +35,7 @@ from ripieno.orchestrator.summary.outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.verbs.registry import list_used_splits
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.orchestrator.workers.working_folder import use_original_directory
 
 

@@ -8,14 +8,14 @@ from resource import RUSAGE_SELF, getrusage
 
 import structlog
 
-from ripieno.orchestrator.running.open_run import OpenRun
-from ripieno.orchestrator.running.run_end import RunEnd
-from ripieno.orchestrator.running.run_records import get_model_files
+from ripieno.orchestrator.running.final_status import RunEnd
+from ripieno.orchestrator.running.open_run_storage import OpenRun
+from ripieno.orchestrator.running.run_folder_creation import get_model_files
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.summary.accumulator import Summary
 from ripieno.orchestrator.summary.outcome import MAX_WORKERS_SHOWN, Outcome
 from ripieno.orchestrator.summary.outcome_file import save_outcome
 from ripieno.orchestrator.summary.result_classifier import compute_quantiles
+from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
 from ripieno.orchestrator.verbs.registry import list_used_splits
 

@@ -14,12 +14,12 @@ from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.records import Ended
 from ripieno.orchestrator.journal.snapshots import RestorePoint
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.replay.data_changes import find_changed_splits
+from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.replay.journal_replay import register_checksums, require_same_decisions, restore
 from ripieno.orchestrator.replay.recompute_lost_values import Recomputation
-from ripieno.orchestrator.running.direct_execution import DirectExecutor
-from ripieno.orchestrator.running.open_run import OpenRun
-from ripieno.orchestrator.running.run_records import describe_this_machine, end_journal
+from ripieno.orchestrator.running.open_run_storage import OpenRun
+from ripieno.orchestrator.running.run_folder_creation import describe_this_machine, end_journal
+from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.verbs.core_factory import build_core

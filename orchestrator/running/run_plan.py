@@ -21,13 +21,13 @@ from ripieno.orchestrator.spec.stages import resolve_stage
 from ripieno.orchestrator.spec.stored_specs import parse_stored
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.outcome import Plan
-from ripieno.orchestrator.tracking.destination_check import require_experiment
+from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.workers.command_environment import build_search_path
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.orchestrator.workers.resources import list_initial_resources
-from ripieno.orchestrator.workers.single_worker import launch_single_worker, needs_worker
+from ripieno.orchestrator.workers.temporary_worker import launch_single_worker, needs_worker
 from ripieno.trainers.merging import describe_bytes
 
 

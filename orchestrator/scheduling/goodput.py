@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from ripieno.orchestrator.scheduling.fair_share import Precedence
 from ripieno.orchestrator.scheduling.free_gpus import FreeGpus
-from ripieno.orchestrator.scheduling.marginal_value import AllocationSteps, Floats, Ints, compute_allocation_steps
+from ripieno.orchestrator.scheduling.marginal_gpu_value import AllocationSteps, Floats, Ints, compute_allocation_steps
 from ripieno.orchestrator.scheduling.node_placement import place_on_nodes
 from ripieno.orchestrator.scheduling.policy_types import Gpus, Job, State
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 
 from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.discretization import Category, build_config, cover_options
+from ripieno.orchestrator.searching.space_discretization import Category, build_config, cover_options
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 
 MODEL = "model."

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from ripieno.orchestrator.searching.discretization import Category
+from ripieno.orchestrator.searching.space_discretization import Category
 
 
 def leave_one_out(rewards: Sequence[float]) -> list[float]:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ripieno.orchestrator.searching.autohas_policy import Cell
-from ripieno.orchestrator.searching.discretization import Category, find_active_decisions
+from ripieno.orchestrator.searching.space_discretization import Category, find_active_decisions
 
 STEP_SIZE_PARAMETERS = ("optimizer.lr", "optimizer.momentum")
 

@@ -8,7 +8,7 @@ from math import exp, inf, log
 from typing import NamedTuple
 
 from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, is_decision_active
-from ripieno.orchestrator.searching.discretization import Category
+from ripieno.orchestrator.searching.space_discretization import Category
 
 MAX_EXPANSIONS = 100_000  # maximum number of partial configurations to expand
 

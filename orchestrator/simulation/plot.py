@@ -7,7 +7,7 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from ripieno.orchestrator.result_files.colors import GREEN, GREY, SERIES
+from ripieno.orchestrator.result_files.chart_types import GREEN, GREY, SERIES
 from ripieno.orchestrator.simulation.results import Row, Simulated
 from ripieno.orchestrator.spec.quorum import POLICIES
 

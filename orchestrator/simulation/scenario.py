@@ -13,11 +13,11 @@ from ripieno.orchestrator.simulation.assumptions import Assumptions, CannotSimul
 from ripieno.orchestrator.simulation.gradient_exchange import estimate_exchange
 from ripieno.orchestrator.simulation.noisy_quadratic import Curve, fit_curve
 from ripieno.orchestrator.simulation.observed_steps import StepRecorder
-from ripieno.orchestrator.simulation.recorded_run import RecordedRun, read_recorded_run
+from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, read_recorded_run
 from ripieno.orchestrator.simulation.timing_probe import Probe, run_probe
 from ripieno.orchestrator.simulation.work_executors import Learner, QuadraticLearner, TaskLearner
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 Descriptions = tuple[tuple[str, str], ...]
 

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from ripieno.orchestrator.formatting import format_duration
-from ripieno.orchestrator.result_files.colors import SERIES
+from ripieno.orchestrator.result_files.chart_types import SERIES
 from ripieno.orchestrator.scheduling.trace_simulation import TraceResult
 
 WIDTH = 110  # table width

@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.records import Ref, Row, Work
 from ripieno.orchestrator.pools.latency_models import MIN_UNIFORM, hash_to_uniform
 from ripieno.orchestrator.simulation.noisy_quadratic import Curve
 from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers.optimizing.lr_schedules import Schedule
 
 Answer: TypeAlias = tuple[Mapping[str, Ref], Mapping[str, float]]

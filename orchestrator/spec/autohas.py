@@ -8,7 +8,7 @@ from typing import Literal
 from pydantic import Field
 
 from ripieno.orchestrator.searching.architecture_parameters import searches_training
-from ripieno.orchestrator.searching.discretization import Category
+from ripieno.orchestrator.searching.space_discretization import Category
 from ripieno.orchestrator.spec.quorum import Quorum
 from ripieno.orchestrator.spec.shared_sections import Section
 

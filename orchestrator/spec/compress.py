@@ -1,4 +1,4 @@
-"""The `compress` section: post-training compression of a model. `compression.py` is about gradients."""
+"""The `compress` section: post-training compression of a model."""
 
 from __future__ import annotations
 

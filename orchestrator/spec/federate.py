@@ -8,10 +8,10 @@ from typing import Annotated, Any, Literal, TypeAlias
 from pydantic import BeforeValidator, Field, WithJsonSchema
 
 from ripieno.orchestrator.quorum.requirements import FEWEST_SITES
-from ripieno.orchestrator.spec.compression import Compression
-from ripieno.orchestrator.spec.compute import PRECISION, read_switch
+from ripieno.orchestrator.spec.gradient_compression import Compression
+from ripieno.orchestrator.spec.performance_options import PRECISION, read_switch
 from ripieno.orchestrator.spec.quorum import Quorum
-from ripieno.orchestrator.spec.registered_options import LoopSection, add_choices
+from ripieno.orchestrator.spec.sections_from_registries import LoopSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import (
     START,
     EveryRounds,

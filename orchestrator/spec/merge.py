@@ -9,8 +9,8 @@ from typing import Annotated, Any, TypeAlias
 from pydantic import Discriminator, Field, JsonValue, Tag, WithJsonSchema, field_validator
 
 from ripieno.orchestrator.searching.merge_options import is_range
-from ripieno.orchestrator.spec.compute import PRECISION
-from ripieno.orchestrator.spec.registered_options import LoopSection
+from ripieno.orchestrator.spec.performance_options import PRECISION
+from ripieno.orchestrator.spec.sections_from_registries import LoopSection
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer, Section, VerbSection, Workers
 from ripieno.trainers.compute_options import Precision
 

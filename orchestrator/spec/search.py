@@ -8,14 +8,14 @@ from typing import Annotated, Any
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from ripieno.orchestrator.searching.discretization import build_config, discretize
 from ripieno.orchestrator.searching.metric_direction import Mode, infer_direction
 from ripieno.orchestrator.searching.searchers import SEARCHERS
+from ripieno.orchestrator.searching.space_discretization import build_config, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, to_plain_declaration, walk_parameters
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.autohas import AutohasOptions
-from ripieno.orchestrator.spec.compute import PRECISION
-from ripieno.orchestrator.spec.registered_options import LoopSection, add_choices
+from ripieno.orchestrator.spec.performance_options import PRECISION
+from ripieno.orchestrator.spec.sections_from_registries import LoopSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import ByMetric, OneOf, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train import Schedule
 from ripieno.orchestrator.spec.trainer import TRAINER, Trainer

@@ -17,10 +17,10 @@ from pydantic.json_schema import SkipJsonSchema
 
 from ripieno.orchestrator.spec.command import Command
 from ripieno.orchestrator.spec.compress import Compress
-from ripieno.orchestrator.spec.compute import Compile, Loader, Profile, Sparse, Watch, read_switch
 from ripieno.orchestrator.spec.environment import Environment
 from ripieno.orchestrator.spec.federate import Federate
 from ripieno.orchestrator.spec.merge import Merge
+from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
 from ripieno.orchestrator.spec.predict import Predict
 from ripieno.orchestrator.spec.search import Search
 from ripieno.orchestrator.spec.shared_sections import Inject, Resources, Schedule, Section, Times, Tracking, VerbSection

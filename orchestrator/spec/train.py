@@ -8,9 +8,9 @@ from typing import Literal
 from pydantic import ConfigDict, Field, JsonValue
 
 from ripieno.orchestrator.quorum import Need
-from ripieno.orchestrator.spec.compression import Compression
+from ripieno.orchestrator.spec.gradient_compression import Compression
 from ripieno.orchestrator.spec.quorum import Quorum
-from ripieno.orchestrator.spec.registered_options import TrainSection
+from ripieno.orchestrator.spec.sections_from_registries import TrainSection
 from ripieno.orchestrator.spec.shared_sections import (
     START,
     ByMetric,

@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from tempfile import gettempdir
+from typing import Literal
+
+from ripieno.orchestrator.storage.uris import join_uri
 
 RUN_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 """Pattern of valid run names."""
@@ -123,3 +126,8 @@ def get_shared_memory_path(folder: Path) -> Path:
     digest = sha256(str(folder.resolve()).encode()).hexdigest()[:8]
     root = os.environ.get(SHARED_ROOT_VARIABLE) or (SHM_ROOT if SHM_ROOT.is_dir() else gettempdir())
     return Path(root) / f"{SHARED_PREFIX}{folder.name[:_NAME_CHARACTERS]}-{digest}"
+
+
+def locate_part(part: Literal["values", "kept", "checkpoints"], storage: str | None, files: RunFolder) -> str:
+    """Return the path or URI of one part of a run; see `RunFolder`."""
+    return join_uri(storage, files.run, part) if storage else str(files.path / part)

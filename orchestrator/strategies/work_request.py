@@ -1,11 +1,17 @@
-"""A work request: a work item to which the strategy has not yet assigned an id and a round."""
+"""Work requests, which are work items without an id and a round, and the references to a run's initial state."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.records import AGGREGATOR, Counts, Json, Late, Place, Ref, Work
+from ripieno.orchestrator.core.records import AGGREGATOR, GIVEN, Counts, Json, Late, Place, Ref, Work
+
+START = Ref(f"{GIVEN}start")
+"""Pretrained weights, as a state dict."""
+
+FINAL_CHECKPOINT = {name: Ref(GIVEN + name) for name in ("weights", "optimizer", "progress")}
+"""The final checkpoint of the run that this one continues."""
 
 
 class WorkRequest(NamedTuple):

@@ -21,8 +21,8 @@ from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.spec.stored_specs import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.final_record import ModelFiles
-from ripieno.orchestrator.workers.typed_calls import import_function, name_function
+from ripieno.orchestrator.tracking.end_of_run_record import ModelFiles
+from ripieno.orchestrator.workers.json_function_calls import import_function, name_function
 
 WriteFlavor: TypeAlias = Callable[[ModelFiles, Sequence[str], Path, LoggedModel], None]
 
@@ -44,7 +44,7 @@ def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged
     if not address or run is None or (started := JournalReader(run.journal, run.run).started()) is None:
         return False
     from ripieno.orchestrator.workers.ray_prestart import Prestart
-    from ripieno.orchestrator.workers.single_worker import CodeLocation, launch_single_worker, needs_worker
+    from ripieno.orchestrator.workers.temporary_worker import CodeLocation, launch_single_worker, needs_worker
 
     spec = parse_stored(started.spec)
     if not needs_worker(spec, address):

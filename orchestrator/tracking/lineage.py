@@ -20,7 +20,7 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.models.previous_stage import load_task_with_previous
 from ripieno.orchestrator.spec.stored_specs import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.final_record import CHILD, ParentRun
+from ripieno.orchestrator.tracking.end_of_run_record import CHILD, ParentRun
 from ripieno.orchestrator.tracking.logged_model import find_logged_model
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.workers.task_import_path import add_import_paths

@@ -15,11 +15,10 @@ from ripieno.orchestrator.journal import codec
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_log import ARTIFACTS
-from ripieno.orchestrator.tracking.final_record import FinalRecord, ModelFiles
-from ripieno.orchestrator.tracking.final_record_file import save_final
+from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord, ModelFiles, save_final
 from ripieno.orchestrator.tracking.log_entries import Entry, EntrySampler
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
-from ripieno.orchestrator.tracking.queue_tags import read_queue_tags
+from ripieno.orchestrator.tracking.queue_time_tags import read_queue_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
 from ripieno.orchestrator.tracking.writer_connection import WriterConnection
 from ripieno.orchestrator.tracking.writer_messages import Entries, Goodbye, Hello, Message, ModelReady, Report

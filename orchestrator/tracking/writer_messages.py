@@ -8,7 +8,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from ripieno.orchestrator.tracking.final_record import FinalRecord, ModelFiles
+from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord, ModelFiles
 from ripieno.orchestrator.tracking.log_entries import Entry
 from ripieno.orchestrator.tracking.metric_points import Point
 from ripieno.orchestrator.tracking.msgpack_hooks import from_wire, to_wire

@@ -27,9 +27,9 @@ from ripieno.cluster.output import redact_own_output
 from ripieno.orchestrator.journal import codec
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.tracking.destination_check import ExperimentDeleted
-from ripieno.orchestrator.tracking.final_record import ChildRun, FinalRecord, ModelFiles, ParentRun
+from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles, ParentRun
 from ripieno.orchestrator.tracking.metric_points import Point, make_points
+from ripieno.orchestrator.tracking.mlflow_preflight import ExperimentDeleted
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command
 from ripieno.orchestrator.tracking.request_timeouts import CATCHING_UP_TIMEOUT_S, adapt_timeout, raise_timeout
@@ -62,7 +62,7 @@ def make_stderr_handler() -> logging.Handler:
 if TYPE_CHECKING:
     from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
     from ripieno.orchestrator.tracking.opentelemetry_trace import RunTrace
-    from ripieno.orchestrator.tracking.user_records import UserRecords
+    from ripieno.orchestrator.tracking.user_log_upload import UserRecords
 
 # Few retries inside MLflow's client; this module does the retrying.
 ENVIRONMENT = {
@@ -331,7 +331,7 @@ def _open(hello: Hello, started: Started) -> MlflowRun:
 
 
 def _open_user_records(run: MlflowRun, hello: Hello) -> UserRecords:
-    from ripieno.orchestrator.tracking.user_records import UserRecords
+    from ripieno.orchestrator.tracking.user_log_upload import UserRecords
 
     return UserRecords(run, hello.folder)
 

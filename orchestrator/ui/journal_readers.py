@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.html_report.chart_data import History
 from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.progress.tracker import Frame, ProgressTracker
+from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.replay.site_status import SiteTracker

@@ -26,7 +26,7 @@ from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.replay.chain_stages import list_stage_folders
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.replay.site_status import SiteStatus
-from ripieno.orchestrator.result_files.chart import Chart
+from ripieno.orchestrator.result_files.chart_types import Chart
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.ui import run_page
 from ripieno.orchestrator.ui.data_source import Source

@@ -42,7 +42,7 @@ def render_html(page: Page, state: Path) -> str:
 
 def render_message_page(sentence: str, state: Path, *, signs_in: bool) -> str:
     """Render a static page with a message, and a sign-in form if `signs_in` is set."""
-    return TEMPLATES.get_template("alone.html").render(sentence=sentence, state=state, signs_in=signs_in)
+    return TEMPLATES.get_template("message_page.html").render(sentence=sentence, state=state, signs_in=signs_in)
 
 
 async def stream_events(page: Page) -> AsyncIterator[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.command.verb import COMMAND
 from ripieno.orchestrator.verbs.common.verb_interface import Verb

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from ripieno.testing.rounds import Federation
-from ripieno.testing.tasks import Training
+from ripieno.testing.example_tasks import Training
+from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Tensors, fingerprint
 from ripieno.trainers.compression import CODECS, Codec, make_codec
 from ripieno.trainers.compression.chunked_encoding import decode, describe_codes, encode

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.core.records import Arrivals, Decision, Evidence, Json, RoundTrip
 from ripieno.orchestrator.quorum import QUORUMS, make_quorum
-from ripieno.testing.evidences import evidences, histories
+from ripieno.testing.random_quorum_inputs import evidences, histories
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 

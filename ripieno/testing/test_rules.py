@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import torch
 
-from ripieno.testing.rounds import Federation
+from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Tensors, decode, encode, fingerprint
 from ripieno.trainers.aggregation import RULES, make_rule
 from ripieno.trainers.errors import RuleUnknown, WeightsMismatch

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.searching.searcher import Scope, Searcher
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Space
+from ripieno.testing.search_spaces import TRAINING, spaces
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, dump_state, score_bowl
-from ripieno.testing.spaces import TRAINING, spaces
 
 Make: TypeAlias = Callable[[Scope], Searcher]
 

@@ -16,7 +16,7 @@ from ripieno.orchestrator.core.records import EventBatch, Result
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.tracking_sync import sync_tracking
+from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.spec import load
 from ripieno.orchestrator.summary.outcome_file import load_outcome

@@ -13,7 +13,7 @@ from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.running.existing_run import find_existing_run
-from ripieno.orchestrator.running.run_records import build_start_record, create_run_folder
+from ripieno.orchestrator.running.run_folder_creation import build_start_record, create_run_folder
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.stages import resolve_stage
 from ripieno.orchestrator.spec.stored_specs import parse_stored, read_stored

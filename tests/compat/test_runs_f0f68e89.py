@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.replay.chain_stages import list_stage_folders
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_records import describe_this_machine
+from ripieno.orchestrator.running.run_folder_creation import describe_this_machine
 from ripieno.orchestrator.spec.top_level import BEHAVIOR
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke

@@ -15,7 +15,7 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.stored_specs import load
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.resources import list_initial_resources
 from tests.fuzz.spec_mutations import mutant
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.controller.capacity import make_autoscaling, watch_cluster_capacity
-from ripieno.orchestrator.controller.controller import Controller
+from ripieno.orchestrator.controller.cluster_capacity import make_autoscaling, watch_cluster_capacity
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import RECONCILE_S
 from ripieno.orchestrator.controller.queue import Entry, Queue
+from ripieno.orchestrator.controller.reconciliation import Controller
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.autoscaling_cluster import growing_cluster
 from tests.support.remote_worker import until

@@ -9,7 +9,7 @@ from ripieno import Split
 from ripieno.orchestrator.core.records import Result, Work
 from ripieno.orchestrator.pools.event_loop import run_event_loop
 from ripieno.orchestrator.pools.simulated_pool import Faults
-from ripieno.orchestrator.preflight.check import check_statically
+from ripieno.orchestrator.preflight.validate_spec import check_statically
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid

@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.leader_election import acquire_leadership
 from ripieno.orchestrator.controller.queue import Entry, NameTaken, Queue
-from ripieno.orchestrator.controller.scheduler_jobs import has_allocation
+from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 from tests.support.postgresql import Server, found
 from tests.unit.controller.test_controller import Cluster, entry
 

@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 
 from ripieno.orchestrator.models.model_references import SourceMissing, find_models
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.tracking_sync import sync_tracking
+from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.trainers import Split

@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 
 from ripieno.orchestrator.core.records import RESIDENT, Cause, Work
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.preflight.check import check
+from ripieno.orchestrator.preflight.validate_spec import check
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.orchestrator.workers.all_reduce_member import Member
 from ripieno.trainers import Context, load_task, run_kind

@@ -15,7 +15,7 @@ from ripieno import Split, Step, Task
 from ripieno.orchestrator.html_report.chart_data import read_history
 from ripieno.orchestrator.html_report.charts import chart_hooks
 from ripieno.orchestrator.pools.simulated_pool import Faults
-from ripieno.orchestrator.preflight.check import check
+from ripieno.orchestrator.preflight.validate_spec import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec

@@ -9,9 +9,9 @@ from ripieno.orchestrator.core.records import Cause
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers import single_worker
+from ripieno.orchestrator.workers import temporary_worker
 from ripieno.orchestrator.workers.ray_prestart import Prestart
-from ripieno.orchestrator.workers.single_worker import launch_single_worker
+from ripieno.orchestrator.workers.temporary_worker import launch_single_worker
 from tests.support.fork_server import warm
 
 SPEC = {"task": "tests.support.digits_task:Digits", "train": {"workers": 1}, "threads": 1}
@@ -36,7 +36,7 @@ def crash(folder) -> None:
 
 
 def test_calls_on_a_worker_without_shared_memory(monkeypatch, capsys):
-    monkeypatch.setattr(single_worker, "WorkerSettings", partial(single_worker.WorkerSettings, share=False))
+    monkeypatch.setattr(temporary_worker, "WorkerSettings", partial(temporary_worker.WorkerSettings, share=False))
     cluster, content = Prestart(None), bytes(range(256)) * 20_000
     cluster.fork_server = warm()
     with launch_single_worker(Spec.model_validate(SPEC), cluster) as worker:

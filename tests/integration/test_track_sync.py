@@ -16,7 +16,7 @@ from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Record, Started
 from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.tracking_sync import sync_tracking
+from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder

@@ -10,7 +10,7 @@ from mlflow import MlflowClient
 
 from ripieno.orchestrator.storage.user_log import UserLog
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
-from ripieno.orchestrator.tracking.destination_check import find_deleted_experiment
+from ripieno.orchestrator.tracking.mlflow_preflight import find_deleted_experiment
 from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import only_run, plain_rounds, sqlite_uri, started, track, until
 

@@ -23,7 +23,7 @@ from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
-from ripieno.testing.spaces import TRAINING
+from ripieno.testing.search_spaces import TRAINING
 from tests.support.resumable_scenario import RUN, STORM, Knife, World, end_of, run_to_end
 from tests.support.soak_marks import seldom
 from tests.support.toy_problems.search import KINDS, strategy, trial

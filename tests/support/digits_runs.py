@@ -16,7 +16,7 @@ from ripieno.orchestrator.pools.latency_models import Constant, Latency, Shifted
 from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.pool_interface import OpenPool
 
 

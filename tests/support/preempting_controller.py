@@ -3,13 +3,13 @@
 from contextlib import nullcontext
 
 from ripieno.orchestrator.cli import forkserver_entry_point
-from ripieno.orchestrator.controller import engine_processes, scheduler_jobs
+from ripieno.orchestrator.controller import engine_processes, queue_entries_to_jobs
 from tests.support.fork_server import warm
 
 
 def serve(words):
     """Run `ripieno` with this JSON list of arguments. With --local, engines come from the tests' fork server."""
-    scheduler_jobs.HOLD_S = 0.0
+    queue_entries_to_jobs.HOLD_S = 0.0
     if "--local" in words:
         engine_processes.start_warm_fork_server = lambda: nullcontext(warm())
     forkserver_entry_point.command(words)

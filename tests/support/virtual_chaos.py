@@ -18,8 +18,8 @@ from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.pools.simulated_pool import Faults
-from ripieno.orchestrator.summary.accumulator import Summary
 from ripieno.orchestrator.summary.outcome import Faults as Reported
+from ripieno.orchestrator.summary.run_statistics import Summary
 from tests.support.failing_mlflow_writers import tracked_by
 from tests.support.faults import Fault
 from tests.support.resumable_scenario import RUN, Knife, World, end_of, run_to_end

@@ -20,7 +20,9 @@ def test_a_cell_comes_from_core_strategy_quorum_pool_and_objective() -> None:
         "ripieno.orchestrator.pools.simulated_pool",
         "tests.unit.quorum.sgd_simulation",
     } <= behind.keys()
-    assert "ripieno.orchestrator.quorum.dynamic" in sources_behind("benchmarks.backup_workers.case_results")
+    assert "ripieno.orchestrator.quorum.dynamic_backup_workers" in sources_behind(
+        "benchmarks.backup_workers.case_results"
+    )
     assert "ripieno.orchestrator.cli.app" not in behind
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.core.records import Actions, ClosedRound, EventBatch, Result, Row
-from ripieno.orchestrator.summary.accumulator import Throughput
+from ripieno.orchestrator.summary.run_statistics import Throughput
 
 
 def prepared(worker: str, **effort: float) -> Result:

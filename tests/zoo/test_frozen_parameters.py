@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.running.lifecycle import start
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from tests.support.digits_runs import inline
 from tests.support.soak_marks import seldom
 from tests.zoo.test_whole_runs import AUTOHAS, LOCAL, VERBS, require_delivered, spec_of

@@ -15,7 +15,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.trainers import Split, build_model
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.model_file import load_model

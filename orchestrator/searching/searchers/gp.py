@@ -1,4 +1,4 @@
-"""`make_gp_sampler`: Bayesian optimization with a Gaussian process."""
+"""`gp`: Bayesian optimization with a Gaussian process."""
 
 from __future__ import annotations
 

@@ -9,10 +9,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.searching.distinct_configurations import Configs, Proposals
-from ripieno.orchestrator.searching.halving_rungs import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.model_based_sampler import Startup
 from ripieno.orchestrator.searching.samplers import SAMPLERS, Propose
 from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment, TrialRecord
+from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST
 
 

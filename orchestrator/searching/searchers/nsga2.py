@@ -1,4 +1,4 @@
-"""`make_nsga2_sampler`: a genetic algorithm for multi-objective search."""
+"""`nsga2`: a genetic algorithm for multi-objective search."""
 
 from __future__ import annotations
 

@@ -9,10 +9,10 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.halving_rungs import BUDGET_TOLERANCE
-from ripieno.orchestrator.searching.pb2 import MAX_GAINS, MIN_GAINS, Gain, suggest_pb2
+from ripieno.orchestrator.searching.population_based_bandits import MAX_GAINS, MIN_GAINS, Gain, suggest_pb2
 from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.space import Choice, Config, Domain, Float, Int, Space
+from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST, rank_trials
 
 FACTORS = (0.8, 1.2)

@@ -1,4 +1,4 @@
-"""`sample_sobol`: quasi-random search."""
+"""`sobol`: quasi-random search."""
 
 from __future__ import annotations
 

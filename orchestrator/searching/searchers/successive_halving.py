@@ -8,8 +8,13 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.searching.distinct_configurations import Configs, Proposals, sample_uniform
-from ripieno.orchestrator.searching.halving_rungs import Eta, compute_rung_budgets, count_survivors, sum_rung_epochs
 from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
+from ripieno.orchestrator.searching.successive_halving_rungs import (
+    Eta,
+    compute_rung_budgets,
+    count_survivors,
+    sum_rung_epochs,
+)
 from ripieno.orchestrator.searching.trial_score import WORST, rank_trials
 
 

@@ -1,4 +1,4 @@
-"""`make_tpe_sampler`: the tree-structured Parzen estimator."""
+"""`tpe`: the tree-structured Parzen estimator."""
 
 from __future__ import annotations
 

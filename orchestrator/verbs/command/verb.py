@@ -9,10 +9,10 @@ from typing import NoReturn
 from ripieno.cluster.sanitize_text import sanitize_text
 from ripieno.orchestrator.core.interfaces import Strategy
 from ripieno.orchestrator.quorum import Full
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.command import Command
-from ripieno.orchestrator.storage.locations import locate_part
+from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.progress_target import Goal
 from ripieno.orchestrator.summary.outcome import EXIT_CODE

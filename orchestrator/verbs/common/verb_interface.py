@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.core.interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.records import Json, Model
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import ByMetric
 from ripieno.orchestrator.spec.trainer import count_ranks
@@ -19,7 +19,7 @@ from ripieno.orchestrator.strategies.progress_target import Goal
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
     from ripieno.trainers import Context, Tensors
     from ripieno.trainers.dry_run import DryRunPlan
 

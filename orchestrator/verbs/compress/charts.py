@@ -7,7 +7,7 @@ from math import isfinite
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.result_files.arrow_tables import read_metadata
-from ripieno.orchestrator.result_files.chart import Chart, Series
+from ripieno.orchestrator.result_files.chart_types import Chart, Series
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -12,9 +12,9 @@ import pyarrow as pa
 
 from ripieno.orchestrator.formatting import format_metric
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Results
 from ripieno.orchestrator.result_files.model_lineage import build_start_lineage
 from ripieno.orchestrator.result_files.png_charts import draw_charts
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Results
 from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
 from ripieno.orchestrator.verbs.compress.checks import get_section
 from ripieno.orchestrator.verbs.compress.strategy import SOURCE, Compression, Entry

@@ -13,8 +13,7 @@ from ripieno.orchestrator.core.records import NONE, Counts, Model, Place, Ref, R
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.metric_direction import Mode
 from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation, read_split_sizes
-from ripieno.orchestrator.strategies.initial_state import START
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.work_request import START, WorkRequest
 
 SOURCE = 0  # index of the uncompressed model among the entries
 TOLERANCE = 1e-9  # a loss of exactly `max_loss` must pass despite rounding

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.records import WORKER, Json
 from ripieno.orchestrator.quorum import Full
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.strategies.progress_target import Goal
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
@@ -24,7 +24,7 @@ from ripieno.orchestrator.verbs.compress.strategy import Compression, Compressio
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 
 def _build_strategy(spec: Spec) -> Compression:

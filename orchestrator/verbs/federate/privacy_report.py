@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ripieno.orchestrator.core.interfaces import Strategy
-from ripieno.orchestrator.result_files.finished_run import Pairs
+from ripieno.orchestrator.result_files.writer_interface import Pairs
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.federate import GaussianMechanism
 from ripieno.orchestrator.storage.run_folder import RunFolder

@@ -10,7 +10,7 @@ from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.core.records import AGGREGATOR, WORKER, Json
 from ripieno.orchestrator.formatting import format_count
 from ripieno.orchestrator.quorum import Deadline, First, MinimumResults, Static
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federate import PriorSteps, SamplePrivacy
 from ripieno.orchestrator.strategies.progress_target import Goal
@@ -42,7 +42,7 @@ from ripieno.orchestrator.verbs.federate.validation import validate_federate
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 
 def _get_section(spec: Spec) -> Federate:
@@ -225,8 +225,7 @@ def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
 
 def _write_results(finished: FinishedRun) -> Results:
     from ripieno.orchestrator.result_files.model_lineage import build_start_lineage
-    from ripieno.orchestrator.verbs.federate.results.client_metrics import write_client_metrics
-    from ripieno.orchestrator.verbs.federate.results.tables import write_federation
+    from ripieno.orchestrator.verbs.federate.results.tables import write_client_metrics, write_federation
 
     assert isinstance(finished.strategy, Federation | BufferedFederation | SecureFederation)
     partition = finished.strategy.partition

@@ -10,14 +10,14 @@ from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.core.records import WORKER, Json
 from ripieno.orchestrator.formatting import format_count
 from ripieno.orchestrator.quorum import Full
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Merge, Spec
 from ripieno.orchestrator.spec.merge import Parents as ParentsSection
 from ripieno.orchestrator.spec.merge import SourceFile
 from ripieno.orchestrator.strategies.progress_target import Goal
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.merge.preflight import check_merge, plan_dry_run
-from ripieno.orchestrator.verbs.merge.strategy.merging import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
 from ripieno.orchestrator.verbs.merge.strategy.settings import (
     MergingSettings,
     MethodChoice,
@@ -29,7 +29,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.options import LoopOptions, encode_options
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 
 def _get_section(spec: Spec) -> Merge:

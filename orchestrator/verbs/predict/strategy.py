@@ -24,8 +24,7 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.core.retry_policy import FINGERPRINT_TOLERANCE
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.evaluation import ATTEMPTS
-from ripieno.orchestrator.strategies.initial_state import START
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.work_request import START, WorkRequest
 
 PROGRESS = "predicted"
 """The metric with the percentage of samples that are done."""

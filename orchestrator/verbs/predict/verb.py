@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.formatting import format_count
 from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Predict, Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
 from ripieno.orchestrator.strategies.progress_target import Goal

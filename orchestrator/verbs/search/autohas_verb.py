@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.interfaces import Quorum
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.autohas_policy import PolicySettings
-from ripieno.orchestrator.searching.discretization import Category, discretize
 from ripieno.orchestrator.searching.model_costs import ModelCosts
+from ripieno.orchestrator.searching.space_discretization import Category, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.autohas import AutohasOptions
@@ -30,7 +30,7 @@ from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetS
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 MIN_CANDIDATES = 4  # with fewer candidates per update, the leave-one-out baseline is too noisy
 VALIDATION_SAMPLES = 256

@@ -9,8 +9,8 @@ from heapq import nsmallest
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.interfaces import Strategy
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
-from ripieno.orchestrator.searching.objective_work import SECONDS
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.searching.objective_work_items import SECONDS
 from ripieno.orchestrator.searching.searcher import TrialRecord
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -43,8 +43,7 @@ def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Ta
 def write_objective_results(finished: FinishedRun) -> Results:
     """Write the table and the plots of a search that is done or has failed."""
     from ripieno.orchestrator.searching.importance import compute_importances
-    from ripieno.orchestrator.verbs.search.results.importance import write_importance
-    from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_trial_files
+    from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_importance, write_trial_files
 
     strategy, search, folder = finished.strategy, get_search_section(finished.spec), finished.files.results
     assert isinstance(strategy, ObjectiveTrials)

@@ -12,7 +12,7 @@ from ripieno.cluster.sanitize_text import sanitize_text
 from ripieno.orchestrator.core.records import GIVEN, Ref
 from ripieno.orchestrator.formatting import format_count, format_task
 from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.result_files.finished_run import Pairs
+from ripieno.orchestrator.result_files.writer_interface import Pairs
 from ripieno.orchestrator.searching.distinct_configurations import Proposals, sample_uniform
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner, Pruner

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from ripieno.orchestrator.searching.discretization import cover_options, discretize
 from ripieno.orchestrator.searching.space import Space
+from ripieno.orchestrator.searching.space_discretization import cover_options, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.search import Search

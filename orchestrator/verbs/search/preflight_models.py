@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from ripieno.orchestrator.searching.discretization import cover_options, discretize
 from ripieno.orchestrator.searching.space import Space
+from ripieno.orchestrator.searching.space_discretization import cover_options, discretize
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys

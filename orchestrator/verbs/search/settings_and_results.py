@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.core.interfaces import Quorum, Strategy
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.space import Config
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Search, Spec
@@ -28,7 +28,7 @@ from ripieno.orchestrator.verbs.search.strategy.trial_table import TrialTable
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 SHOWN_FRONT = 8  # Pareto-optimal trials in the summary; trials.arrow has all
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
 from ripieno.orchestrator.strategies.progress_target import Goal
@@ -18,7 +18,7 @@ from ripieno.trainers.models.reserved_arguments import COVERING
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 SHARED_KEYS = {
     *("workers", "min_workers", "batch_size", "drop_last", "clip_norm", "clip_value", "precision"),

@@ -8,10 +8,10 @@ from math import ceil
 from ripieno.orchestrator.formatting import did_you_mean
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
-from ripieno.orchestrator.searching.discretization import Category, discretize
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Choice, Float, Int, Option, Parameter, Space
+from ripieno.orchestrator.searching.space_discretization import Category, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.searching.trial_settings import ALLOWED, PLAIN, is_parameter_name
 from ripieno.orchestrator.spec.autohas import AutohasOptions

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from ripieno.orchestrator.core.records import WORKER, Json
 from ripieno.orchestrator.formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.distinct_configurations import Proposals, sample_uniform
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.searcher import Scope, Searcher, TrialRecord
@@ -44,7 +44,7 @@ from ripieno.orchestrator.verbs.search.validation import validate_search
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 
 def build_scope(spec: Spec) -> Scope:
@@ -114,7 +114,7 @@ def _count_confirmation_epochs(search: Search) -> float:
 def _write_results(finished: FinishedRun) -> Results:
     from ripieno.orchestrator.result_files.model_lineage import build_start_lineage
     from ripieno.orchestrator.searching.importance import compute_importances
-    from ripieno.orchestrator.verbs.search.results.importance import write_importance
+    from ripieno.orchestrator.verbs.search.results.tables import write_importance
 
     trials = finished.strategy
     assert isinstance(trials, Trials)

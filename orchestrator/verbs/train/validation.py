@@ -10,8 +10,8 @@ from ripieno.orchestrator.spec.gradient_exchange import find_central_option
 from ripieno.orchestrator.spec.quorum import list_quorums_without
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.train import Best, Train
+from ripieno.orchestrator.spec.validation.shared_sections import locate_max_workers
 from ripieno.orchestrator.spec.validation.trainer import validate_trainer
-from ripieno.orchestrator.spec.validation.workers import locate_max_workers
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 
 PER_ROUND: Keys = ("train", "gradients_per_round")

@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.records import AGGREGATOR, WORKER, Json, Late, Model
 from ripieno.orchestrator.formatting import format_amount, format_count
 from ripieno.orchestrator.quorum import Need
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec, Train
 from ripieno.orchestrator.spec.gradient_exchange import IN_PLACE_PARAMETERS, choose_exchange, has_single_worker
 from ripieno.orchestrator.spec.stored_specs import parse_stored
@@ -41,7 +41,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.options import StepOptions, TrainOptions, encode_options
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.local_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task import LocalTask
     from ripieno.trainers import Tensors
 
 LATE = {"drop": "dropped", "interrupt": "interrupted"}

@@ -9,7 +9,7 @@ from examples.techniques import step_hooks
 from examples.techniques.digits import Digits
 from ripieno import Split, Step
 from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
-from ripieno.orchestrator.preflight.check import check
+from ripieno.orchestrator.preflight.validate_spec import check
 from ripieno.orchestrator.running.lifecycle import start
 from tests.support.digits_runs import inline
 

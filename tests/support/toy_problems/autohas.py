@@ -9,8 +9,8 @@ from typing import Any
 from ripieno.orchestrator.pools.latency_models import hash_to_uniform
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.searching.autohas_policy import PolicySettings
-from ripieno.orchestrator.searching.discretization import discretize
 from ripieno.orchestrator.searching.space import Choice, Float, Parameter, Space
+from ripieno.orchestrator.searching.space_discretization import discretize
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
 from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelectionSettings

@@ -10,7 +10,7 @@ import torch
 
 from ripieno.orchestrator.pools.latency_models import hash_to_uniform
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.verbs.merge.strategy.merging import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice, Parents
 from tests.support.toy_problems.toy_problem import Answer, Case, Kinds
 from tests.support.toy_problems.train import SIZE, evaluate, init

@@ -17,7 +17,7 @@ from ripieno.orchestrator.cli.foreground_run import print_outcome, run_in_foregr
 from ripieno.orchestrator.cli.help_examples import EXAMPLES
 from ripieno.orchestrator.cli.inspect_runs import MAX_LISTED
 from ripieno.orchestrator.cli.log_config import log_to_stderr
-from ripieno.orchestrator.cli.options import _complete_run_name
+from ripieno.orchestrator.cli.shared_options import _complete_run_name
 from ripieno.orchestrator.models.model_references import SourceMissing
 from ripieno.orchestrator.storage.recent_state_folders import list_state_folders, remember_state_folder
 from tests.support.recorded_events import spec_of

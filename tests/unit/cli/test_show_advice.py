@@ -9,7 +9,7 @@ from ripieno.orchestrator.cli.show_advice import render_advice
 from ripieno.orchestrator.pools.latency_models import Constant, Latency
 from ripieno.orchestrator.replay.wall_time_advice import RunAdvice
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.accumulator import Summary
+from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.summary.speed_advice import suggest_speedups
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
 from tests.support.recorded_events import played, spec_of

@@ -12,8 +12,8 @@ from ripieno.cluster.output import OUTPUT_ENV, OutputConnection, relay
 from ripieno.cluster.output.connection import SYNC, TEXT
 from ripieno.cluster.output.lines import MAX_LINE_CHARS, LineSplitter
 from ripieno.cluster.redaction import SECRETS_ENV, redact
-from ripieno.orchestrator.progress.output_echo import TAIL_LINES, TERMINAL, OutputEcho
-from ripieno.orchestrator.running.run_output import RunOutput
+from ripieno.orchestrator.progress.worker_output_filter import TAIL_LINES, TERMINAL, OutputEcho
+from ripieno.orchestrator.running.output_collection import RunOutput
 from ripieno.orchestrator.storage import output_log
 from ripieno.orchestrator.storage.output_log import OutputLog, OutputReader
 from ripieno.orchestrator.storage.run_folder import RunFolder

@@ -12,11 +12,15 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.client.access_file import FILE, VARIABLE
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
-from ripieno.orchestrator.controller import prometheus_metrics, rpc_guard
-from ripieno.orchestrator.controller.controller import UNCHECKED_S
-from ripieno.orchestrator.controller.engine_errors import read_last_error, summarize_failure
-from ripieno.orchestrator.controller.engine_processes import EngineExit, LocalEngines
+from ripieno.orchestrator.controller import prometheus_metrics, rpc_authorization
+from ripieno.orchestrator.controller.engine_processes import (
+    EngineExit,
+    LocalEngines,
+    read_last_error,
+    summarize_failure,
+)
 from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.reconciliation import UNCHECKED_S
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.cli.test_commands import ripieno
@@ -182,8 +186,8 @@ def test_an_unreachable_cluster_shows_in_the_metrics(queue):
 
 def test_a_user_over_the_rate_limit_is_refused_and_others_are_not(controlled, monkeypatch, tmp_path):
     controlled.client.admit("ann").write(tmp_path / "ann.json")
-    monkeypatch.setattr(rpc_guard, "REQUESTS_PER_S", 0.001)
-    monkeypatch.setattr(rpc_guard, "BURST", 3.5)
+    monkeypatch.setattr(rpc_authorization, "REQUESTS_PER_S", 0.001)
+    monkeypatch.setattr(rpc_authorization, "BURST", 3.5)
     ann = Client(access=tmp_path / "ann.json")
     for _ in range(3):
         ann.runs()
@@ -192,5 +196,5 @@ def test_a_user_over_the_rate_limit_is_refused_and_others_are_not(controlled, mo
     assert controlled.client.runs() == []
     controlled.queue.add(structs.replace(entry("a"), status="done"))
     answers = iter([False, False, True])
-    monkeypatch.setattr(rpc_guard.RateLimit, "take", lambda *_: next(answers))
+    monkeypatch.setattr(rpc_authorization.RateLimit, "take", lambda *_: next(answers))
     assert ann.wait("a").status == "done"

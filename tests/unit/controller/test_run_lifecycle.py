@@ -8,9 +8,9 @@ import pytest
 from msgspec import structs
 
 from ripieno.orchestrator.client.run_status import DesiredState, Status
-from ripieno.orchestrator.controller.controller import Controller
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.queue import NameTaken, Queue
+from ripieno.orchestrator.controller.reconciliation import Controller
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.virtual_engines import Virtual
 from tests.unit.controller.test_controller import CAPACITY, Cluster, entry

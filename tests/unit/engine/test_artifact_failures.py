@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.cli.log_config import log_to_stderr
-from ripieno.orchestrator.running.run_end import RunEnd
+from ripieno.orchestrator.running.final_status import RunEnd
 
 
 def test_the_log_has_where_it_went_wrong_and_nothing_of_what_the_run_knows(capsys: pytest.CaptureFixture[str]) -> None:

@@ -17,7 +17,7 @@ from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from tests.support.digits_runs import inline, virtual
 from tests.support.digits_task import Digits
 from tests.support.soak_marks import seldom

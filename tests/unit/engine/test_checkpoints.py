@@ -9,7 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.running.lifecycle import resume, start
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.trainers import fingerprint
 from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
 from tests.support.soak_marks import seldom

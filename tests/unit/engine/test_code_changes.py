@@ -15,11 +15,11 @@ from ripieno.orchestrator.journal import snapshots
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Resumed, Snapshot, Started
-from ripieno.orchestrator.quorum.static import Static
+from ripieno.orchestrator.quorum.fixed_backup_workers import Static
 from ripieno.orchestrator.replay.decision_history import replay_decisions
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running import lifecycle
-from ripieno.orchestrator.running import run_records as record
+from ripieno.orchestrator.running import run_folder_creation as record
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome

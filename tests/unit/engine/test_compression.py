@@ -15,7 +15,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, Times
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Tensors
 from ripieno.trainers.weights.resident_placeholder import make_remote_ref
 from tests.support.digits_runs import StopAfter, digits_spec, in_turn, inline

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset, random_split
 
 from ripieno import Split, Task
-from ripieno.orchestrator.preflight.check import check
+from ripieno.orchestrator.preflight.validate_spec import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec, Train

@@ -11,7 +11,7 @@ from ripieno.orchestrator.errors import JournalHeld
 from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.running.existing_run import FolderTaken, SpecMismatch, find_existing_run
 from ripieno.orchestrator.running.lifecycle import resume, start
-from ripieno.orchestrator.running.run_records import create_run_folder
+from ripieno.orchestrator.running.run_folder_creation import create_run_folder
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.support.digits_runs import StopAfter, digits_spec, inline

@@ -13,7 +13,7 @@ from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.journal.records import Snapshot, Started
 from ripieno.orchestrator.running.lifecycle import resume, start
-from ripieno.orchestrator.running.open_run import open_run
+from ripieno.orchestrator.running.open_run_storage import open_run
 from ripieno.orchestrator.running.restore_from_journal import restore_core
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder

@@ -22,7 +22,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.orchestrator.workers.pool_interface import OpenPool
 from ripieno.trainers import Split, build_model, unflatten
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Stacked

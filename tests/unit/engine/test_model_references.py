@@ -15,7 +15,7 @@ from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.model_references import SourceMissing, find_model_file, find_models, load_model_tensors
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.model_integrity import hash_model_files
-from ripieno.orchestrator.workers.local_task import ARGUMENTS, TASK
+from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK
 
 
 def saved(file: Path, width: int) -> Path:

@@ -15,7 +15,7 @@ from ripieno.orchestrator.objectives.trial_processes import build_arguments
 from ripieno.orchestrator.pools.event_loop import run_event_loop
 from ripieno.orchestrator.pools.in_process_pool import InlinePool
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_records import build_start_record
+from ripieno.orchestrator.running.run_folder_creation import build_start_record
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.verbs.core_factory import build_core

@@ -9,7 +9,7 @@ import pytest
 
 from ripieno.orchestrator.core.records import Counts, Place, Work
 from ripieno.orchestrator.spec.validation_errors import Violation
-from ripieno.orchestrator.workers.typed_calls import decode_arguments, decode_result, encode_value
+from ripieno.orchestrator.workers.json_function_calls import decode_arguments, decode_result, encode_value
 
 
 def function(folder, work: Work, file: Path, data: bytes, number: float) -> list[Violation]:

@@ -17,7 +17,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from tests.support.digits_task import Digits
 
 ROUNDS, CLIENTS, WORKERS = 2, 7, 2

@@ -21,14 +21,14 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.journal_replay import replay_actions
 from ripieno.orchestrator.replay.recorded_run import read_run
-from ripieno.orchestrator.replay.time_saved import estimate_time_saved
+from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.running.lifecycle import resume, start, summarize_journal
 from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.verbs.core_factory import build_core
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.trainers import Split, build_model
 from tests.support.digits_runs import StopAfter, inline
 from tests.support.digits_task import Digits

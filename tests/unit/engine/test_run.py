@@ -31,7 +31,7 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.core_factory import build_core
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.training.epoch_batches import make_permutation
 from tests.support.digits_runs import StopAfter, digits_spec, in_turn, inline, virtual

@@ -15,9 +15,9 @@ from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.direct_execution import DirectExecutor
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.model_writer import ModelWriter
+from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
 from ripieno.orchestrator.searching.pareto import compute_pareto_front
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
@@ -25,7 +25,7 @@ from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import FinishedRun, get_verb
-from ripieno.orchestrator.workers.local_task import LocalTask, read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import LocalTask, read_model_arguments
 from ripieno.trainers import Split
 from tests.support.digits_runs import StopAfter, virtual
 from tests.support.digits_task import Digits

@@ -19,7 +19,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import KINDS
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers.operations.federate.secure_aggregation import SCALE
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 

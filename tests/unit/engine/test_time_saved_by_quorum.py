@@ -6,7 +6,7 @@ import pytest
 
 from ripieno.orchestrator.core.records import PREPARE
 from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.replay.time_saved import estimate_time_saved
+from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
 from tests.support.recorded_events import SAMPLES, played, spec_of
@@ -20,7 +20,7 @@ def test_each_timed_worker_takes_its_own_time_whatever_it_is_called(
     names: list[str], most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "ripieno.orchestrator.replay.time_saved.MAX_SIMULATED_STEPS", most
+        "ripieno.orchestrator.replay.time_saved_by_backup_workers.MAX_SIMULATED_STEPS", most
     )  # some stand for all of a longer run
     fast, middle, slow = names
     timings = Timings(

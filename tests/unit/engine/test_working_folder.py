@@ -14,7 +14,7 @@ from ripieno.cluster.sessions import SessionCredentials
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
-from ripieno.orchestrator.running.run_records import build_start_record
+from ripieno.orchestrator.running.run_folder_creation import build_start_record
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.workers.hash_seed import HASH_SEED

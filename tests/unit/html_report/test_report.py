@@ -18,7 +18,7 @@ from ripieno.orchestrator.html_report.html_templates import encode_script_json
 from ripieno.orchestrator.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.html_report.report import ReportSection, render_page
 from ripieno.orchestrator.html_report.worker_timeline import CELLS
-from ripieno.orchestrator.result_files.chart import Chart, Series
+from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.summary.result_classifier import Verdict

@@ -15,7 +15,7 @@ from ripieno.orchestrator.searching.searcher import Scope, TrialRecord
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
-from ripieno.orchestrator.verbs.search.results.importance import write_importance
+from ripieno.orchestrator.verbs.search.results.tables import write_importance
 from ripieno.orchestrator.verbs.search.results.trial_rows import TrialRow, build_trial_table
 
 SPACE, _ = read_space(

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from ripieno.orchestrator.core.records import Actions, Decision, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.progress import ProgressTracker, View, jsonl, open_plain_view, plain_log, terminal
-from ripieno.orchestrator.progress.tracker import Frame
+from ripieno.orchestrator.progress.progress_statistics import Frame
 from ripieno.orchestrator.strategies.progress_target import Goal
 from tests.support.recorded_events import spec_of, wakes_of
 

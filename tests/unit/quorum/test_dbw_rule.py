@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.dbw import Landscape, maximize_decrease_rate
+from ripieno.orchestrator.quorum.dynamic_backup_workers_paper import Landscape, maximize_decrease_rate
 from ripieno.orchestrator.quorum.round_times import RoundTimes
 from ripieno.orchestrator.quorum.step_statistics import Step
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.core.records import Evidence
 from ripieno.orchestrator.quorum import MIN_RESULTS, Deadline, MinimumResults, make_quorum
-from ripieno.testing.evidences import evidences
+from ripieno.testing.random_quorum_inputs import evidences
 
 
 @given(evidence=evidences, seconds=st.floats(0.01, 100), at_least=st.integers(1, 50))

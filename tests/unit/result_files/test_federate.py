@@ -11,7 +11,7 @@ import torch
 from matplotlib.axes import Axes
 
 from ripieno.orchestrator.core.records import Row
-from ripieno.orchestrator.result_files.chart import Heatmap
+from ripieno.orchestrator.result_files.chart_types import Heatmap
 from ripieno.orchestrator.verbs.federate.results.charts import MAX_CELLS, chart_client_weights
 from ripieno.orchestrator.verbs.federate.results.partition_plot import MAX_BARS, draw_histogram
 from ripieno.orchestrator.verbs.federate.results.tables import write_partition, write_rounds

@@ -14,8 +14,8 @@ from ripieno.orchestrator.searching.searcher import Scope, TrialRecord
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Space
 from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.testing.search_spaces import TRAINING, spaces
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl
-from ripieno.testing.spaces import TRAINING, spaces
 
 FEW, _ = read_space({"a": {"choice": {"x": {"b": {"int": [1, 3]}}, "y": {}}}, "c": {"choice": [True, 1]}})
 MIXED, _ = read_space({"a": {"choice": {"x": {"b": {"float": [0, 1]}}, "y": {}, "z": {}}}})

@@ -11,8 +11,8 @@ from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import Grid
 from ripieno.orchestrator.searching.space import Space
 from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.testing.search_spaces import spaces
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl
-from ripieno.testing.spaces import spaces
 
 SPACE, NO_FAULTS = read_space(
     {

@@ -18,8 +18,8 @@ from ripieno.orchestrator.searching.searchers.pbt import perturb_config
 from ripieno.orchestrator.searching.space import Choice, Config, Float, Int, Space
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.testing.search_spaces import TRAINING, spaces
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, score_bowl
-from ripieno.testing.spaces import TRAINING, spaces
 
 seeds = st.integers(0, 2**32)
 

@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.searching.autohas_policy import NOT_MADE
-from ripieno.orchestrator.searching.discretization import discretize, find_active_decisions
 from ripieno.orchestrator.searching.samplers import BINS, discretize_config, sample_from_policy
 from ripieno.orchestrator.searching.searcher import TrialRecord
 from ripieno.orchestrator.searching.space import Space
+from ripieno.orchestrator.searching.space_discretization import discretize, find_active_decisions
 from ripieno.orchestrator.searching.trial_score import WORST
-from ripieno.testing.spaces import TRAINING, spaces
+from ripieno.testing.search_spaces import TRAINING, spaces
 
 tenths = st.integers(-30, 30).map(lambda tenth: tenth / 10)  # so far apart that their exponentials differ
 scores = st.lists(st.one_of(st.none(), st.just(WORST), tenths), min_size=1, max_size=30)

@@ -17,8 +17,8 @@ from ripieno.orchestrator.searching.searchers import Asha, RandomSearch, Tpe
 from ripieno.orchestrator.searching.space import Config
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.testing.search_spaces import TRAINING
 from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, dump_state, score_bowl
-from ripieno.testing.spaces import TRAINING
 
 NEWEST = 275
 

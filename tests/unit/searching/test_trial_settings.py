@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.searching.trial_settings import TrialSettings, is_parameter_name
-from ripieno.testing.spaces import TRAINING as SPACE
+from ripieno.testing.search_spaces import TRAINING as SPACE
 
 SHARED = TrialSettings(
     {"name": "sgd", "lr": 0.05, "momentum": 0.9},

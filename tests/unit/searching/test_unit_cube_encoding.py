@@ -13,8 +13,8 @@ from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Config, Float, Int, Parameter, Space
 from ripieno.orchestrator.searching.unit_cube_encoding import count_dimensions, decode_point, encode_config
+from ripieno.testing.search_spaces import spaces
 from ripieno.testing.simulated_search import SimulatedSearch
-from ripieno.testing.spaces import spaces
 
 
 @given(space=spaces, random=st.randoms())

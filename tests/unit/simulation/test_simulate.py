@@ -12,14 +12,14 @@ from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, Simulated, simulate_quorums
 from ripieno.orchestrator.simulation.noisy_quadratic import fit_curve
 from ripieno.orchestrator.simulation.observed_steps import StepRecorder
-from ripieno.orchestrator.simulation.recorded_run import RecordedRun, record_entry
+from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, record_entry
 from ripieno.orchestrator.simulation.timing_probe import replace_train_options, run_probe
 from ripieno.orchestrator.simulation.virtual_run import run_virtually
 from ripieno.orchestrator.simulation.work_executors import QuadraticLearner
 from ripieno.orchestrator.spec import Quorum, Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
 from ripieno.orchestrator.verbs.core_factory import build_core
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from tests.support.digits_runs import digits_spec
 
 pytestmark = pytest.mark.slow

@@ -5,8 +5,8 @@ import typer
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.cli import command_options as options
-from ripieno.orchestrator.cli.options import Overrides, SpecOrCommand
+from ripieno.orchestrator.cli import user_program_options as options
+from ripieno.orchestrator.cli.shared_options import Overrides, SpecOrCommand
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.admission import AdmissionRules
 from ripieno.orchestrator.controller.resource_request import compute_run_resources

@@ -14,8 +14,8 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.dry_run import dry_run_stages
-from ripieno.orchestrator.running.direct_execution import DirectExecutor
 from ripieno.orchestrator.running.model_writer import ModelWriter
+from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.spec.federate import Federate
 from ripieno.orchestrator.spec.top_level import Spec

@@ -11,7 +11,7 @@ from safetensors.torch import save_model
 
 from ripieno.orchestrator.models.merge_inputs import resolve_merge_sources
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.environment import check_environment
+from ripieno.orchestrator.preflight.check_environment import check_environment
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.field_errors import validate_fields

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.preflight.environment import check_job_state
+from ripieno.orchestrator.preflight.check_environment import check_job_state
 from ripieno.orchestrator.spec.top_level import Spec
 from tests.support.message_assertions import Mentions
 

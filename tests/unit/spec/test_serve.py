@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ripieno.cluster.certificates import init_certificates
-from ripieno.orchestrator.preflight.environment import check_serve
+from ripieno.orchestrator.preflight.check_environment import check_serve
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec.field_errors import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides

@@ -7,7 +7,7 @@ from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponential
 from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import Full
-from ripieno.orchestrator.strategies.initial_state import START
+from ripieno.orchestrator.strategies.work_request import START
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.compress.strategy import Compression, CompressionSettings
 from tests.support.invariant_checking_core import CheckedCore

@@ -17,7 +17,7 @@ from ripieno.orchestrator.core.records import Cause, Counts, Failure, Result, Ro
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.searching.merge_options import build_option_space
-from ripieno.orchestrator.verbs.merge.strategy.merging import DATA_DEPENDENT_METHODS, Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import DATA_DEPENDENT_METHODS, Merging
 from ripieno.orchestrator.verbs.merge.strategy.option_search import OptionSearch
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice
 from ripieno.trainers.merging import RECIPES

@@ -20,7 +20,7 @@ from ripieno.orchestrator.pools.latency_models import Constant, Latency
 from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.core_factory import build_core
-from ripieno.orchestrator.workers.local_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 from tests.support.digits_runs import digits_spec

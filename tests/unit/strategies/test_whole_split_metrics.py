@@ -23,7 +23,7 @@ from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from ripieno.orchestrator.verbs.merge.strategy.merging import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice, Parents
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan

@@ -6,8 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.tracking.final_record import ChildRun, FinalRecord, ModelFiles
-from ripieno.orchestrator.tracking.final_record_file import FILE, load_final, save_final
+from ripieno.orchestrator.tracking.end_of_run_record import (
+    FILE,
+    ChildRun,
+    FinalRecord,
+    ModelFiles,
+    load_final,
+    save_final,
+)
 
 texts = st.text(max_size=20)
 numbers = st.floats(allow_nan=False)

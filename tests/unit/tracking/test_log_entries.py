@@ -15,7 +15,7 @@ from ripieno.orchestrator.core.records import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.summary.accumulator import Summary
+from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.tracking.log_entries import FIRST_ROUNDS, RECORD_EVERY_S, EntrySampler
 from tests.support.tracked_runs import History, closed_round, points_of, training
 

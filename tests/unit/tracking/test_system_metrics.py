@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from ripieno.orchestrator.tracking.final_record import FinalRecord
+from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord
 from ripieno.orchestrator.tracking.metric_points import Point
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
 from ripieno.orchestrator.tracking.system_metrics import SystemMonitor

@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 
-from ripieno.orchestrator.tracking.final_record import FinalRecord
+from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord
 from ripieno.orchestrator.tracking.writer_message_buffer import Inbox
 from ripieno.orchestrator.tracking.writer_messages import Goodbye, Message, Report, encode_frame
 

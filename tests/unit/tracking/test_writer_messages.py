@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.core.records import Row
-from ripieno.orchestrator.tracking.final_record import ChildRun, FinalRecord, ModelFiles
+from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles
 from ripieno.orchestrator.tracking.log_entries import Entry
 from ripieno.orchestrator.tracking.writer_messages import (
     Entries,

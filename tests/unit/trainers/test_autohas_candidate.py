@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from examples.fashion_mnist.task import FashionMnist
-from ripieno.testing.tasks import ADAMW, SGD, Digits
+from ripieno.testing.example_tasks import ADAMW, SGD, Digits
 from ripieno.trainers import Context, Split, Tensors, decode, encode, fingerprint, run_kind
 from ripieno.trainers.randomness import derive_seed
 from ripieno.trainers.training.epoch_batches import get_block

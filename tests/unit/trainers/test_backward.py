@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from ripieno.testing.tasks import ADAMW, SGD, Digits, Training
+from ripieno.testing.example_tasks import ADAMW, SGD, Digits, Training
 from ripieno.trainers import Split, fingerprint, run_kind
 from ripieno.trainers.errors import Interrupted, NonFinite
 from ripieno.trainers.tasks.losses import run_backward

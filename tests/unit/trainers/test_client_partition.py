@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils.data import Dataset, Subset, TensorDataset
 
-from ripieno.testing.tasks import Digits
+from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Split
 from ripieno.trainers.data.client_partition import (
     Dirichlet,

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import Dataset, TensorDataset
 
-from ripieno.testing.tasks import Training
+from ripieno.testing.example_tasks import Training
 from ripieno.trainers import run_kind
 from ripieno.trainers.data.batches import load_batch
 from ripieno.trainers.data.fingerprint import fingerprint_dataset

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset
 
-from ripieno.testing.tasks import Digits
+from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, run_kind
 from ripieno.trainers.tasks.metrics import count_tokens
 from ripieno.trainers.training.flops import PEAK_FLOPS, get_peak_flops

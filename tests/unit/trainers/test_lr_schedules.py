@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import nn, optim
 from torch.optim import lr_scheduler
 
-from ripieno.testing.tasks import ADAMW, SGD, Training
+from ripieno.testing.example_tasks import ADAMW, SGD, Training
 from ripieno.trainers.errors import ScheduleInvalid
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import MAX_CHECKED_STEPS, SCHEDULES, Schedule, check_schedule

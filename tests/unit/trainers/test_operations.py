@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ripieno import Task
-from ripieno.testing.tasks import ADAMW, SGD, Digits, Training
+from ripieno.testing.example_tasks import ADAMW, SGD, Digits, Training
 from ripieno.trainers import Context, Split, Tensors, decode, encode, fingerprint, run_kind
 from ripieno.trainers.data import Images
 from ripieno.trainers.errors import (

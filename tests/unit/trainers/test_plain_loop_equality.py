@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from ripieno.testing.tasks import ADAMW, ARCHITECTURES, SGD, Digits, Training
+from ripieno.testing.example_tasks import ADAMW, ARCHITECTURES, SGD, Digits, Training
 from ripieno.trainers import Split, fingerprint, unflatten
 from ripieno.trainers.training.epoch_batches import count_blocks, get_block, make_permutation
 from ripieno.trainers.weights.flat_layout import PARAMETERS

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.testing.tasks import ADAMW, ARCHITECTURES, SGD, Digits
+from ripieno.testing.example_tasks import ADAMW, ARCHITECTURES, SGD, Digits
 from ripieno.trainers import Context, Split, Tensors, decode, encode, fingerprint, run_kind
 from ripieno.trainers.errors import OptimizerInvalid, WeightsMismatch
 from ripieno.trainers.operations.search.trial import count_steps

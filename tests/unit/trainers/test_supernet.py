@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from examples.fashion_mnist.task import cnn, cnn_1d
-from ripieno.testing.tasks import Digits
+from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, Tensors, fingerprint, run_kind
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet import SubnetMapping, extract_subnet, grow_supernet, scatter_subnets

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from examples.fashion_mnist.task import ACTIVATIONS, FashionMnist
-from ripieno.testing.tasks import Digits
+from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Split, Weighted
 from ripieno.trainers.data.batches import load_batch
 from ripieno.trainers.weights.flat_layout import Layout

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.testing.tasks import SGD, Digits, Training
+from ripieno.testing.example_tasks import SGD, Digits, Training
 from ripieno.trainers import Context, Split, fingerprint, run_kind
 
 PARAMS: dict[str, Any] = {"splits": ["train"], "model": {"architecture": "dropout"}, "batch_size": 64}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.replay.run_status import Run
-from ripieno.orchestrator.result_files.chart import Chart, Series
+from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.ui import rendering
 from ripieno.orchestrator.ui.pages import NoSuchPage, PageContent

@@ -196,7 +196,7 @@ def test_whoever_comes_from_elsewhere_has_the_role_that_the_controller_gave_them
 
 def test_a_user_over_the_rate_limit_stays_signed_in(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     at, token = "http://cluster.example:7302", Client(queue.state).admit("ann").token
-    monkeypatch.setattr("ripieno.orchestrator.controller.rpc_guard.RateLimit.take", lambda *_: False)
+    monkeypatch.setattr("ripieno.orchestrator.controller.rpc_authorization.RateLimit.take", lambda *_: False)
     with browser(queue.state, visitors=True, at=at) as visit:
         for given, status in (("guessed", 401), (token, 303)):
             assert visit.post("/sign-in", headers={"origin": at}, data={"token": given}).status_code == status

@@ -7,7 +7,7 @@ from math import ceil, nan
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.records import Row
-from ripieno.orchestrator.result_files.chart import Chart, Heatmap, Series, build_band
+from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Series, build_band
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -1,4 +1,4 @@
-"""Result files of a federation: the data partition and per-round metrics."""
+"""Result files of a federation: the data partition, and the metrics of each round and each client."""
 
 from __future__ import annotations
 
@@ -11,16 +11,21 @@ from torch import Tensor
 
 from ripieno.orchestrator.core.records import Row
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs
 from ripieno.orchestrator.result_files.png_charts import draw_charts
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients, chart_evaluations
 from ripieno.orchestrator.verbs.federate.results.partition_plot import draw_histogram
+from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import METRIC
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import Versions
 
 if TYPE_CHECKING:
     from ripieno.trainers import Tensors
 
 WORST = "_worst"  # suffix of the worst tenth's mean; see `client_metrics`
 LAMBDA = "lambda."  # prefix of a client's aggregation weight
+
+
+MAX_LISTED, MAX_REASON_CHARACTERS = 3, 200
 
 
 def write_federation(finished: FinishedRun, partition: Tensors) -> Pairs:
@@ -97,3 +102,17 @@ def write_rounds(rows: Sequence[Row], folder: Path) -> None:
 
 def _build_label_columns(labels: Tensor, histogram: Tensor) -> dict[str, Sequence[object]]:
     return {f"label.{label}": histogram[:, column].tolist() for column, label in enumerate(labels.tolist())}
+
+
+def write_client_metrics(versions: Versions, folder: Path) -> Pairs:
+    """Write client_metrics.arrow, with one row per client that answered, and return rows for the summary."""
+    if (evaluation := versions.on_clients) is None:
+        return ()
+    answers, failures = dict(sorted(evaluation.answers.items())), sorted(evaluation.failures.items())
+    columns = {name: [answer.get(METRIC + name) for answer in answers.values()] for name in versions.client_metrics}
+    columns = {name: column for name, column in columns.items() if name != "client"}
+    samples = [answer["samples"] for answer in answers.values()]
+    write_arrow(pa.table({"client": [*answers], **columns, "samples": samples}), folder / "client_metrics.arrow")
+    reasons = [f"{client}: {reason[:MAX_REASON_CHARACTERS]}" for client, reason in failures[:MAX_LISTED]]
+    more = [f"and {len(failures) - MAX_LISTED:,} more"] if len(failures) > MAX_LISTED else []
+    return [("not evaluated", "; ".join([*reasons, *more]))] if failures else ()

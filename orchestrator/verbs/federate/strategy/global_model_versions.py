@@ -12,8 +12,7 @@ from ripieno.orchestrator.core.records import AGGREGATOR, NONE, Counts, Json, Mo
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation, read_split_sizes
 from ripieno.orchestrator.strategies.final_metrics import EVALUATED_SPLITS, FinalEvaluation
-from ripieno.orchestrator.strategies.initial_state import START
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.work_request import START, WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import EVALUATE_CLIENT, ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import SAMPLES
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients

@@ -24,8 +24,8 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import MIN_RESULTS
 from ripieno.orchestrator.quorum.requirements import FEWEST_SITES
-from ripieno.orchestrator.strategies.byte_counts import Traffic
 from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.worker_metrics import Traffic
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, Phase, Versions
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (

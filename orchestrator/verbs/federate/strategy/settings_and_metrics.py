@@ -13,7 +13,7 @@ from msgspec import Struct
 from ripieno.orchestrator.core.records import AGGREGATOR, NONE, STOP_AFTER, WORKER, Cause, Failure, Json, Place, Ref
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.metric_direction import infer_direction
-from ripieno.orchestrator.strategies.metric_means import LEAST_REACH, weighted_mean
+from ripieno.orchestrator.strategies.worker_metrics import LEAST_REACH, weighted_mean
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
 from ripieno.orchestrator.verbs.federate.strategy.privacy_spent import CLIPPED

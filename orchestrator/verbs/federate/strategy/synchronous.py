@@ -23,8 +23,8 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.byte_counts import Traffic
 from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.worker_metrics import Traffic
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
     ClientPopulation,
     sample_next_available,

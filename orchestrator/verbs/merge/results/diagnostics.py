@@ -12,7 +12,7 @@ from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.verbs.merge.results.charts import chart_cosines
 from ripieno.orchestrator.verbs.merge.strategy.diagnostics import AFTER, BEFORE, COSINES
-from ripieno.orchestrator.verbs.merge.strategy.merging import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
 
 
 class Flips(NamedTuple):

@@ -15,9 +15,9 @@ from ripieno.orchestrator.core.records import GIVEN, Ref
 from ripieno.orchestrator.formatting import format_metric
 from ripieno.orchestrator.models.model_references import MLFLOW
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Pairs, Results
 from ripieno.orchestrator.result_files.model_lineage import Lineage, LocatedRun, build_lineage
 from ripieno.orchestrator.result_files.png_charts import draw_charts
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.metric_direction import Mode
 from ripieno.orchestrator.searching.trial_score import to_score
 from ripieno.orchestrator.spec.merge import SourceFile
@@ -25,7 +25,7 @@ from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates
 from ripieno.orchestrator.verbs.merge.results.diagnostics import Flips, write_classes, write_cosines
 from ripieno.orchestrator.verbs.merge.strategy.candidate import NEGATIVE_FLIPS, MergeEntry
-from ripieno.orchestrator.verbs.merge.strategy.merging import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
 from ripieno.trainers import fingerprint
 
 MAX_CANDIDATES_SHOWN = 12

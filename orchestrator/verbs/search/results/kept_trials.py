@@ -8,7 +8,7 @@ from pathlib import Path
 
 from safetensors import safe_open
 
-from ripieno.orchestrator.result_files.finished_run import Pairs
+from ripieno.orchestrator.result_files.writer_interface import Pairs
 from ripieno.trainers.merging import MergeError, describe_bytes, differences, open_source
 from ripieno.trainers.merging.io.weight_delta_writer import ResidualSummary, write_residual
 

@@ -6,12 +6,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import pyarrow as pa
+
 from ripieno.orchestrator.core.records import Json, Ref
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
-from ripieno.orchestrator.result_files.finished_run import FinishedRun, Results
 from ripieno.orchestrator.result_files.png_charts import draw_charts
+from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Results
+from ripieno.orchestrator.searching.importance import Importance
 from ripieno.orchestrator.tracking import ChildRun, ModelFiles
-from ripieno.orchestrator.verbs.search.results.charts import TrialCharts
+from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
 from ripieno.orchestrator.verbs.search.results.kept_trials import store_as_residuals
 from ripieno.orchestrator.verbs.search.results.trial_rows import (
     TRIALS,
@@ -19,7 +22,7 @@ from ripieno.orchestrator.verbs.search.results.trial_rows import (
     build_trial_table,
     format_config_value,
 )
-from ripieno.orchestrator.workers.local_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,3 +111,13 @@ def _build_child_run(trial: KeptTrial, judged: SearchObjectives, model: ModelFil
         ended_s=row.ended_s,
         model=model,
     )
+
+
+def write_importance(shares: Mapping[str, Importance], folder: Path) -> None:
+    """Write importance.arrow and importance.png, unless `shares` is empty."""
+    if not shares:
+        return
+    best, overall = ([getattr(share, field) for share in shares.values()] for field in Importance._fields)
+    table = pa.table({"parameter": list(shares), "importance": best, "overall": overall})
+    write_arrow(table, folder / "importance.arrow")
+    draw_charts(chart_importance(table), folder / "importance.png")

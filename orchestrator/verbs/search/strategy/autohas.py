@@ -31,11 +31,11 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy, PolicySettings, PolicyState, Sample
-from ripieno.orchestrator.searching.discretization import Category, build_config
 from ripieno.orchestrator.searching.extra_candidates import add_conservative_candidate
 from ripieno.orchestrator.searching.model_costs import ModelCosts
 from ripieno.orchestrator.searching.policy_metrics import compute_policy_metrics
 from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.searching.space_discretization import Category, build_config
 from ripieno.orchestrator.strategies.evaluation import read_split_sizes
 from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelection, FinalSelectionSettings
 from ripieno.orchestrator.verbs.search.strategy.policy_search import FORWARD_COST, PolicySearch, compute_reward

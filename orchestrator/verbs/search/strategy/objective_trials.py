@@ -25,9 +25,8 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
-from ripieno.orchestrator.searching.halving_rungs import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.metric_direction import Mode
-from ripieno.orchestrator.searching.objective_work import (
+from ripieno.orchestrator.searching.objective_work_items import (
     ENDED,
     METRIC,
     POINT,
@@ -39,6 +38,7 @@ from ripieno.orchestrator.searching.objective_work import (
 from ripieno.orchestrator.searching.pareto import Scores, add_to_front
 from ripieno.orchestrator.searching.pruners import Comparisons, Pruner, Standing
 from ripieno.orchestrator.searching.searcher import Searcher, Segment
+from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_resources import Allocation, TrialResources
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import LEAST_S, PATIENCE

@@ -16,10 +16,10 @@ from ripieno.orchestrator.core.records import Counts, Json, Ref, Row, Work, Work
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, PolicySettings, PolicyState, Sample
-from ripieno.orchestrator.searching.discretization import Category, build_config
 from ripieno.orchestrator.searching.model_costs import ModelCosts
 from ripieno.orchestrator.searching.policy_metrics import compute_policy_metrics
 from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.searching.space_discretization import Category, build_config
 from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelection, FinalSelectionSettings
 from ripieno.orchestrator.verbs.search.strategy.policy_search import FORWARD_COST, PolicySearch, compute_reward
 from ripieno.orchestrator.verbs.train.strategy.state import State as TrainingState

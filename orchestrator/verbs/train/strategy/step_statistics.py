@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ripieno.orchestrator.strategies.metric_means import LEAST_REACH, weighted_mean
+from ripieno.orchestrator.strategies.worker_metrics import LEAST_REACH, weighted_mean
 from ripieno.orchestrator.verbs.train.strategy.settings import SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.state import State
 

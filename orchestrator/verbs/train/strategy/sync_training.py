@@ -29,9 +29,8 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.batch_assignment import ENDLESS, Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.evaluation import read_split_sizes
-from ripieno.orchestrator.strategies.hook_metrics import select_hook_metrics
-from ripieno.orchestrator.strategies.initial_state import FINAL_CHECKPOINT, START
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.work_request import FINAL_CHECKPOINT, START, WorkRequest
+from ripieno.orchestrator.strategies.worker_metrics import select_hook_metrics
 from ripieno.orchestrator.verbs.train.strategy import work_items
 from ripieno.orchestrator.verbs.train.strategy.block_reservations import choose_block
 from ripieno.orchestrator.verbs.train.strategy.continued_run_state import restore_state

@@ -17,8 +17,7 @@ from ripieno.orchestrator.core.records import (
     Ref,
 )
 from ripieno.orchestrator.strategies.batch_assignment import Span
-from ripieno.orchestrator.strategies.initial_state import FINAL_CHECKPOINT, START
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.work_request import FINAL_CHECKPOINT, START, WorkRequest
 from ripieno.orchestrator.verbs.train.strategy.learning_rate import (
     compute_lr_factor,
     count_schedule_steps,

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.testing.rounds import PLAIN
-from ripieno.testing.tasks import ARCHITECTURES, Digits
+from ripieno.testing.example_tasks import ARCHITECTURES, Digits
+from ripieno.testing.federated_rounds import PLAIN
 from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.errors import ClientTooSmall
 from ripieno.trainers.operations.federate.local_update import CLIPPED

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from ripieno.testing.rounds import Federation
-from ripieno.testing.tasks import Digits
+from ripieno.testing.example_tasks import Digits
+from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Context, Split, Tensors, fingerprint
 from ripieno.trainers.aggregation import Cohort, Combined, Update
 from ripieno.trainers.aggregation.fedavg import average_cohort

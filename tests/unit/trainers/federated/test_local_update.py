@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from ripieno.testing.rounds import PLAIN, Federation
-from ripieno.testing.tasks import ADAMW, ARCHITECTURES, SGD, Digits
+from ripieno.testing.example_tasks import ADAMW, ARCHITECTURES, SGD, Digits
+from ripieno.testing.federated_rounds import PLAIN, Federation
 from ripieno.trainers import Context, Split, decode, encode, fingerprint, run_kind, unflatten
 from ripieno.trainers.data.client_partition import Dirichlet
 from ripieno.trainers.errors import ClientDiverged, OptimizerInvalid, PartitionImpossible

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from scipy.stats import trim_mean
 from torch import Tensor
 
-from ripieno.testing.rounds import Federation
+from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import fingerprint
 from ripieno.trainers.aggregation import Cohort, Combined, Update, make_rule
 from ripieno.trainers.weights.flat_layout import PARAMETERS

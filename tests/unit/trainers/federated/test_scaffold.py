@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from ripieno.testing.rounds import Federation
+from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import fingerprint
 from ripieno.trainers.aggregation import RULES, ClientRound, Cohort, Combined, Rule, Served
 from ripieno.trainers.aggregation.feddyn import FedDyn

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from ripieno.testing.tasks import build_mlp
+from ripieno.testing.example_tasks import build_mlp
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.merge.atlas import Atlas
 from ripieno.trainers.optimizing.merge_coefficients import Combination

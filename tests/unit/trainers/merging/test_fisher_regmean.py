@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset
 
-from ripieno.testing.tasks import Digits, build_mlp
+from ripieno.testing.example_tasks import Digits, build_mlp
 from ripieno.trainers import Context, Split, Tensors, fingerprint, run_kind, unflatten
 from ripieno.trainers.errors import OwnersMissing
 from ripieno.trainers.merging.fisher import fisher

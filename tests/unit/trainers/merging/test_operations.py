@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.nn.functional import one_hot
 
-from ripieno.testing.tasks import Digits, Training, build_batch_norm_mlp
+from ripieno.testing.example_tasks import Digits, Training, build_batch_norm_mlp
 from ripieno.trainers import Context, Split, Tensors, build_model, decode, encode, fingerprint, run_kind, unflatten
 from ripieno.trainers.errors import WeightsMismatch
 from ripieno.trainers.merging import METHODS

@@ -15,7 +15,7 @@ from hypothesis.strategies import lists, sampled_from
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from ripieno.testing.tasks import build_mlp
+from ripieno.testing.example_tasks import build_mlp
 from ripieno.trainers import encode, fingerprint
 from ripieno.trainers.errors import WeightsMismatch
 from ripieno.trainers.merging import InMemory, differences, of_model, open_source, unusable

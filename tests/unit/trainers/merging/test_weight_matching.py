@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from ripieno.testing.tasks import Training
+from ripieno.testing.example_tasks import Training
 from ripieno.trainers import fingerprint
 from ripieno.trainers.merging.permutation_symmetries import Factors
 from ripieno.trainers.merging.weight_matching import Symmetries, find_symmetries, match_weights

@@ -1,0 +1,134 @@
+"""The range test as an ordinary run of the spec with an exponentially growing learning rate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from tempfile import TemporaryDirectory
+from typing import TypeAlias
+
+from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.errors import BadInput, RunFailed
+from ripieno.orchestrator.lr_range_test.result import RangeTestResult
+from ripieno.orchestrator.running.stop_signal import Stop
+from ripieno.orchestrator.searching.space_discretization import build_config, discretize
+from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.orchestrator.spec import Optimizer, Quorum, Search, Spec
+from ripieno.orchestrator.spec.shared_sections import EveryRounds, Tracking
+from ripieno.orchestrator.spec.simulation_variants import replace_train_options, strip_metric_options
+from ripieno.orchestrator.spec.train import Schedule, Train
+from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.verbs.common.initial_weights import locate_start
+from ripieno.orchestrator.verbs.search.preflight import get_trial_defaults
+from ripieno.trainers.training.lr_range_curve import RangeCurve
+
+LOW, HIGH, STEPS = 1e-6, 10.0, 100
+FACTOR = (HIGH / LOW) ** (1 / (STEPS - 1))
+MIN_STEPS = 5  # after this many steps, a non-finite loss is attributed to the learning rate
+
+
+class CannotTest(BadInput):
+    """The spec does not support a range test."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return self.reason
+
+
+class CurveRecorder:
+    """Observer that records the loss curve and stops the run once the curve is complete."""
+
+    def __init__(self, stop: Stop, telling: Callable[[float], None]) -> None:
+        self.curve, self._whole = RangeCurve(), False
+        self._stop, self._telling = stop, telling
+
+    def __call__(self) -> bool:
+        return self._whole or self._stop()
+
+    def notify(self, callback: Callable[[], None]) -> None:
+        self._stop.notify(callback)
+
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        for row in actions.rows:
+            if "loss" in row.metrics and not self._whole:
+                works = self.curve.add(LOW * FACTOR ** (row.step - 1), row.metrics["loss"])
+                self._whole = not works or row.step == STEPS
+                self._telling(row.step / STEPS)
+
+
+RunFunction: TypeAlias = Callable[[Spec, CurveRecorder], Outcome]
+
+
+def range_test(
+    spec: Spec, do: RunFunction, stop: Stop, telling: Callable[[float], None] = lambda share: None
+) -> RangeTestResult | None:
+    """Train for at most 100 steps in a temporary run. For a search, train one trial; see `_build_trial_spec`.
+
+    Args:
+        spec: A validated spec.
+        do: Function that executes a spec, using its second argument as both observer and stop signal.
+        telling: Callback that receives the completed fraction.
+
+    Returns:
+        The result, or None if interrupted.
+
+    Raises:
+        CannotTest: The spec is neither `train` nor `search`.
+        RunFailed: Training failed, or the loss never decreased.
+    """
+    if spec.searches_objective:
+        raise CannotTest("a range test needs a Task, but this spec searches a function or command.")
+    if spec.search is not None:
+        spec = _build_trial_spec(spec, spec.search)
+    if spec.train is None or spec.then:
+        kind = "a chain" if spec.then else spec.verb
+        raise CannotTest(
+            f"a range test needs a `train` or `search` spec with no further stages (`then`), but this spec is {kind}."
+        )
+    with TemporaryDirectory(prefix="range-test-") as folder:
+        measured = CurveRecorder(stop, telling)
+        outcome = do(_build_test_spec(spec, folder), measured)
+    curve = measured.curve
+    if stop():
+        return None
+    if outcome.outcome == "failed" and not (len(curve.points) > MIN_STEPS and outcome.faults.rejected):
+        raise RunFailed(outcome.reason)
+    if curve.knee <= LOW * FACTOR**MIN_STEPS:
+        raise RunFailed(
+            f"the loss did not decrease at any learning rate from {LOW:g} to {HIGH:g}. Check the data and loss."
+        )
+    return RangeTestResult(tuple(curve.points), curve.knee)
+
+
+def _build_trial_spec(spec: Spec, search: Search) -> Spec:
+    """Build a train spec from the first option of each choice and the lower end of each range."""
+    categories = discretize(read_space(search.space)[0], 2)
+    params = get_trial_defaults(search).of(build_config(categories, [0] * len(categories)))
+    train = Train.model_validate({"workers": 1, "start": search.start, "frozen": search.frozen, **params})
+    return spec.model_copy(update={"search": None, "train": train})
+
+
+def _build_test_spec(spec: Spec, state: str) -> Spec:
+    train = spec.train
+    assert train is not None
+    start = f"run:{train.continues}" if train.continues else train.start
+    given = locate_start(spec, start)
+    spec = replace_train_options(
+        strip_metric_options(spec),
+        optimizer=Optimizer.model_validate({**train.optimizer.model_dump(), "lr": LOW}),
+        learning_rate_schedule=Schedule.model_validate({"name": "ExponentialLR", "gamma": FACTOR}),
+        learning_rate_plateau=None,
+        learning_rate_rule="constant",
+        elastic_batch=None,
+        local_steps=1,
+        overlap=False,
+        outer_optimizer=None,
+        quorum=Quorum.model_validate("full"),
+        start=str(given["start"]) if given else None,
+        continues=None,
+        epochs=1e6,  # the observer stops the run long before
+        evaluate_every=EveryRounds(rounds=1_000_000_000),
+    )
+    return spec.model_copy(update={"state": state, "storage": None, "tracking": Tracking(enabled=False)})

@@ -1,0 +1,48 @@
+"""Plots of a range test, for a file and for the terminal."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from ripieno.orchestrator.lr_range_test.result import RangeTestResult
+
+ROWS, WIDE = 8, 3  # in characters: the plot's height, and the maximum width of a step
+BARS = " ▁▂▃▄▅▆▇█"
+
+
+def draw(found: RangeTestResult, file: Path) -> None:
+    """Save the plot as PNG or SVG, depending on the file's suffix."""
+    from matplotlib.figure import Figure
+
+    from ripieno.orchestrator.result_files.chart_types import DARK, GREEN, RED
+
+    figure = Figure(figsize=(8, 4.2), dpi=120, layout="constrained")
+    axes = figure.subplots()
+    axes.plot([point.learning_rate for point in found.points], [point.loss for point in found.points], color=DARK)
+    axes.axvspan(found.least, found.most, color=GREEN, alpha=0.15, label=f"{found.least:.2g} to {found.most:.2g}")
+    axes.axvline(found.best, color=RED, linestyle="--", label=f"{found.best:.2g}")
+    axes.set(xscale="log", xlabel="learning rate", ylabel="training loss (smoothed)")
+    axes.grid(alpha=0.25)
+    axes.legend()
+    figure.savefig(file)
+
+
+def render_curve(found: RangeTestResult) -> RenderableType:
+    """Render the curve as text, one column per step, green inside the suggested range."""
+    losses = [point.loss for point in found.points]
+    least, most = min(losses), max(losses)
+    heights = [1 + round((loss - least) / (most - least or 1) * (ROWS * (len(BARS) - 1) - 1)) for loss in losses]
+    styles = ["green" if found.within(point.learning_rate) else "dim" for point in found.points]
+    lines = []
+    for row in reversed(range(ROWS)):
+        label = f"{most:>8.3g} " if row == ROWS - 1 else f"{least:>8.3g} " if not row else " " * 9
+        line = Text(label, style="dim")
+        for height, style in zip(heights, styles, strict=True):
+            line.append(BARS[min(max(height - row * (len(BARS) - 1), 0), len(BARS) - 1)], style)
+        lines.append(line)
+    first, last = (f"{found.points[end].learning_rate:.0e}" for end in (0, -1))
+    ends = Text(f"{'':9}{first}{last:>{max(len(losses) - len(first), 0)}}", style="dim")
+    return Group(*lines, ends)

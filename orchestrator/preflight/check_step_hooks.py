@@ -1,0 +1,80 @@
+"""Preflight checks of a task's hooks against the options of a stage."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+
+from ripieno.orchestrator.models.merge_inputs import find_merge_inputs, get_common_arguments
+from ripieno.orchestrator.spec.gradient_exchange import choose_exchange
+from ripieno.orchestrator.spec.top_level import Spec, Stage
+from ripieno.orchestrator.spec.validation.performance_options import find_hook_conflict
+from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
+from ripieno.trainers import Context, Task
+from ripieno.trainers.errors import HookInvalid
+from ripieno.trainers.hooks.parameter_selection import select_parameters
+from ripieno.trainers.hooks.task_hooks import has_hook, overrides
+from ripieno.trainers.tasks.step import HOOK_ARGUMENTS
+
+DENSE = 0.99
+"""A tensor with a larger fraction of nonzero elements has not been pruned."""
+
+
+def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -> Iterator[Violation]:
+    """Reject options under which a hook would not be called. Warn of a mere namesake, and of waits for stragglers."""
+    for name, arguments in HOOK_ARGUMENTS.items() if stage.behavior >= 2 else ():
+        method = f"{type(task).__name__}.{name}()"
+        if not has_hook(task, name):
+            if overrides(task, name) and task_keys[:-1] == prefix:  # once, at the stage that names the task
+                logging.getLogger("ripieno").warning(
+                    "warning: Ripieno does not call %s, because its arguments are not (self, %s). Use these names to "
+                    "make it a hook, or rename the method.",
+                    method,
+                    ", ".join(arguments),
+                )
+        elif (conflict := find_hook_conflict(stage, of_steps=name == "after_step")) is not None:
+            why = f"cannot be combined with the hook {method}. Remove {format_keys(conflict)} or the hook."
+            yield reject((*prefix, *conflict), why, task_keys)
+        elif name == "after_step":
+            _warn_of_stragglers(stage, method)
+
+
+def _warn_of_stragglers(stage: Spec, method: str) -> None:
+    """Warn if the quorum may leave out a worker that the hook then has to wait for."""
+    train = stage.train
+    if train is None or train.most_workers == 1 or train.quorum.name == "full":
+        return
+    if train.quorum.results == train.most_results or (path := choose_exchange(stage).path) == "central":
+        return
+    logging.getLogger("ripieno").warning(
+        "warning: %severy worker runs %s, so each step waits for the current micro-batch of late workers, despite "
+        "train.quorum: %s. Set train.exchange: central to avoid the wait, or train.micro_batch_size to shorten it.",
+        "once a worker is on another host, " if path == "auto" else "in the collective exchange ",
+        method,
+        train.quorum.name,
+    )
+
+
+def check_sparse_sources(spec: Spec, stage: Spec, context: Context) -> Iterator[Violation]:
+    """Reject `sparse` if no stage of `spec` trains and `stage` merges dense models. The stage's sources are valid."""
+    sparse, merge = spec.sparse, stage.merge
+    if sparse is None or merge is None or not merge.sources:
+        return
+    stages: list[Spec | Stage] = [spec, *spec.then]
+    if any(one.train or one.federate or one.search or (one.merge and one.merge.parents) for one in stages):
+        return
+    models = find_merge_inputs(stage)
+    layout = context.model(get_common_arguments(merge, models.all)).layout
+    try:
+        names = select_parameters(layout, sparse.parameters, "sparse").values()
+    except HookInvalid as error:
+        yield Violation((("sparse",),), f"{error}.")
+        return
+    sources = (named.found.opened() for named in models.sources)
+    tensors = (source.tensor(name) for source in sources for name in names if name in source.headers)
+    if all(tensor.count_nonzero() > max(DENSE, sparse.density) * tensor.numel() for tensor in tensors):
+        why = (
+            "has no effect: a merge only keeps the sparsity of its sources, and those in merge.sources are dense. "
+            "Remove sparse. To prune the result, add a compress stage."
+        )
+        yield reject(("sparse",), why, ("merge", "sources"))

@@ -1,0 +1,122 @@
+"""Entry point of validation, which reports all problems of a spec at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from ripieno.cluster.forkserver import ForkServer
+from ripieno.orchestrator.environment.activation import activate_environment
+from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code
+from ripieno.orchestrator.preflight.check_on_worker import check_on_worker
+from ripieno.orchestrator.preflight.check_subprocess import check_in_child
+from ripieno.orchestrator.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.preflight.unexpected_errors import run_guarded
+from ripieno.orchestrator.spec.field_errors import validate_fields
+from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, Violation, collapse_lines
+from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.workers.ray_prestart import Prestart
+
+SpecInput: TypeAlias = Spec | Source | Mapping[str, Any] | Path | str
+"""A spec as a model, as plain data, or as the path of a YAML or JSON file."""
+
+
+def check(
+    given: SpecInput,
+    overrides: Sequence[str] = (),
+    complaints: Callable[[Spec], Iterable[Violation]] = lambda spec: (),
+    meanwhile: Callable[[Spec], ForkServer | None] = lambda spec: None,
+    cluster: Prestart | None = None,
+    check_task: Callable[[Spec], Sequence[Violation]] = check_user_code,
+) -> Spec:
+    """Validate a spec and run its preflight checks. Imports its task, and therefore torch.
+
+    Activates the spec's `environment`, which may re-execute this process; see `activate_environment`.
+
+    Args:
+        given: The spec.
+        overrides: Assignments such as "train.workers=8", with YAML values, applied in order.
+        complaints: An additional check.
+        meanwhile: Called after static validation passes and before the preflight checks, which take seconds. Must not
+            block. If it returns a fork server, the checks that build the model run in a child of that server.
+        cluster: If the run has GPUs or other hosts, those checks run on a worker of this cluster instead.
+        check_task: The checks that execute the task in this process, including the dry run.
+
+    Returns:
+        The validated spec.
+
+    Raises:
+        SpecInvalid: With all invalid values, conflicting options and failed preflight checks.
+    """
+    source = apply_overrides(read_source(given), overrides)
+    spec, broken = validate_fields(source)
+    others = complaints if len(spec.given) == 1 else lambda spec: ()
+    problems = source.problems or broken
+    verb = spec.given[:1]
+    contradictory = [*run_guarded(verb, validate_spec, spec)]
+    if not problems and not contradictory:
+        can_reread = not isinstance(given, Path | str) or Path(given).is_file()  # unlike a pipe
+        activate_environment(spec, Path(spec.state), restart=can_reread)
+    elif source.data.get("environment"):  # without it, the other checks would report false errors
+        return _report(source, spec, broken, contradictory)
+    fork_server = None if problems or contradictory else meanwhile(spec)
+    if fork_server is not None:
+        check_task = partial(check_in_child, fork_server, source)
+    if cluster is not None and not problems and not contradictory:
+        check_task = partial(check_on_worker, cluster, source, check_task)
+    environment = partial(check_environment, check_task=check_task)
+    outside = chain.from_iterable(run_guarded(verb, checker, spec) for checker in (environment, others))
+    return _report(source, spec, broken, chain(contradictory, outside))
+
+
+def check_statically(given: SpecInput, overrides: Sequence[str] = ()) -> Spec:
+    """Validate a spec like `check`, but without its task, data, environment or torch. Raises SpecInvalid."""
+    source = apply_overrides(read_source(given), overrides)
+    spec, broken = validate_fields(source)
+    return _report(source, spec, broken, run_guarded(spec.given[:1], validate_spec, spec))
+
+
+def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: Iterable[Violation]) -> Spec:
+    """Raise SpecInvalid with all problems or, if there are none, return the spec with its fallback values."""
+    problems = [*source.problems, *broken]
+    for complaint in violations:
+        if complaint.instead:
+            spec = _replace_value(spec, complaint.about[0], complaint.instead)
+            continue
+        if not any(_overlaps(keys, problem.keys) for keys in complaint.about for problem in broken):
+            keys = complaint.about[0]
+            problems.append(Problem(source.place(keys), keys, collapse_lines(complaint.message)))
+    if problems:
+        raise SpecInvalid(source.sort_problems(problems))
+    return spec
+
+
+def _replace_value(within: Any, keys: Keys, value: str) -> Any:
+    """Return a copy of a section, or a list of sections, with `value` at `keys`."""
+    if not keys:
+        return value
+    first, *rest = keys
+    if isinstance(first, int):
+        return [_replace_value(each, tuple(rest), value) if n == first else each for n, each in enumerate(within)]
+    return within.model_copy(update={first: _replace_value(getattr(within, first), tuple(rest), value)})
+
+
+def read_source(given: SpecInput) -> Source:
+    """Return a spec's unvalidated data. Raises SpecInvalid if its file cannot be read."""
+    if isinstance(given, Source):
+        return given
+    if isinstance(given, Spec):
+        return Source(given.model_dump(mode="json"))
+    return Source(dict(given)) if isinstance(given, Mapping) else read_file(Path(given))
+
+
+def _overlaps(keys: Keys, broken: Keys) -> bool:
+    """Return whether one key path is a prefix of the other."""
+    shorter = min(len(keys), len(broken))
+    return keys[:shorter] == broken[:shorter]

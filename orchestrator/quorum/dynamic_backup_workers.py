@@ -1,0 +1,262 @@
+"""The default `dynamic` quorum: dynamic backup workers, driven by gradient noise and per-worker round trips."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from math import inf
+from statistics import fmean
+from typing import Annotated, Any, ClassVar, Literal, cast
+
+from msgspec import Meta
+
+from ripieno.orchestrator.core.records import Decision, Evidence, Json
+from ripieno.orchestrator.quorum.contention_detection import Contention
+from ripieno.orchestrator.quorum.expected_progress_rate import TOLERANCE, Choice, Progress, maximize_progress_rate
+from ripieno.orchestrator.quorum.gradient_noise import estimate_variance
+from ripieno.orchestrator.quorum.requirements import Need
+from ripieno.orchestrator.quorum.round_time_monte_carlo import estimate_round_times
+from ripieno.orchestrator.quorum.round_times import RoundTimes
+from ripieno.orchestrator.quorum.step_statistics import Step, read_step
+
+SMOOTHED = 30
+PLATEAU = 60
+
+
+@dataclass(frozen=True, slots=True)
+class LossHistory:
+    """Recent losses and the resulting estimate of their lower bound.
+
+    Attributes:
+        losses: At most the last 60, newest last.
+        since_reset: Number of losses since the last plateau.
+        floor: F*.
+        least: The user's known lower bound (0 for cross entropy). F* never goes below it.
+    """
+
+    losses: tuple[float, ...] = ()
+    since_reset: int = 0
+    floor: float = 0.0
+    least: float = 0.0
+
+    @property
+    def mean(self) -> float:
+        """F, the mean of the last 30 losses. Requires at least one."""
+        return fmean(self.losses[-SMOOTHED:])
+
+    @property
+    def gap(self) -> float:
+        """F - F*."""
+        return self.mean - self.floor
+
+    def after(self, loss: float, noise_floor: float) -> LossHistory:
+        """Return the history with one more loss, from a step whose noise floor is Φ = `noise_floor` >= 0.
+
+        A plateau is detected when 60 losses have arrived since the last one and the newer 30 are no lower on average
+        than the older 30. The loss is then at its noise floor, so F* = max(F*, F - Φ), which at least doubles the next
+        k. F* stays below F - Φ/2.
+        """
+        history = replace(self, losses=(*self.losses, loss)[-PLATEAU:], since_reset=self.since_reset + 1)
+        mean, floor, since_reset = history.mean, history.floor, history.since_reset
+        half = PLATEAU // 2
+        if since_reset >= PLATEAU and fmean(history.losses[half:]) >= fmean(history.losses[:half]):
+            floor, since_reset = max(floor, mean - noise_floor), 0
+        return replace(history, floor=max(min(floor, mean - noise_floor / 2), self.least), since_reset=since_reset)
+
+
+VARIANCES = 5
+REFRESH_ROUNDS = 4
+
+MARGIN = 1.03
+"""With aim "epochs", the predicted speedup that a k < n needs. It covers the error of the estimates."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dynamic:
+    """Wait for the k with the most predicted progress per second.
+
+    k lies between 1 and argmax k/T(k); see `gain_floor`. It is small while the loss is far above the gradient noise
+    floor, and grows as the loss approaches it. It is never so large that stragglers lower the throughput and, with aim
+    "epochs", never so small that an epoch takes longer than with `full`.
+
+    T(k) is simulated from each worker's round trips (see `monte_carlo`), every fourth round and when the number of
+    workers changes. It includes the exchange and optimizer step (see `Tail`). With aim "epochs", the quorum
+    avoids any k that is measured to be slower than waiting for all (see `Contention`).
+
+    It waits for all workers until it has a gradient variance and timings for half of them. The first round waits at
+    most twice the first arrival time, but for at least half of the workers. Steps with missing or non-finite signals
+    are skipped.
+
+    Invariant: all state is in `Decision.memory` (at most 85 numbers and T(k)), so decisions survive a snapshot.
+    Cost: 1 ms per refresh at 10 workers, at most 11 ms up to 10,000; 0.03 ms otherwise (one core).
+    Source: ours, after Xu, Neglia, Sebastianelli 2020, arXiv:2004.14696. Their rule (`dbw`) needs a measurable loss
+        decrease per step; with small batches it waits for nearly all workers.
+    """
+
+    needs: ClassVar = frozenset({Need.GRADIENTS, Need.ONE_EACH})
+    statistics_every: ClassVar = 16
+    """Steps between the costly statistics. Of those it needs only the effective learning rate, which changes slowly."""
+
+    loss_floor: Annotated[
+        float,
+        Meta(
+            ge=-1e30,
+            le=1e30,
+            description="known lower bound of the loss",
+        ),
+    ] = 0.0
+
+    aim: Annotated[
+        Literal["epochs", "loss"],
+        Meta(
+            description="goal when choosing how many gradients to wait for. `epochs` finishes the epochs at least as "
+            "fast as waiting for all workers. `loss` lowers the loss fastest, even if the epochs take several times "
+            "longer"
+        ),
+    ] = "epochs"
+
+    def __post_init__(self) -> None:
+        if not abs(self.loss_floor) < inf:
+            raise ValueError(f"dynamic needs a finite loss_floor, got {self.loss_floor}")
+
+    def decide(self, evidence: Evidence) -> Decision:
+        n = evidence.present
+        past = _Memory.from_json(evidence.memory, loss_floor=self.loss_floor)
+        now = past if past.round == evidence.round else self._observe_step(past, evidence)
+        if now.step is None and now.first == evidence.round:
+            return now.decide_first_round(evidence)
+        if now.step is None:
+            return now.decided(n, f"waiting for all {n} workers: no statistics yet (no step completed)")
+        if not now.variances:
+            return now.decided(n, f"waiting for all {n} workers: no statistics yet (no gradient variance)")
+        for_epochs = self.aim == "epochs"
+        now = _refresh_times(now, evidence, overdue=2.0 if for_epochs else 1.0)
+        if now.times is None or now.step is None:
+            return now.decided(
+                n, f"waiting for all {n} workers: no statistics yet (fewer than half of the workers have been timed)"
+            )
+        progress = Progress(now.step, fmean(now.variances), now.losses.gap)
+        margin = MARGIN if evidence.tails_s else TOLERANCE  # runs of behavior 1 have no tails, and accept a 2% slowdown
+        choice = maximize_progress_rate(progress, now.times, keeps_up=for_epochs, margin=margin)
+        decision = Decision(choice.k, _explain_choice(choice, progress, now.times))
+        if for_epochs:
+            decision, contention = now.contention.check(decision, evidence, now.times)
+            now = replace(now, contention=contention)
+        return decision._replace(memory=replace(now, wait_for=decision.wait_for).to_json())
+
+    def _observe_step(self, past: _Memory, evidence: Evidence) -> _Memory:
+        """Return the history updated with the latest step."""
+        first = evidence.round if past.first is None else past.first
+        now = replace(past, first=first, round=evidence.round, times_age=past.times_age + 1)
+        step = read_step(evidence.signals)
+        if step is None:
+            return now
+        sample = estimate_variance(step, past.step.k if past.step else None)
+        variances = past.variances if sample is None else (*past.variances, sample)[-VARIANCES:]
+        variance = fmean(variances) if variances else 0.0
+        noise_floor = Progress(step, variance, 0.0).noise_floor(step.k)
+        return replace(now, step=step, variances=variances, losses=past.losses.after(step.loss, noise_floor))
+
+
+def _refresh_times(past: _Memory, evidence: Evidence, overdue: float) -> _Memory:
+    """Update T(k) for the present workers: simulate at most once per round, and rescale if membership changes again."""
+    n, times = evidence.present, past.times
+    if past.times_age == 0:  # already simulated in this round
+        return past if times is None or times.n == n else replace(past, times=times.rescale_to(n))
+    if times is not None and times.n == n and past.times_age < REFRESH_ROUNDS:
+        return past
+    fresh = estimate_round_times(evidence, current=past.wait_for, overdue=overdue)
+    return replace(past, times=fresh, times_age=0)
+
+
+def _explain_choice(choice: Choice, progress: Progress, times: RoundTimes) -> str:
+    n, k = times.n, choice.k
+    seconds = f"{times.at(k):.3g} s per round vs {times.at(n):.3g} s with all"
+    noise = (
+        f"gradient noise limits the loss to {progress.noise_floor(k):.3g} above its lower bound, and it is now "
+        f"{progress.gap:.3g} above"
+    )
+    if choice.hopeless:
+        return (
+            f"k = {k} of {n}: chosen for the most results per second, because gradient noise outweighs progress at "
+            f"every k; {seconds}, {noise}"
+        )
+    if k > maximize_progress_rate(progress, times).k:
+        return (
+            f"k = {k} of {n}: waiting for fewer gradients would not make epochs faster than waiting for all workers; "
+            f"{seconds}, {noise}"
+        )
+    if k == choice.limit < n:
+        return f"k = {k} of {n}: a larger k would lower results/s; {seconds}, {noise}"
+    return f"k = {k} of {n}: most progress/s; {seconds}, {noise}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Memory:
+    """The quorum's state between decisions.
+
+    Attributes:
+        first: The first round decided.
+        round: The latest round decided.
+        step: The latest usable step.
+        variances: Samples of V, newest last.
+        times: T(k), estimated `times_age` rounds ago.
+        wait_for: The latest decision.
+    """
+
+    losses: LossHistory
+    first: int | None = None
+    round: int | None = None
+    step: Step | None = None
+    variances: tuple[float, ...] = ()
+    times: RoundTimes | None = None
+    times_age: int = 0
+    wait_for: int = 1
+    contention: Contention = field(default_factory=Contention)
+
+    def decide_first_round(self, evidence: Evidence) -> Decision:
+        """Decide the first round, for which no timings exist."""
+        n, now_s = evidence.present, evidence.now_s
+        deadline_s = now_s + max(now_s - evidence.opened_s, 0.0)
+        least = min(max(-(-n // 2), 2), n)
+        why = (
+            f"waiting for all {n} workers: no statistics yet (after twice the time of the first result, {least} "
+            "results are enough)"
+        )
+        return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=least)
+
+    def decided(self, wait_for: int, why: str) -> Decision:
+        return Decision(wait_for, why, memory=replace(self, wait_for=wait_for).to_json())
+
+    def to_json(self) -> Json:
+        return {
+            "first": self.first,
+            "round": self.round,
+            "step": None if self.step is None else self.step.to_json(),
+            "variances": list(self.variances),
+            "losses": list(self.losses.losses),
+            "since_reset": self.losses.since_reset,
+            "floor": self.losses.floor,
+            "times": None if self.times is None else self.times.to_json(),
+            "times_age": self.times_age,
+            "wait_for": self.wait_for,
+            "contention": self.contention.to_json(),
+        }
+
+    @classmethod
+    def from_json(cls, memory: Json, *, loss_floor: float) -> _Memory:
+        if memory is None:
+            return cls(LossHistory(floor=loss_floor, least=loss_floor))
+        past = cast(Mapping[str, Any], memory)
+        losses = LossHistory(tuple(past["losses"]), past["since_reset"], past["floor"], loss_floor)
+        return cls(
+            losses=losses,
+            first=past["first"],
+            round=past["round"],
+            step=None if past["step"] is None else Step.from_json(past["step"]),
+            variances=tuple(past["variances"]),
+            times=None if past["times"] is None else RoundTimes.from_json(past["times"]),
+            times_age=past["times_age"],
+            wait_for=past["wait_for"],
+            contention=Contention.from_json(past.get("contention")),
+        )

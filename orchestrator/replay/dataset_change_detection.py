@@ -1,0 +1,26 @@
+"""Detection of changes to the task's data since a run's workers read it."""
+
+from __future__ import annotations
+
+from math import isclose
+
+from ripieno.orchestrator.core import Core
+from ripieno.orchestrator.core.retry_policy import FINGERPRINT, FINGERPRINT_TOLERANCE
+from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.trainers import Split
+
+
+def find_changed_splits(core: Core, local: LocalTask) -> list[str]:
+    """Return the splits whose fingerprint (size and a few samples) has changed. Unreadable splits are skipped.
+
+    Cost: loads the splits that the run's last workers read.
+    """
+    changed = []
+    for metric, by_worker in sorted(core.state.troubles.likenesses.items()):
+        split = metric.removeprefix(FINGERPRINT)
+        now = local.likeness(Split(split)).get(metric) if by_worker else None
+        if now is not None and not any(
+            isclose(now, then, rel_tol=FINGERPRINT_TOLERANCE) for then in by_worker.values()
+        ):
+            changed.append(split)
+    return changed

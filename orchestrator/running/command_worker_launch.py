@@ -1,0 +1,78 @@
+"""The processes that the engine launches for a command: one worker per node."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from ripieno.cluster.launchers import Member
+from ripieno.cluster.sessions import SessionCredentials
+from ripieno.orchestrator.core.records import WORKER
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
+from ripieno.orchestrator.tracking.run_id_file import load_identity
+from ripieno.orchestrator.workers.command_environment import SQLITE, CommandSettings
+from ripieno.orchestrator.workers.command_worker import ENTRY
+from ripieno.orchestrator.workers.resources import get_worker_resources
+
+MLFLOW_WAIT_S = 45.0
+"""Longest wait for the MLflow run, whose ID the command needs when it starts."""
+
+_log = structlog.get_logger(__name__)
+
+
+def describe_command_members(
+    started: Started, spec: Spec, endpoint: SessionCredentials, stopped: Callable[[], bool]
+) -> Sequence[Member]:
+    """Describe the workers of a command, once its MLflow run exists or `stopped` is set."""
+    command, files = spec.command, RunFolder(Path(spec.state).resolve() / started.run)
+    assert command is not None
+    checkpoints = locate_part("checkpoints", spec.storage, files).removeprefix("file://")
+    if "://" not in checkpoints:
+        checkpoints = str(Path(checkpoints).absolute())
+        with suppress(OSError):  # each worker reports it
+            Path(checkpoints).mkdir(parents=True, exist_ok=True)
+    settings = CommandSettings(
+        endpoint=endpoint,
+        name="",
+        args=command.args,
+        nodes=command.workers,
+        ranks=command.count_ranks(spec.resources.per_worker),
+        launches=bool(command.launcher),
+        retries=command.retries,
+        threads=spec.threads,
+        seed=spec.seed,
+        folder=started.folder,
+        checkpoints=checkpoints,
+        tracking=_make_tracking_variables(spec, files, stopped),
+    )
+    nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(command.workers)]
+    return [Member(node.name, ENTRY, msgspec.json.encode(node).decode(), get_worker_resources(spec)) for node in nodes]
+
+
+def _wait_for_mlflow_run(files: RunFolder, uri: str, stopped: Callable[[], bool]) -> str:
+    """Return the ID of the MLflow run as soon as the tracker has created it, or "" after `MLFLOW_WAIT_S`."""
+    deadline_s = time.monotonic() + MLFLOW_WAIT_S
+    while not (run_id := load_identity(files.path, uri)) and not stopped():
+        if time.monotonic() >= deadline_s:
+            _log.warning("mlflow_run_missing", waited_s=MLFLOW_WAIT_S, so="the command starts without MLFLOW_RUN_ID")
+            break
+        time.sleep(0.05)
+    return run_id
+
+
+def _make_tracking_variables(spec: Spec, files: RunFolder, stopped: Callable[[], bool]) -> Mapping[str, str]:
+    if not spec.tracking.enabled:
+        return {}
+    uri = spec.tracking_uri(files.state)
+    run_id = _wait_for_mlflow_run(files, uri, stopped)
+    if uri.startswith(SQLITE):  # a node may work in a copy of the working directory
+        uri = f"{SQLITE}{Path(uri.removeprefix(SQLITE)).absolute()}"
+    variables = {"MLFLOW_TRACKING_URI": uri, "MLFLOW_EXPERIMENT_NAME": spec.tracking.experiment}
+    return variables | ({"MLFLOW_RUN_ID": run_id} if run_id else {})

@@ -1,0 +1,101 @@
+"""The artifacts written at the end of a run: the model, then plots and tables."""
+
+from __future__ import annotations
+
+import traceback
+from collections import deque
+from collections.abc import Sequence
+
+from ripieno.orchestrator.core import Core
+from ripieno.orchestrator.core.interfaces import Strategy
+from ripieno.orchestrator.core.records import Row
+from ripieno.orchestrator.errors import RipienoError, RunFailed
+from ripieno.orchestrator.journal.snapshots import RUN_START
+from ripieno.orchestrator.pools.executor_interface import WorkFailed
+from ripieno.orchestrator.replay.journal_replay import register_checksums, replay_metric_rows
+from ripieno.orchestrator.result_files.timing_charts import write_timing
+from ripieno.orchestrator.running.final_status import RunEnd
+from ripieno.orchestrator.running.model_writer import ModelWriter, iter_tensor_pieces
+from ripieno.orchestrator.running.open_run_storage import OpenRun
+from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.verbs.federate.privacy_report import record_privacy
+from ripieno.orchestrator.verbs.predict.strategy import Prediction
+from ripieno.orchestrator.verbs.predict.table import write_predictions
+from ripieno.orchestrator.verbs.registry import FinishedRun
+from ripieno.trainers import fingerprint
+
+MODEL_SAVED_NOTE = (
+    "Training finished and the model is saved. Only its final metrics are missing; resume the run to compute them."
+)
+
+TRUNCATED_NOTE = "the earliest rounds, because `keep_journal: since_snapshot` deleted their records"
+
+
+def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:
+    """Write the model, if the run has one, and an example input. Raises RunFailed if the task's code prevents it."""
+    if (model := strategy.model) is None:
+        ending.figures = strategy.figures
+        return
+    weights = run.values.get(model.weights)
+    try:
+        writer.save_model(weights, model.arguments, run.files.model, final=True)
+    except WorkFailed as error:
+        raise RunFailed(
+            f"the model cannot be saved: {error.failure.message}", traceback=error.failure.traceback
+        ) from error
+    except (OSError, RipienoError):
+        raise
+    except Exception as error:  # from importing the task, if there is no worker
+        description = "".join(traceback.format_exception(error))
+        raise RunFailed(f"the model cannot be saved: {type(error).__name__}: {error}", traceback=description) from error
+    ending.weights_sha256, ending.figures = fingerprint(weights, iter_tensor_pieces), strategy.figures
+    record_privacy(run.spec, strategy, run.files, ending.weights_sha256)
+    if run.spec.predict is not None:  # MLflow already has the model, and the training data may be elsewhere
+        return
+    with ending.tolerate_failure("an example of the model's input"):
+        writer.save_example(model.arguments, run.files.example)
+
+
+def write_table(run: OpenRun, strategy: Strategy) -> None:
+    """Write the table of a prediction, whose failure ends the run. Raises as `write_predictions`."""
+    if isinstance(strategy, Prediction):
+        deque(register_checksums(run.journal.records(), run.values), maxlen=0)  # snapshots have none of the parts'
+        write_predictions(strategy.parts, run.values, run.files.predictions)
+
+
+def write_results(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:
+    """Write the plots and tables of the run's verb."""
+    with ending.tolerate_failure("plots and tables"):
+        finished = FinishedRun(
+            run.files, run.spec, strategy, run.values, writer.save_model, lambda: _read_metric_rows(run, ending)
+        )
+        ending.results = run.verb.results(finished)
+
+
+def _read_metric_rows(run: OpenRun, ending: RunEnd) -> Sequence[Row]:
+    """Return the metric rows of the whole run, as far back as the journal reaches."""
+    forgets = run.spec.keep_journal == "since_snapshot"
+    points = [*run.snapshots.points(run.journal)] if forgets else [RUN_START]
+    since, rows = replay_metric_rows(run.spec, run.journal, points, run.started.code)
+    if since is not RUN_START:
+        ending.missing.append(("not drawn", TRUNCATED_NOTE))
+    return rows
+
+
+def write_timing_results(run: OpenRun, ending: RunEnd, summary: Summary) -> None:
+    """Write worker and round timings, if the verb has timed rounds."""
+    if run.verb.timed and summary.rounds and ending.outcome != "interrupted":
+        with ending.tolerate_failure("timing of workers and rounds"):
+            write_timing(summary, run.files.results)
+
+
+def finish_failed_run(run: OpenRun, core: Core | None, failed: RunFailed, writer: ModelWriter) -> RunEnd:
+    """Build the end state of a failed run. Save the model if only its final evaluation failed."""
+    ending = RunEnd("failed", str(failed))
+    if core is not None and core.strategy.model is not None and core.strategy.figures is not None:
+        with ending.tolerate_failure("the model"):
+            write_model(run, ending, core.strategy, writer)
+            ending.reason += f"\n{MODEL_SAVED_NOTE}"
+    elif core is not None and not run.spec.task:  # the exit code of a command, or the trials of an objective
+        write_results(run, ending, core.strategy, writer)
+    return ending

@@ -1,0 +1,112 @@
+"""Creation of a run's folder, and its first and last journal records."""
+
+from __future__ import annotations
+
+import secrets
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import torch
+
+from ripieno.orchestrator.core.records import Json
+from ripieno.orchestrator.errors import RunExists, RunStored
+from ripieno.orchestrator.journal.code_version import get_code_version
+from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.records import Ended, Record, Started
+from ripieno.orchestrator.running.existing_run import clean_up_failed_start, has_started
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.uris import join_uri, redact_credentials
+from ripieno.orchestrator.summary.model_integrity import are_models_unchanged
+from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.tracking import ModelFiles
+from ripieno.orchestrator.tracking.git_commit import get_code_commit
+from ripieno.orchestrator.workers.hash_seed import get_hash_seed
+from ripieno.orchestrator.workers.in_process_task import read_model_arguments
+from ripieno.orchestrator.workers.task_import_path import list_user_folders
+from ripieno.orchestrator.workers.task_settings import GPU
+from ripieno.trainers import hash_sources, machine
+
+
+def create_run_folder(spec: Spec, name: str | None) -> RunFolder:
+    """Create a new run's folder and write its spec. Raises RunExists or RunStored."""
+    files = RunFolder(Path(spec.state).resolve() / (name or f"r-{secrets.token_hex(3)}"))
+    if spec.storage and any(Storage(join_uri(spec.storage, files.run, part)).names() for part in ("journal", "values")):
+        raise RunStored(files.run, redact_credentials(spec.storage))
+    files.state.mkdir(parents=True, exist_ok=True)
+    if has_started(files):
+        raise RunExists(files.run, str(files.path))
+    try:
+        files.path.mkdir()
+    except FileExistsError:  # created concurrently
+        raise RunExists(files.run, str(files.path)) from None
+    with clean_up_failed_start(files):
+        write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
+    return files
+
+
+def build_start_record(spec: Spec, run: str, parent: str = "", gpu: str = "") -> Started:
+    """Build the first record of a new run's journal. `gpu` is the name of the workers' GPU, if it is known."""
+    return Started(
+        run,
+        spec.model_dump(mode="json"),
+        spec.sha256,
+        get_code_commit(),
+        describe_this_machine(name_device(spec, gpu)),
+        spec.seed,
+        format_now(),
+        list_user_folders(),
+        parent,
+        get_code_version(),
+        str(Path.cwd()),
+        get_hash_seed(),
+        hash_sources(spec.task),
+    )
+
+
+def get_done_outcome(last: Record, files: RunFolder) -> Outcome | None:
+    """Return the stored outcome if both it and the journal's last record say that the run is done, else None.
+
+    Also return None if a model file has changed since, so that the resume writes it again.
+
+    Raises:
+        JournalDamaged: The run had ended, but the journal lost its end record.
+    """
+    outcome = load_outcome(files.path)
+    if outcome is None or not isinstance(last, Ended) or (outcome.outcome, last.outcome) != ("done", "done"):
+        return None
+    return outcome if are_models_unchanged(files, last) else None
+
+
+def end_journal(journal: FileJournal, ended: Ended) -> None:
+    """Append the end record, unless an earlier engine wrote an identical one."""
+    (last,) = journal.records(since=journal.position - 1)
+    if last != ended:
+        journal.append(ended)
+        journal.sync()
+
+
+def get_model_files(spec: Spec, files: RunFolder) -> ModelFiles | None:
+    """Return the files from which the tracker logs the model, or None if the run has no task or only predicts."""
+    if not spec.task or spec.predict is not None:
+        return None
+    return ModelFiles(files.model, spec.task, read_model_arguments(files.model), files.example)
+
+
+def name_device(spec: Spec, gpu: str) -> str:
+    """Return the device of the run's launched workers, given the name of their GPU or ""."""
+    return (gpu or GPU) if spec.resources.per_worker.gpu and not spec.served else "cpu"
+
+
+def describe_this_machine(device: str = "cpu") -> Json:
+    """Describe the hardware and libraries that bit-exact results depend on. `device` is that of the workers."""
+    description: Json = msgspec.to_builtins({**machine(torch.device("cpu")), "device": device})
+    return description
+
+
+def format_now() -> str:
+    return datetime.now(UTC).isoformat(timespec="milliseconds")

@@ -1,0 +1,23 @@
+"""The `compression` option: one of the registered codecs."""
+
+from __future__ import annotations
+
+from ripieno.orchestrator.core.records import Json
+from ripieno.orchestrator.spec.sections_from_registries import add_choices
+from ripieno.orchestrator.spec.shared_sections import OneOf
+from ripieno.trainers.compression import CODECS
+
+
+@add_choices(CODECS)
+class Compression(OneOf):
+    """Codec for the workers' results. The compression error is added to the next result (error feedback)."""
+
+    @property
+    def delays(self) -> bool:
+        """See `trainers.compression.codec.Codec`."""
+        return CODECS[self.name].delays
+
+    @property
+    def settings(self) -> dict[str, Json]:
+        """Name and options, as `trainers.compression.make_codec` takes them."""
+        return {"name": self.name, **self.options.model_dump()}

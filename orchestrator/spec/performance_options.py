@@ -1,0 +1,51 @@
+"""Spec sections for data loading, compilation, profiling and the built-in hooks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from pydantic import Field
+
+from ripieno.orchestrator.spec.sections_from_registries import build_options_section
+from ripieno.orchestrator.spec.shared_sections import Section
+from ripieno.trainers.compute_options import (
+    CompileOptions,
+    LoaderOptions,
+    Precision,
+    ProfileOptions,
+    SparseOptions,
+    WatchOptions,
+)
+
+PRECISION: Precision = Field(
+    default="float32",
+    description="data type for mixed-precision training with torch.autocast. With float16, loss scaling is applied "
+    "automatically",
+)
+
+
+def read_switch(value: object) -> object:
+    """Read `true` as a section with its defaults, and `false` as no section."""
+    return {} if value is True else None if value is False else value
+
+
+if TYPE_CHECKING:  # mypy cannot see generated fields
+
+    class Loader(Section, LoaderOptions):  # type: ignore[misc, metaclass]
+        """A section with the keys of `LoaderOptions`."""
+
+    class Compile(Section):
+        """A section with the keys of `CompileOptions`."""
+
+    class Profile(Section):
+        """A section with the keys of `ProfileOptions`."""
+
+    class Sparse(Section, SparseOptions):  # type: ignore[misc, metaclass]
+        """A section with the keys of `SparseOptions`."""
+
+    class Watch(Section):
+        """A section with the keys of `WatchOptions`."""
+
+else:
+    Sparse, Watch = map(build_options_section, (SparseOptions, WatchOptions))
+    Loader, Compile, Profile = map(build_options_section, (LoaderOptions, CompileOptions, ProfileOptions))

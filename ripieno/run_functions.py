@@ -1,0 +1,222 @@
+"""The Python equivalents of the commands. Each imports its dependencies when it is called."""
+
+from __future__ import annotations
+
+import json
+import random
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from ripieno.orchestrator.replay.run_status import Run
+    from ripieno.orchestrator.simulation import Simulated
+    from ripieno.orchestrator.spec import Spec
+    from ripieno.orchestrator.summary.outcome import Outcome, Replayed
+    from ripieno.orchestrator.user_callback_api import Callback
+
+STATE = "runs"
+"""The default state folder."""
+
+
+@contextmanager
+def _preserve_process_state() -> Iterator[None]:
+    """Restore the process's environment, RNG state, thread count and determinism settings after a call.
+
+    Raises:
+        NotGuarded: The call was made while a worker imported the task or the main module.
+    """
+    import multiprocessing
+
+    from ripieno.orchestrator.environment.activation import deactivate_afterwards
+    from ripieno.orchestrator.errors import NotGuarded
+    from ripieno.trainers import being_imported
+
+    spawned = getattr(multiprocessing.current_process(), "_inheriting", False)
+    objective = sys.modules.get("ripieno.orchestrator.objectives.function_server")
+    if (
+        module := (objective and "".join(objective.loading))
+        or being_imported()
+        or ("the main module" if spawned else "")
+    ):
+        raise NotGuarded(module)
+    rng_state = random.getstate()  # Ray consumes the global RNG
+    if determinism := sys.modules.get("ripieno.trainers.determinism"):
+        determinism.forget_saved_determinism()
+    try:
+        with deactivate_afterwards():
+            yield
+    finally:
+        random.setstate(rng_state)
+        if determinism := sys.modules.get("ripieno.trainers.determinism"):
+            determinism.restore_determinism()
+
+
+@_preserve_process_state()
+def run(
+    spec: Spec | Mapping[str, Any] | Path | str,
+    *,
+    ray_address: str | None = None,
+    debug: bool = False,
+    callbacks: Sequence[Callback] = (),
+) -> Outcome:
+    """Run a spec to completion.
+
+    Args:
+        spec: A `Spec`, a mapping, or the path of a YAML or JSON file.
+        ray_address: host:port of a Ray cluster. By default, Ray is started on this machine.
+        debug: Run in this process without Ray. `breakpoint()` stops in your code, and its first exception is raised.
+        callbacks: Called after those that the spec names. A resumed run has only the spec's.
+
+    Returns:
+        The run's outcome, with its final metrics.
+
+    Raises:
+        SpecInvalid: The spec is invalid; lists every problem. Nothing was started.
+        NotGuarded: The call is at module level, outside `if __name__ == "__main__":`.
+    """
+    from ripieno.orchestrator.preflight import check
+    from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.workers.ray_prestart import Prestart
+
+    for callback in callbacks:
+        from ripieno.orchestrator.workers.callback_loading import require_callback
+
+        require_callback(callback)
+    if debug:
+        return _debug(spec, callbacks)
+    with Prestart(ray_address) as ahead:
+        wanted = check(spec, (), make_capacity_check(ahead), ahead.begin, ahead)
+        from ripieno.orchestrator.running.launch import launch_run
+
+        return launch_run(wanted, ahead, callbacks=callbacks)
+
+
+def _debug(spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Callback]) -> Outcome:
+    from ripieno.orchestrator.running.debug_run import UserCodeRaised, check_for_debugging, debug_run
+
+    try:
+        return debug_run(check_for_debugging(spec), callbacks=callbacks)
+    except UserCodeRaised as raised:
+        error = raised.__cause__ or raised
+    raise error
+
+
+@_preserve_process_state()
+def resume(
+    run: str, *, resources: Mapping[str, Any] | None = None, state: Path | str = STATE, ray_address: str | None = None
+) -> Outcome:
+    """Resume an interrupted, crashed or failed run. A finished run just returns its outcome.
+
+    Args:
+        run: The run's ID, a unique prefix of it, or "last".
+        resources: A new `resources` section. By default, the run keeps its own.
+        state: The state folder. By default, folders in which you started runs from the command line are searched too.
+        ray_address: As for `run`.
+
+    Returns:
+        The run's outcome.
+
+    Raises:
+        SpecInvalid: `resources` is invalid.
+        NoSuchRun: No run matches.
+        JournalHeld: The run is still running.
+        JournalDamaged: The run's journal is corrupt.
+        NoPlace: The cluster cannot fit the run.
+        NotGuarded: As for `run`.
+    """
+    from ripieno.orchestrator.preflight.resume_overrides import override_resources
+    from ripieno.orchestrator.replay.recorded_run import read_run
+    from ripieno.orchestrator.running.launch import resume_run
+    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+    from ripieno.orchestrator.workers.ray_prestart import Prestart
+
+    before = read_run(find_run_anywhere(run, Path(state)))
+    here = override_resources(before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"])
+    with Prestart(ray_address) as ahead:
+        return resume_run(before._replace(spec=here), ahead)
+
+
+@_preserve_process_state()
+def replay(run: str, *, state: Path | str = STATE) -> Replayed:
+    """Recompute a run, or all stages of a chain, from its journal in this process.
+
+    Args:
+        run: The run's ID, a unique prefix of it, or "last".
+        state: As for `resume`.
+
+    Returns:
+        A report. `same` is true if every decision and the final weights were reproduced; `weights_sha256` identifies
+        those weights.
+
+    Raises:
+        NoSuchRun: No run matches.
+        JournalDamaged: The journal's start was deleted (`keep_journal: since_snapshot`), or its end is lost.
+        NotGuarded: As for `run`.
+    """
+    from ripieno.orchestrator.replay.weight_verification import replay_all
+    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+
+    return replay_all(find_run_anywhere(run, Path(state)))
+
+
+@_preserve_process_state()
+def load(run: str, *, state: Path | str = STATE) -> nn.Module:
+    """Load a run's trained model.
+
+    Args:
+        run: The run's ID, a unique prefix of it, or "last".
+        state: As for `resume`.
+
+    Returns:
+        The module that the task builds, with the trained weights, on the CPU and in evaluation mode.
+
+    Raises:
+        NoSuchRun: No run matches.
+        SourceMissing: The run has no model.
+    """
+    from ripieno.orchestrator.replay.model_export import load as built
+
+    return built(run, Path(state))
+
+
+def runs(*, state: Path | str = STATE) -> list[Run]:
+    """List the runs of a state folder. Takes milliseconds per run, and imports neither torch nor Ray.
+
+    Args:
+        state: The state folder.
+
+    Returns:
+        The runs, newest first, each with its name, verb, status, metrics, folder and outcome.
+    """
+    from ripieno.orchestrator.replay.run_listing import list_all_runs
+
+    return list_all_runs(Path(state))
+
+
+@_preserve_process_state()
+def simulate(spec: Spec | Mapping[str, Any] | Path | str, *, workers: int | None = None, **assumed: Any) -> Simulated:
+    """Simulate a `train` spec on virtual workers, once for each quorum.
+
+    Args:
+        spec: As for `run`.
+        workers: Number of workers. By default, the spec's.
+        **assumed: Fields of `orchestrator.simulation.Assumptions`. Either `latency`, such as "pareto:1.5", or `trace`,
+            the folder of a run, is required.
+
+    Returns:
+        The rows that `ripieno simulate` prints.
+
+    Raises:
+        SpecInvalid: The spec is invalid.
+        CannotSimulate: The spec or the assumptions cannot be simulated.
+        RunFailed: The task raised an exception.
+    """
+    from ripieno.orchestrator.preflight import check
+    from ripieno.orchestrator.simulation import Assumptions, simulate_quorums
+
+    return simulate_quorums(check(spec), Assumptions(**assumed), workers=workers)
