@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
 MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-LABELS = {
+DELAYS = {
     "const": "equal",
     "α=0.2": "20% random",
     "α=0.7": "70% random",
@@ -26,6 +26,10 @@ LABELS = {
     "slow4": "4 slow",
     "half": "8 slow down",
     "tide": "4, 10, 4 slow",
+}
+"""Column headings for the delay models of the quorum benchmark."""
+
+LABELS = {
     "ways of 10 steps": "10 local steps",
     "scaffold": "scaffold, no momentum",
     "scaffold, momentum": "scaffold",
@@ -203,7 +207,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "quorum_synthetic": Table(
         "backup_workers --part SETTING", "backup_workers_[A-F] backup_workers_CNN backup_workers_noise",
-        {"Setting": "setting"}, "ratio", pivot=("round trips", lambda row: f"{row['ratio']:.2f}"),
+        {"Setting": "setting"}, "ratio",
+        pivot=(lambda row: DELAYS[row["round trips"]], lambda row: f"{row['ratio']:.2f}"),
     ),
     "quorum_traces": Table(
         "backup_workers --traces FOLDER", "backup_workers_traces",

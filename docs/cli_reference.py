@@ -46,15 +46,20 @@ def format_item(parameter: Any) -> str:
     return f"- `{format_name(parameter)}`: {parameter.help}{default}{required}"
 
 
+def list_parameters(command: Any) -> list[Any]:
+    return [parameter for parameter in command.params if not parameter.hidden]
+
+
 def format_page() -> str:
     root = get_command(app)
     commands = dict(walk_commands(root, "ripieno"))
-    items = [format_item(parameter) for command in commands.values() for parameter in command.params]
+    items = [format_item(parameter) for command in commands.values() for parameter in list_parameters(command)]
     shared = [item for item in dict.fromkeys(items) if items.count(item) >= SHARED_FROM]
     parts = [HEAD.rstrip(), "## Common arguments", "\n".join(shared)]
     for name, command in commands.items():
-        own = [item for item in map(format_item, command.params) if item not in shared]
-        common = [f"`{format_name(parameter)}`" for parameter in command.params if format_item(parameter) in shared]
+        names = {format_item(parameter): f"`{format_name(parameter)}`" for parameter in list_parameters(command)}
+        own = [item for item in names if item not in shared]
+        common = [names[item] for item in names if item in shared]
         if common:
             own.append(f"- [Common](#common-arguments): {', '.join(common)}")
         example = (command.epilog or "").removeprefix("Example: ").strip()

@@ -10,6 +10,7 @@ from typing import Any
 
 from ripieno.orchestrator.spec import json_schema
 from ripieno.orchestrator.spec.json_schema_lookup import LARGE_BOUND
+from ripieno.orchestrator.spec.top_level import VERBS
 
 PAGE = Path(__file__).parent / "pages" / "spec.md"
 HEAD = """---
@@ -28,10 +29,9 @@ values.
 - `--set train.workers=8` overrides a key on the command line.
 - `ripieno explain train.quorum` describes one key.
 - `ripieno schema` prints the JSON Schema for editor completion.
-
-| Key | Values | Default | Meaning |
-|---|---|---|---|
 """
+TABLE_HEAD = "| Key | Values | Default | Meaning |\n|---|---|---|---|\n"
+OTHER_KEYS = "Keys for all verbs"
 SIGNS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
 TYPES = {
     "integer": "integer",
@@ -44,29 +44,39 @@ TYPES = {
 
 
 def format_page(schema: Mapping[str, Any]) -> str:
-    """Format the whole page."""
-    return HEAD + "".join(f"| {' | '.join(row)} |\n" for row in _list_rows(schema, schema, ""))
+    """Format the whole page: a table for each verb, then one for all other keys."""
+    tables: dict[str, list[str]] = {title: [] for title in (*VERBS, OTHER_KEYS)}
+    for key, *cells in _list_rows(schema, schema, "", {}):
+        section = key.partition(".")[0]
+        tables[section if section in VERBS else OTHER_KEYS].append(f"| `{key}` | {' | '.join(cells)} |\n")
+    return HEAD + "".join(f"\n## {title}\n\n{TABLE_HEAD}{''.join(rows)}" for title, rows in tables.items())
 
 
-def _list_rows(schema: Mapping[str, Any], given: Mapping[str, Any], path: str) -> Iterator[tuple[str, ...]]:
-    """Yield a row for each key of the mapping `given`, followed by the rows of its subkeys."""
+def _list_rows(
+    schema: Mapping[str, Any], given: Mapping[str, Any], path: str, listed: dict[str, str]
+) -> Iterator[tuple[str, ...]]:
+    """Yield a row for each key of the mapping `given`, followed by the rows of its subkeys.
+
+    `listed` maps each set of subkeys to the first key that had it. Later keys refer to that one.
+    """
     for name, value in given.get("properties", {}).items():
+        key, meaning = path + name, value.get("description", "")
         branches = list(_list_branches(schema, value))
-        default = "required" if name in given.get("required", ()) else f"`{json.dumps(value.get('default'))}`"
         inner = [branch for branch in branches if "properties" in branch]
+        subkeys = inner[0]["properties"] if len(inner) == 1 else {}
+        first = listed.setdefault(json.dumps(subkeys), key) if subkeys and meaning else key
+        if first != key:
+            meaning += f". Subkeys as for `{first}`"
         non_null = [branch for branch in branches if branch.get("type") != "null"]
         if len(inner) == len(non_null) == 1 and not inner[0].get("additionalProperties"):
-            if inner[0]["properties"]:
-                yield f"`{path}{name}`", "mapping", "", value.get("description", "")
+            if subkeys and meaning:
+                yield key, "mapping", "", meaning
         else:
-            yield (
-                f"`{path}{name}`",
-                _format_choices(schema, branches) or " or ".join(_format_type(schema, branch) for branch in branches),
-                default,
-                value.get("description", ""),
-            )
-        if len(inner) == 1:
-            yield from _list_rows(schema, inner[0], f"{path}{name}.")
+            values = _format_choices(schema, branches) or " or ".join(_format_type(schema, one) for one in branches)
+            default = "required" if name in given.get("required", ()) else f"`{json.dumps(value.get('default'))}`"
+            yield key, values, default, meaning
+        if subkeys and first == key:
+            yield from _list_rows(schema, inner[0], f"{key}.", listed)
 
 
 def _format_choices(schema: Mapping[str, Any], branches: Sequence[Mapping[str, Any]]) -> str:
