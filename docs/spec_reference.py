@@ -31,7 +31,7 @@ values.
 - `ripieno schema` prints the JSON Schema for editor completion.
 """
 TABLE_HEAD = "| Key | Values | Default | Meaning |\n|---|---|---|---|\n"
-OTHER_KEYS = "Keys for all verbs"
+OTHER_KEYS = "Other keys"
 SIGNS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
 TYPES = {
     "integer": "integer",
