@@ -7,7 +7,7 @@ from math import ceil
 
 from ripieno.orchestrator.formatting import format_count, format_seconds
 from ripieno.orchestrator.simulation.assumptions import Assumptions, CannotSimulate
-from ripieno.orchestrator.spec import Spec, Train
+from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.gradient_exchange import choose_exchange
 from ripieno.trainers.exchange.gradient_buckets import BUCKETS, LARGEST, SMALLEST
 
@@ -54,8 +54,7 @@ def estimate_exchange(spec: Spec, given: Assumptions, parameters: float, gradien
                 f"{key}."
             )
     if choose_exchange(spec).path == "central":
-        size_bytes = parameters * FLOAT_BYTES
-        exchange_s = network.estimate_central_s(size_bytes, size_bytes * _count_state_copies(train))
+        exchange_s = network.estimate_central_s(parameters * FLOAT_BYTES)
         method = "central, over the engine's link"
     else:
         buckets = ceil(parameters / min(max(parameters / BUCKETS, SMALLEST), LARGEST))
@@ -70,12 +69,6 @@ def estimate_exchange(spec: Spec, given: Assumptions, parameters: float, gradien
         exchange_s,
         f"simulated: adds {format_seconds(exchange_s)} per round; {method}; {parameters:,.0f} parameters, {links}",
     )
-
-
-def _count_state_copies(train: Train) -> int:
-    """Return the size of the aggregator's optimizer state, in model sizes: SGD's, or else Adam's."""
-    optimizer = train.outer if train.steps_itself else train.optimizer
-    return int(bool(optimizer.options.get("momentum"))) if optimizer.name.lower() == "sgd" else 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,18 +105,17 @@ class Network:
         backlog_s = (buckets - 1) * max(bucket_s - backward_s / buckets, 0.0)
         return backlog_s + bucket_s + CONTROL_HOPS * self.latency_s
 
-    def estimate_central_s(self, size_bytes: float, state_bytes: float) -> float:
+    def estimate_central_s(self, size_bytes: float) -> float:
         """Estimate a round's transfers over the engine's link, with the aggregator on a worker's host.
 
         The transfers are sequential: all gradients to the engine, and those from other hosts on to the aggregator; new
-        weights and optimizer state back to the engine; the weights to every other host.
+        weights back to the engine, and on to every other host. The optimizer state stays on the aggregator.
 
         Args:
             size_bytes: Size of a gradient, and of the weights.
-            state_bytes: Size of the optimizer state.
         """
         copies = self.workers + self.workers * (1 - 1 / self.hosts) + 1 + (self.hosts - 1)
-        return self._estimate_transfer_s(copies * size_bytes + state_bytes) + CONTROL_HOPS * self.latency_s
+        return self._estimate_transfer_s(copies * size_bytes) + CONTROL_HOPS * self.latency_s
 
     def _estimate_transfer_s(self, size_bytes: float) -> float:
         return 8 * size_bytes / (self.bits_per_s * PAYLOAD_SHARE)

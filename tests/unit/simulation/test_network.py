@@ -26,6 +26,11 @@ def test_backward_hides_a_ring_but_for_its_last_bucket(backward_s: float, expose
     assert FOUR_HOSTS.estimate_collective_s(1e9, 10, backward_s) == pytest.approx(exposed_s)
 
 
+def test_central_sends_the_bytes_that_the_testbed_counts() -> None:
+    counted_bytes = 442e6  # on the engine's link in `benchmarks multi_node`, with 10M parameters and AdamW
+    assert FOUR_HOSTS.estimate_central_s(40e6) * 1e9 == pytest.approx(counted_bytes, rel=0.01)
+
+
 def test_central_grows_with_the_workers_and_collective_is_bounded() -> None:
     assert estimate_s(workers=512, exchange="central") > 40 * estimate_s(exchange="central")
     assert estimate_s() < estimate_s(workers=512) < 1.5 * estimate_s()
