@@ -25,7 +25,8 @@ settings.load_profile("ripieno")
 os.environ["XDG_STATE_HOME"] = str(Path(gettempdir()) / "ripieno-tests")  # keep out of the user's home
 os.environ["HF_HUB_OFFLINE"] = "1"  # read at import; the `hub` fixture lifts it
 
-SLOW_FOLDERS = tuple(f"tests/{name}/" for name in ("chaos", "contract", "e2e", "integration", "simulation", "zoo"))
+SLOW_FOLDERS = ("chaos/", "contract/", "e2e/", "integration/", "simulation/", "zoo/")
+SLOW_PREFIXES = tuple(f"tests/{prefix}" for prefix in (*SLOW_FOLDERS, "compat/test_runs_"))
 EVERY_VERB_ON_RAY = "tests/e2e/test_controller.py"
 RESULT_PACKAGES = ("ripieno.orchestrator.result_files.", "ripieno.orchestrator.verbs.")
 _drawn: dict[str, bytes] = {}
@@ -37,11 +38,22 @@ def _disable_prestart(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ripieno.orchestrator.workers.ray_prestart.Prestart.begin", lambda ahead, spec: None)
 
 
+def _is_slow(test: str) -> bool:
+    return test.startswith(SLOW_PREFIXES) and not test.startswith(EVERY_VERB_ON_RAY)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the slow files for `make test`, which would deselect all of their tests."""
+    is_quick = config.option.markexpr == "not slow and not soak"
+    return (
+        is_quick and collection_path.is_file() and _is_slow(os.path.relpath(collection_path, config.rootpath))
+    ) or None
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the slow folders, and put the many short files last so that all processes finish together."""
     for item in items:
-        in_slow_folder = item.nodeid.startswith(SLOW_FOLDERS) and not item.nodeid.startswith(EVERY_VERB_ON_RAY)
-        if in_slow_folder or item.get_closest_marker("standin"):  # its fork server takes seconds to start
+        if _is_slow(item.nodeid) or item.get_closest_marker("standin"):  # its fork server takes seconds to start
             item.add_marker(pytest.mark.slow)
     items.sort(key=lambda item: item.nodeid.startswith("tests/unit/"))
 

@@ -121,6 +121,7 @@ def test_a_program_of_the_first_release_runs(project: Path) -> None:
     assert file["sha256"] == sha256(outcome.model_file.read_bytes()).hexdigest()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_writers")
 def test_json_keys_and_metric_names_are_kept(project: Path) -> None:
     shutil.copy(RELEASES.parent / "compat_task.py", project)
