@@ -33,26 +33,26 @@ def get_peer_hosts() -> Sequence[str]:
 def connect_to_peer(address: str, secret: str) -> Connection:
     """Connect and authenticate. Raises OSError or AuthenticationError."""
     host, _, port = address.rpartition(":")
-    with socket.create_connection((host, int(port)), timeout=AUTH_TIMEOUT_S) as line:
-        line.settimeout(None)
-        return _authenticate(line, secret, dials=True)
+    with socket.create_connection((host, int(port)), timeout=AUTH_TIMEOUT_S) as sock:
+        sock.settimeout(None)
+        return _authenticate(sock, secret, is_client=True)
 
 
 def accept_peers(listener: socket.socket, secret: str) -> Iterator[Connection]:
     """Yield authenticated incoming connections, forever."""
     while True:
-        line, _ = listener.accept()
+        sock, _ = listener.accept()
         connection = None
-        with line, suppress(OSError, EOFError, AuthenticationError, AssertionError):
-            connection = _authenticate(line, secret, dials=False)
+        with sock, suppress(OSError, EOFError, AuthenticationError, AssertionError):
+            connection = _authenticate(sock, secret, is_client=False)
         if connection is not None:
             yield connection
 
 
 def get_local_address(connection: Connection) -> str:
     """Return this host's address on the connection."""
-    with socket.socket(fileno=os.dup(connection.fileno())) as line:
-        address: str = line.getsockname()[0]
+    with socket.socket(fileno=os.dup(connection.fileno())) as sock:
+        address: str = sock.getsockname()[0]
     return address
 
 
@@ -65,15 +65,15 @@ def find_interface(address: str) -> str:
     )
 
 
-def _authenticate(line: socket.socket, secret: str, *, dials: bool) -> Connection:
-    line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    line.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENCE_TIMEOUT_S // 3)
-    line.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENCE_TIMEOUT_S // 3)
-    line.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_TIMEOUT_S * 1000)
-    line.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", AUTH_TIMEOUT_S, 0))
-    connection = Connection(os.dup(line.fileno()))
+def _authenticate(sock: socket.socket, secret: str, *, is_client: bool) -> Connection:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENCE_TIMEOUT_S // 3)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENCE_TIMEOUT_S // 3)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_TIMEOUT_S * 1000)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", AUTH_TIMEOUT_S, 0))
+    connection = Connection(os.dup(sock.fileno()))
     close_on_fork(connection.fileno())  # a process forked by user code would keep it open
-    for challenge in (answer_challenge, deliver_challenge) if dials else (deliver_challenge, answer_challenge):
+    for challenge in (answer_challenge, deliver_challenge) if is_client else (deliver_challenge, answer_challenge):
         challenge(connection, secret.encode())
-    line.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, 0))
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, 0))
     return connection

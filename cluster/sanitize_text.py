@@ -13,8 +13,8 @@ MAX_REASON_CHARS = 1 << 10
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
-def sanitize_text(text: str, most: int = MAX_MESSAGE_CHARS) -> str:
-    """Hide secrets, truncate to `most` characters, and escape surrogates, terminal controls and bidi overrides."""
+def sanitize_text(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:
+    """Hide secrets, truncate to `max_chars` characters, and escape surrogates, terminal controls and bidi overrides."""
     text = hide_secrets(text)
-    cut = text if len(text) <= most else f"{text[:most]}… ({len(text):,} characters)"
+    cut = text if len(text) <= max_chars else f"{text[:max_chars]}… ({len(text):,} characters)"
     return _UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), cut)

@@ -415,7 +415,7 @@ def _create(path: Path, inherit: bool) -> int:
         return _create(path, inherit)
     try:
         if inherit:
-            reap_folder(path, heir=building)
+            reap_folder(path, move_to=building)
         building.rename(path)
     except FileNotFoundError:  # `reap` had the lock first
         os.close(owner)

@@ -19,13 +19,13 @@ PROCESS = secrets.token_hex(4)  # pids may collide between containers
 _numbers = count()
 
 
-def reap(parent: Path, prefix: str, but: Path | None = None) -> list[Path]:
-    """Remove the folders in `parent` that start with `prefix` and whose owner is dead, except `but`; return them.
+def reap(parent: Path, prefix: str, keep: Path | None = None) -> list[Path]:
+    """Remove the folders in `parent` that start with `prefix` and whose owner is dead, except `keep`; return them.
 
     Safe at any time and from any process, because a live owner holds a lock that is visible across containers.
     """
     found = (path for path in sorted(parent.iterdir()) if path.name.startswith((prefix, f".{prefix}")))
-    return [path for path in found if path != but and reap_folder(path)]
+    return [path for path in found if path != keep and reap_folder(path)]
 
 
 def make_unique_name() -> str:
@@ -41,8 +41,8 @@ def reap_scratch(parent: Path) -> None:
                 reap_folder(Path(entry.path))
 
 
-def reap_folder(path: Path, heir: Path | None = None) -> bool:
-    """Remove a folder if its owner is dead, and return whether it was removed. Its values move to `heir`."""
+def reap_folder(path: Path, move_to: Path | None = None) -> bool:
+    """Remove a folder if its owner is dead, and return whether it was removed. Its values move to `move_to`."""
     try:
         owner = os.open(path / OWNER, os.O_RDWR)
     except OSError:  # not a shared folder, still being created, or another user's
@@ -52,9 +52,9 @@ def reap_folder(path: Path, heir: Path | None = None) -> bool:
         # another process removed it first, and may have recreated it
         if os.fstat(owner).st_ino != (path / OWNER).stat().st_ino:
             return False
-        if heir is not None and path.stat().st_uid == os.geteuid():  # do not trust another user's values
+        if move_to is not None and path.stat().st_uid == os.geteuid():  # do not trust another user's values
             for value in [entry for entry in list_entries(path) if not entry.name.startswith(".")]:
-                Path(value.path).rename(heir / value.name)
+                Path(value.path).rename(move_to / value.name)
         remove_folder(path)
         return True
     except (BlockingIOError, FileNotFoundError):

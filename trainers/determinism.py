@@ -27,7 +27,7 @@ class Machine(TypedDict):
 
 class _Settings(NamedTuple):
     threads: int
-    how: Determinism
+    determinism: Determinism
     fills_memory: bool
     benchmark: bool
 
@@ -68,7 +68,7 @@ def restore_determinism() -> None:
 
 def _apply_settings(settings: _Settings) -> None:
     torch.set_num_threads(settings.threads)
-    set_determinism(settings.how)
+    set_determinism(settings.determinism)
     deterministic.fill_uninitialized_memory = settings.fills_memory  # type: ignore[attr-defined]
     torch.backends.cudnn.benchmark = settings.benchmark
 

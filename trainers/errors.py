@@ -75,7 +75,7 @@ class LabelsMissing(TrainersError):
         )
 
 
-class OwnersMissing(TrainersError):
+class ClientIdsMissing(TrainersError):
     """A natural partition requires an owner for each sample, but the dataset provides none."""
 
     def __init__(self, problem: str) -> None:
@@ -135,7 +135,7 @@ class BlockMissing(TrainersError):
         )
 
 
-class FrozenUnknown(TrainersError):
+class FreezePatternUnmatched(TrainersError):
     """A freeze pattern matches none of the model's parameter `names`."""
 
     def __init__(self, pattern: str, names: tuple[str, ...]) -> None:
@@ -174,18 +174,18 @@ class ModelChanged(TrainersError):
     Attributes:
         name: The tensor's key in the state dict.
         problem: The modification, as a clause.
-        remedy: The fix, as a sentence.
+        advice: The fix, as a sentence.
     """
 
-    def __init__(self, name: str, problem: str, remedy: str) -> None:
-        super().__init__(name, problem, remedy)
-        self.name, self.problem, self.remedy = name, problem, remedy
+    def __init__(self, name: str, problem: str, advice: str) -> None:
+        super().__init__(name, problem, advice)
+        self.name, self.problem, self.advice = name, problem, advice
 
     def __str__(self) -> str:
-        return f"{self.name} {self.problem}. {self.remedy}."
+        return f"{self.name} {self.problem}. {self.advice}."
 
 
-class NotTogether(TrainersError):
+class NotVectorizable(TrainersError):
     """The model, loss or batches do not support training several clients in one vectorized pass."""
 
     def __init__(self, problem: str) -> None:
@@ -213,7 +213,7 @@ class WeightsMismatch(TrainersError):
         )
 
 
-class FiguresInvalid(TrainersError):
+class MetricsInvalid(TrainersError):
     """`Task.loss`, `Task.metrics` or `Task.summary` (named by `where`) returned an invalid value."""
 
     def __init__(self, where: str, problem: str) -> None:
@@ -253,7 +253,7 @@ class AccountantMissing(TrainersError):
         return "computing epsilon requires dp-accounting, which is not installed: pip install dp-accounting"
 
 
-class SumRefused(TrainersError):
+class SecureSumRefused(TrainersError):
     """A site cannot take part in secure aggregation, or refuses a request that would reveal its update."""
 
     def __init__(self, client: str, problem: str) -> None:
@@ -343,14 +343,14 @@ class OverlapUnsafe(TrainersError):
 
 
 class Interrupted(TrainersError):
-    """A work item was canceled after `done` of `of` micro-batches. This is not a failure."""
+    """A work item was canceled after `done` of `total` micro-batches. This is not a failure."""
 
-    def __init__(self, done: int, of: int) -> None:
-        super().__init__(done, of)
-        self.done, self.of = done, of
+    def __init__(self, done: int, total: int) -> None:
+        super().__init__(done, total)
+        self.done, self.total = done, total
 
     def __str__(self) -> str:
-        return f"stopped after {self.done} of {self.of} micro-batches"
+        return f"stopped after {self.done} of {self.total} micro-batches"
 
 
 class NonFinite(TrainersError):
@@ -423,5 +423,5 @@ def suggest_name(given: str, allowed: Iterable[str]) -> str:
 
 def describe_unmatched_pattern(pattern: str, names: Sequence[str]) -> str:
     """Return the message for a pattern that matches no parameter, listing the first few `names`."""
-    some = ", ".join(names[:MAX_LISTED_NAMES]) + (", …" if len(names) > MAX_LISTED_NAMES else "")
-    return f"no parameter matches {pattern!r}. The model's parameters are {some}"
+    listed = ", ".join(names[:MAX_LISTED_NAMES]) + (", …" if len(names) > MAX_LISTED_NAMES else "")
+    return f"no parameter matches {pattern!r}. The model's parameters are {listed}"

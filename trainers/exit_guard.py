@@ -34,12 +34,12 @@ def intercept_exits() -> Iterator[None]:
     """
     end, own = os._exit, os.getpid()
 
-    def told(status: int) -> NoReturn:
+    def raise_exit(status: int) -> NoReturn:
         if os.getpid() != own or current_thread() is not main_thread() or _is_handler(sys._getframe().f_back):
             end(status)
         raise ProcessExit(status)
 
-    os._exit = told
+    os._exit = raise_exit
     try:
         yield
     except BaseException as error:

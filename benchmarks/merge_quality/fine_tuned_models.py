@@ -65,7 +65,7 @@ class World:
     def merged(self, tasks: Sequence[int], recipe: str, options: Mapping[str, Any]) -> Weights:
         """Merge these tasks' models with the worker operation that a run would use."""
         context = Context(task_of(self.network, [self.training[number] for number in tasks]), self.seed)
-        layout = Layout.of(self.network(0))
+        layout = Layout.from_module(self.network(0))
         models = {"base": self.base, **{f"source.{place}": self.tuned[task] for place, task in enumerate(tasks)}}
         inputs = {name: layout.flatten_state(weights) for name, weights in models.items()}
         params: dict[str, Any] = {"method": recipe, "options": dict(options), "sources": len(tasks), "model": {}}

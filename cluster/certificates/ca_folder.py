@@ -74,12 +74,12 @@ def init_certificates(folder: Path, hosts: Sequence[str], sites: Sequence[str], 
             "--host",
         )
     authority = _load_or_create_authority(folder)
-    wanted: dict[Path, Callable[[], KeyPair]] = {server: partial(issue_server, authority, hosts, days)}
-    wanted |= {folder / f"{SITE_PREFIX}{site}": partial(issue_site, authority, site, days) for site in sites}
-    new = [path for path in wanted if not path.exists()]
+    issuers: dict[Path, Callable[[], KeyPair]] = {server: partial(issue_server, authority, hosts, days)}
+    issuers |= {folder / f"{SITE_PREFIX}{site}": partial(issue_site, authority, site, days) for site in sites}
+    new = [path for path in issuers if not path.exists()]
     for path in new:
-        _write_folder(path, wanted[path](), authority)
-    return InitResult(tuple(new), tuple(path for path in wanted if path not in new))
+        _write_folder(path, issuers[path](), authority)
+    return InitResult(tuple(new), tuple(path for path in issuers if path not in new))
 
 
 def _load_or_create_authority(folder: Path) -> KeyPair:

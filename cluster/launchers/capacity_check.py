@@ -42,12 +42,12 @@ def check_fits(address: str | None, needs: Sequence[ResourceRequest]) -> Mapping
 
 def require_capacity(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceRequest], where: str) -> None:
     """Place the members on nodes by first-fit decreasing. Raises CannotFit."""
-    wanted = sorted(needs, key=lambda need: _to_units(need)[::-1], reverse=True)
+    largest_first = sorted(needs, key=lambda need: _to_units(need)[::-1], reverse=True)
     free = [_FreeResources(node) for node in nodes]
     total, capacity = _sum([*map(_to_units, needs)]), _sum([*map(_to_units, nodes)])
     if total.cpu > capacity.cpu or total.gpu > capacity.gpu:
         raise CannotFit(str(total), f"{where} has {capacity}")
-    for need in wanted:
+    for need in largest_first:
         suitable = [left for node, left in zip(nodes, free, strict=True) if matches_labels(node.labels, need.labels)]
         if not suitable:
             known = {f"{name}={node.labels[name]}" for node in nodes for name in need.labels if name in node.labels}

@@ -20,7 +20,7 @@ from ripieno.cluster.zip_archives import extract_files
 PREFIX = "ripieno-code-"
 
 
-class NoCode(Exception):
+class CodeUnavailable(Exception):
     """A code folder is missing on this node and could not be shipped."""
 
     def __init__(self, folder: str, problem: str) -> None:
@@ -42,7 +42,7 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
         code: By folder, an object reference to its ZIP file, or to the reason why it was not packed.
 
     Raises:
-        NoCode: A missing folder was not packed.
+        CodeUnavailable: A missing folder was not packed.
     """
     missing = [folder for folder in code if not Path(folder).is_dir()]
     if not missing:
@@ -56,7 +56,7 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
         for folder, copy in copies.items():
             files = ray.get(code[folder])
             if isinstance(files, str):
-                raise NoCode(folder, files)
+                raise CodeUnavailable(folder, files)
             with zipfile.ZipFile(io.BytesIO(files)) as package:
                 extract_files(package, Path(copy))
         with chdir(copies[missing[0]]):

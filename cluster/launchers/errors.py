@@ -69,14 +69,15 @@ class ImageUnusable(ClusterError):
 class CannotFit(ClusterError):
     """A run needs more resources at once than the cluster has."""
 
-    def __init__(self, needed: str, remote: str) -> None:
-        super().__init__(needed, remote)
-        self.needed, self.there = needed, remote
+    def __init__(self, needed: str, available: str) -> None:
+        super().__init__(needed, available)
+        self.needed, self.available = needed, available
 
     def __str__(self) -> str:
         return (
-            f"this run needs {self.needed} at once, but {self.there}. Use fewer workers, lower resources.per_worker, "
-            "or write workers: {min: N, max: M} to start with only N workers. `ripieno doctor` lists the nodes."
+            f"this run needs {self.needed} at once, but {self.available}. Use fewer workers, lower "
+            "resources.per_worker, or write workers: {min: N, max: M} to start with only N workers. "
+            "`ripieno doctor` lists the nodes."
         )
 
 

@@ -61,7 +61,7 @@ class Member:
         environment: Variables set before any import.
         needed: Required from the start. Otherwise the member starts when resources become free.
         hosts: Number of hosts that the member spans.
-        further: Entry point on all hosts but the first, with the same argument; see `cluster.host_connections`. These
+        peer_entry: Entry point on every further host, with the same argument; see `cluster.host_connections`. These
             processes start before the main one and exit with it.
         restarts: Limit on consecutive restarts. Use inf if its work items may be what kills it.
     """
@@ -73,7 +73,7 @@ class Member:
     environment: Mapping[str, str] = field(default_factory=dict)
     needed: bool = True
     hosts: int = 1
-    further: str = ""
+    peer_entry: str = ""
     restarts: float = RESTARTS
 
 
@@ -140,10 +140,10 @@ def is_self_inflicted(reason: str) -> bool:
 
 
 class RestartPolicy:
-    """Restart policy with exponential backoff, for at most `most` consecutive restarts."""
+    """Restart policy with exponential backoff, for at most `limit` consecutive restarts."""
 
-    def __init__(self, most: float = RESTARTS) -> None:
-        self._most, self._used = most, 0
+    def __init__(self, limit: float = RESTARTS) -> None:
+        self._limit, self._used = limit, 0
 
     @property
     def repeated(self) -> bool:
@@ -155,4 +155,4 @@ class RestartPolicy:
         if lived_s >= HEALTHY_S:
             self._used = 0
         self._used += 1
-        return BACKOFF_S * 2 ** (min(self._used, RESTARTS) - 1) if self._used <= self._most else None
+        return BACKOFF_S * 2 ** (min(self._used, RESTARTS) - 1) if self._used <= self._limit else None

@@ -33,23 +33,23 @@ class LocalProcesses:
     def __init__(self, fork_server: ForkServer | None = None) -> None:
         self._fork_server = fork_server
         self._lock = Lock()
-        self._over: dict[str, Event] = {}  # by member; set when it is no longer wanted
+        self._stop_events: dict[str, Event] = {}  # by member; set when it is no longer wanted
         self._children: dict[str, tuple[int, Child]] = {}  # with their process ids
         self._threads: list[Thread] = []
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
         with self._lock:
-            for name in self._over.keys() - {member.name for member in members}:
-                self._over.pop(name).set()
+            for name in self._stop_events.keys() - {member.name for member in members}:
+                self._stop_events.pop(name).set()
                 if name in self._children:
                     _, child = self._children.pop(name)
                     child.kill()
-            new = {member.name: (member, Event()) for member in members if member.name not in self._over}
-            self._over.update((name, over) for name, (_, over) in new.items())
-        for member, over in new.values():
+            new = {member.name: (member, Event()) for member in members if member.name not in self._stop_events}
+            self._stop_events.update((name, stop) for name, (_, stop) in new.items())
+        for member, stop in new.values():
             self._fork_server = self._fork_server or ForkServer.new(environment=member.environment)
             self._threads.append(
-                Thread(target=self._supervise, args=(member, self._fork_server, over, watcher), daemon=True)
+                Thread(target=self._supervise, args=(member, self._fork_server, stop, watcher), daemon=True)
             )
             self._threads[-1].start()
 
@@ -69,8 +69,8 @@ class LocalProcesses:
 
     def retire(self, member: str) -> None:
         with self._lock:
-            if member in self._over:
-                self._over[member].set()
+            if member in self._stop_events:
+                self._stop_events[member].set()
         self.end(member)
 
     def is_node_lost(self, member: str) -> bool:
@@ -79,8 +79,8 @@ class LocalProcesses:
     def close(self) -> None:
         last_s = time.monotonic() + CLOSE_S
         with self._lock:
-            for over in self._over.values():
-                over.set()
+            for stop in self._stop_events.values():
+                stop.set()
         for thread in self._threads:
             thread.join(max(0.0, last_s - time.monotonic()))
         with self._lock:
@@ -89,10 +89,10 @@ class LocalProcesses:
         for thread in self._threads:
             thread.join(CLOSE_S)
 
-    def _supervise(self, member: Member, fork_server: ForkServer, over: Event, watcher: Watcher) -> None:
+    def _supervise(self, member: Member, fork_server: ForkServer, stop: Event, watcher: Watcher) -> None:
         """Run one member and restart it when it dies."""
         restarts = RestartPolicy(member.restarts)
-        while not over.is_set():
+        while not stop.is_set():
             started_s = time.monotonic()
             try:
                 with ExitStack() as stack:
@@ -102,12 +102,12 @@ class LocalProcesses:
                         stack.enter_context(child)
                         peer_addresses.append(address)
                     child = stack.enter_context(fork_member(fork_server, member, peer_addresses))
-                    self._register_child(member.name, over, child.pid, child)
+                    self._register_child(member.name, stop, child.pid, child)
                     child.wait()
                 return
             except (ChildEnded, ForkServerUnavailable) as end:
                 reason = describe_exit(end)
-            if over.is_set():
+            if stop.is_set():
                 return
             watcher.died(member.name, reason)
             pause_s = restarts.pause_s(time.monotonic() - started_s)
@@ -115,12 +115,12 @@ class LocalProcesses:
                 log.error("member_given_up", member=member.name, reason=reason)
                 return
             log.warning("member_restarted", member=member.name, reason=reason)
-            over.wait(pause_s)
+            stop.wait(pause_s)
 
-    def _register_child(self, name: str, over: Event, pid: int, child: Child) -> None:
+    def _register_child(self, name: str, stop: Event, pid: int, child: Child) -> None:
         """Register a new child, or kill it if the member was removed while it started."""
         with self._lock:
-            if over.is_set():
+            if stop.is_set():
                 child.kill()
             else:
                 self._children[name] = pid, child

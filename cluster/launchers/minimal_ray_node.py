@@ -78,12 +78,12 @@ def prestart_actors(count: int) -> None:
     Cost: 0.1 to 0.4 s.
     """
     node, driver = ray._private.worker._global_node, ray.get_runtime_context()
-    wanted = node_manager_pb2.PrestartWorkersRequest(
+    request = node_manager_pb2.PrestartWorkersRequest(
         language=common_pb2.PYTHON,
         num_workers=count,
         job_id=bytes.fromhex(driver.get_job_id()),
         keep_alive_duration_secs=KEPT_S,
     )
     with init_grpc_channel(f"{node.node_ip_address}:{node.node_manager_port}") as channel:
-        node_manager_pb2_grpc.NodeManagerServiceStub(channel).PrestartWorkers(wanted, timeout=REQUEST_TIMEOUT_S)
+        node_manager_pb2_grpc.NodeManagerServiceStub(channel).PrestartWorkers(request, timeout=REQUEST_TIMEOUT_S)
     ray.put(None)  # the first put imports the serializers

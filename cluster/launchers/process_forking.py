@@ -14,9 +14,9 @@ from ripieno.cluster.output import OUTPUT_ENV, SOURCE_ENV, OutputConnection, Out
 from ripieno.cluster.output.connection import TEXT
 
 
-def fork_member(fork_server: ForkServer, member: Member, further: Sequence[str] = ()) -> Child:
+def fork_member(fork_server: ForkServer, member: Member, peer_addresses: Sequence[str] = ()) -> Child:
     """Fork the member's main process, given the addresses from `fork_peer_host`. Raises ForkServerUnavailable."""
-    environment = {**member.environment, PEER_HOSTS_ENV: " ".join(further)}
+    environment = {**member.environment, PEER_HOSTS_ENV: " ".join(peer_addresses)}
     return _fork(fork_server, member, member.entry, environment, member.name)
 
 
@@ -27,7 +27,7 @@ def fork_peer_host(fork_server: ForkServer, member: Member, host: str) -> tuple[
     """
     with socket.create_server((host, 0)) as listener:
         source = f"{member.name}@{host}"
-        child = _fork(fork_server, member, member.further, member.environment, source, listener.fileno())
+        child = _fork(fork_server, member, member.peer_entry, member.environment, source, listener.fileno())
         assert child.pid  # waits for the process, because the first host connects with a timeout
         return child, f"{host}:{listener.getsockname()[1]}"
 

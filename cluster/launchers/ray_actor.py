@@ -52,7 +52,7 @@ class Host:
             peer_addresses: Addresses returned by `start_peer_host` on the member's other hosts.
 
         Raises:
-            NoCode, ForkServerUnavailable: The process could not start.
+            CodeUnavailable, ForkServerUnavailable: The process could not start.
             ChildEnded: The process died.
         """
         with unpack_code(self._environment.relocate(path), code) as local_path:
@@ -78,7 +78,7 @@ class Host:
     def start_peer_host(
         self, fork_server: ForkServer, member: Member, path: Sequence[str], code: Mapping[str, Any]
     ) -> str:
-        """Start a member's helper process here and return its address. Raises NoCode or ForkServerUnavailable."""
+        """Start a member's helper process here and return its address. Raises like `run`."""
         prepend_sys_path(self._stack.enter_context(unpack_code(self._environment.relocate(path), code)))
         child, address = fork_peer_host(fork_server, member, get_current_node().host)
         self._stack.enter_context(child)

@@ -139,9 +139,9 @@ def _make_private_folder() -> Iterator[str]:
             folder.close()
 
 
-def _filter_sigterm_warning(said: logging.LogRecord) -> bool:
+def _filter_sigterm_warning(record: logging.LogRecord) -> bool:
     """Filter out Ray's warning that it cannot install its SIGTERM handler."""
-    return "SIGTERM handler" not in str(said.msg)
+    return "SIGTERM handler" not in str(record.msg)
 
 
 def _init(address: str, **options: Any) -> None:

@@ -25,13 +25,13 @@ class RayJobs:
     def submit(self, job: str, command: str, environment: Mapping[str, str], memory_bytes: int) -> None:
         """Run a shell command as a job, in a working directory chosen by Ray. Idempotent."""
         if self._send_request("GET", job) is None:
-            wanted = {
+            body = {
                 "submission_id": job,
                 "entrypoint": command,
                 "entrypoint_memory": memory_bytes,
                 "runtime_env": {"env_vars": {**environment, "RAY_JOB_STOP_WAIT_TIME_S": STOP_S}},
             }
-            self._send_request("POST", "", wanted)
+            self._send_request("POST", "", body)
 
     def is_job_active(self, job: str) -> bool:
         """Return whether the job is pending or running."""
@@ -42,11 +42,11 @@ class RayJobs:
         """Send SIGTERM to the job, and SIGKILL after STOP_S."""
         self._send_request("POST", f"{job}/stop")
 
-    def _send_request(self, method: str, what: str, given: object = None) -> Mapping[str, Any] | None:
+    def _send_request(self, method: str, path: str, body: object = None) -> Mapping[str, Any] | None:
         """Send a request and return the response, or None if the job does not exist."""
-        url = f"{self._get_dashboard_url()}/api/jobs/{what}"  # first, because this reloads Ray's token settings
+        url = f"{self._get_dashboard_url()}/api/jobs/{path}"  # first, because this reloads Ray's token settings
         headers = {"Content-Type": "application/json", **make_auth_headers()}
-        request = Request(url, None if given is None else json.dumps(given).encode(), headers, method=method)
+        request = Request(url, None if body is None else json.dumps(body).encode(), headers, method=method)
         try:
             with urlopen(request, timeout=REQUEST_TIMEOUT_S) as answer:
                 text: Mapping[str, Any] = json.load(answer)

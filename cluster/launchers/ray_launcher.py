@@ -8,11 +8,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from itertools import accumulate
 from secrets import token_hex
 from threading import Event, Lock, Thread
-from typing import Any, NamedTuple
+from typing import Any
 
 import ray
 import structlog
@@ -24,6 +24,7 @@ from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
 from ripieno.cluster.launchers.ray_actor import ACTOR
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
+from ripieno.cluster.launchers.ray_member_state import Allocation, Launch
 from ripieno.cluster.launchers.ray_private_api import list_draining_nodes
 from ripieno.cluster.launchers.resource_reservation import Placement, Reservation, Unreserved
 from ripieno.cluster.run_environment import RunEnvironment
@@ -50,54 +51,6 @@ MEMBERS_PER_ACTOR = 50
 """Members per shared actor. Each occupies one actor thread, and a second one while it is being killed."""
 
 log = structlog.get_logger(__name__)
-
-
-@dataclass(slots=True)
-class Allocation:
-    """A member and its reserved bundles, one per host.
-
-    Attributes:
-        bundle: Index of its first bundle in `reservation`.
-        elsewhere: A pending reservation to move to, for example while its node is draining.
-        was_slow: It has already moved away from a slow node.
-        stranded: Its node is gone and the placement group's lost bundles fit nowhere, so it waits for `elsewhere`.
-    """
-
-    member: Member
-    reservation: Reservation | Unreserved
-    bundle: int
-    elsewhere: Reservation | Unreserved | None = None
-    was_slow: bool = False
-    stranded: bool = False
-    restarts: RestartPolicy = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.restarts = RestartPolicy(self.member.restarts)
-
-
-class Launch(NamedTuple):
-    """A member that is running or starting.
-
-    Attributes:
-        actors: One per host.
-        nodes: Object references to each actor's `Node`, ready once the actor is up.
-        id: Launch id.
-        shares: Its actor also hosts other members.
-    """
-
-    place: Allocation
-    actors: Sequence[Any]
-    nodes: Sequence[Any]
-    started_s: float
-    id: str
-    shares: bool
-
-    def kill(self) -> None:
-        for actor in self.actors:
-            if self.shares:
-                actor.end.remote(self.id)
-            else:
-                ray.kill(actor)
 
 
 class RayLauncher:
@@ -131,25 +84,21 @@ class RayLauncher:
         waits: Callable[[float], bool] = lambda waited_s: waited_s < READY_S,
         placement: Placement = "pack",
     ) -> None:
-        self._address, self._fork_server, self._code, self._waits = (
-            address,
-            fork_server or ForkServer.new(),
-            code,
-            waits,
-        )
-        self._placement, self._moves = placement, address is not None and placement != "strict_pack"
-        self._sent: Mapping[str, Any] = {}  # object references to `code`
+        self._address, self._code, self._waits = address, code, waits
+        self._fork_server = fork_server or ForkServer.new()
+        self._placement, self._can_move = placement, address is not None and placement != "strict_pack"
+        self._code_refs: Mapping[str, Any] = {}  # object references to `code`
         self._shared: list[Any] = []  # shared actors
         self._closing = Event()
         self._stack = ExitStack()
         self._lock = Lock()  # guards the fields below, except for single reads
-        self._places: dict[str, Allocation] = {}  # all wanted members, by name
+        self._allocations: dict[str, Allocation] = {}  # all wanted members, by name
         self._running: dict[Any, Launch] = {}  # by the object reference of the `run` call
         self._nodes: dict[str, Sequence[Node]] = {}  # last nodes of members that have exited
-        self._due: list[tuple[float, Allocation]] = []  # scheduled restarts
+        self._restarts: list[tuple[float, Allocation]] = []  # scheduled restarts
         self._awaited: list[Launch] = []  # required members not yet known to be up
-        self._short_since: float | None = None  # since when required members have lacked a node
-        self._leaving: Set[str] = set()  # ids of draining nodes
+        self._starved_since_s: float | None = None  # since when required members have lacked a node
+        self._draining: Set[str] = set()  # ids of draining nodes
         self._slow = set[str]()  # members to move off their node
         self._killed = set[str]()  # ids of launches that `end` killed
         self._retiring = set[str]()  # members to move off their GPUs
@@ -160,25 +109,25 @@ class RayLauncher:
         if self._thread is None:
             cpus = sum(member.needs.cpu for member in members)
             self._stack.enter_context(connect_to_ray(self._address, cpus=math.ceil(cpus)))
-            self._sent = {folder: ray.put(files) for folder, files in self._code.items()}
-        self._remove_members(self._places.keys() - {member.name for member in members})
-        new = [member for member in members if member.name not in self._places]
-        places = self._reserve_gang([member for member in new if member.needed])
-        places += [
+            self._code_refs = {folder: ray.put(files) for folder, files in self._code.items()}
+        self._remove_members(self._allocations.keys() - {member.name for member in members})
+        new = [member for member in members if member.name not in self._allocations]
+        allocations = self._reserve_gang([member for member in new if member.needed])
+        allocations += [
             Allocation(member, self._reserve(_list_host_needs(member)), 0) for member in new if not member.needed
         ]
         with self._lock:
-            for place in places:
-                self._places[place.member.name] = place
-                self._run(place)
+            for allocation in allocations:
+                self._allocations[allocation.member.name] = allocation
+                self._run(allocation)
         if self._thread is None:
             self._thread = Thread(target=self._watch, args=(watcher,), name="launcher", daemon=True)
             self._thread.start()
 
     def end(self, member: str) -> None:
-        for running in self._find_launches(member):
-            self._killed.add(running.id)
-            running.kill()
+        for launch in self._find_launches(member):
+            self._killed.add(launch.id)
+            launch.kill()
 
     def avoid_node(self, member: str) -> None:
         self._slow.add(member)
@@ -188,18 +137,18 @@ class RayLauncher:
         self.end(member)
 
     def is_node_lost(self, member: str) -> bool:
-        present = [_get_nodes(running) for running in self._find_launches(member)]
+        present = [launch.get_nodes() for launch in self._find_launches(member)]
         nodes = next(filter(None, present), ()) or self._nodes.get(member, ())
-        return any(node.id in self._leaving or not is_node_reachable(node) for node in nodes)
+        return any(node.id in self._draining or not is_node_reachable(node) for node in nodes)
 
     def close(self) -> None:
         self._closing.set()
         if self._thread is not None:
             self._thread.join(10 * POLL_S)
-            if up := [call_ref for call_ref, running in self._running.items() if _get_nodes(running)]:
-                ray.wait(up, num_returns=len(up), timeout=CLOSE_S)
-            for running in self._running.values():
-                running.kill()
+            if started := [call_ref for call_ref, launch in self._running.items() if launch.get_nodes()]:
+                ray.wait(started, num_returns=len(started), timeout=CLOSE_S)
+            for launch in self._running.values():
+                launch.kill()
             for actor in self._shared:
                 ray.kill(actor)
             self._thread = None
@@ -208,33 +157,39 @@ class RayLauncher:
     def _remove_members(self, names: Set[str]) -> None:
         """Kill these members and release the resources reserved only for them."""
         with self._lock:
-            left = [self._places.pop(name) for name in names]
-            self._due = [(due_s, place) for due_s, place in self._due if place.member.name not in names]
-            self._awaited = [running for running in self._awaited if running.place.member.name not in names]
-            for call_ref, running in list(self._running.items()):
-                if running.place.member.name in names:
+            removed = [self._allocations.pop(name) for name in names]
+            self._restarts = [
+                (due_s, allocation) for due_s, allocation in self._restarts if allocation.member.name not in names
+            ]
+            self._awaited = [launch for launch in self._awaited if launch.allocation.member.name not in names]
+            for call_ref, launch in list(self._running.items()):
+                if launch.allocation.member.name in names:
                     del self._running[call_ref]
-                    running.kill()
-            for place in left:
-                self._release_reservation(place)
+                    launch.kill()
+            for allocation in removed:
+                self._release_reservation(allocation)
 
-    def _release_reservation(self, place: Allocation) -> None:
+    def _release_reservation(self, allocation: Allocation) -> None:
         """Release the reservations that no other member uses."""
-        if place.elsewhere is not None:
-            place.elsewhere.close()
-        if place.reservation in self._quarantined:
+        if allocation.next_reservation is not None:
+            allocation.next_reservation.close()
+        if allocation.reservation in self._quarantined:
             return
-        if not any(other.reservation is place.reservation for other in self._places.values() if other is not place):
-            place.reservation.close()
+        if not any(
+            other.reservation is allocation.reservation
+            for other in self._allocations.values()
+            if other is not allocation
+        ):
+            allocation.reservation.close()
 
     def _reserve_gang(self, members: Sequence[Member]) -> list[Allocation]:
         """Reserve resources for all members together, waiting until they are free. Raises ClusterBusy."""
         if not members:
             return []
         needs = [need for member in members for need in _list_host_needs(member)]
-        reservation, began_s = self._reserve(needs, self._placement), time.monotonic()
+        reservation, started_s = self._reserve(needs, self._placement), time.monotonic()
         while not reservation.wait(PLACEMENT_WAIT_S):
-            if not self._waits(waited_s := time.monotonic() - began_s):
+            if not self._waits(waited_s := time.monotonic() - started_s):
                 reservation.close()
                 raise ClusterBusy(str(_sum_needs(needs)), waited_s)
         bundles = accumulate((member.hosts for member in members), initial=0)
@@ -245,29 +200,33 @@ class RayLauncher:
         self._stack.callback(reservation.close)
         return reservation
 
-    def _run(self, place: Allocation) -> None:
-        member, path, id_ = place.member, list(sys.path), token_hex(8)
+    def _run(self, allocation: Allocation) -> None:
+        member, path, id_ = allocation.member, list(sys.path), token_hex(8)
         shared = self._address is None and can_share_actor(member)
         actors = (
-            [self._get_shared_actor()] if shared else [self._start_actor(place, host) for host in range(member.hosts)]
+            [self._get_shared_actor()]
+            if shared
+            else [self._start_actor(allocation, host) for host in range(member.hosts)]
         )
         first, *others = actors
         nodes = [actor.node.remote() for actor in actors]
-        peer_addresses = [actor.start_peer_host.remote(self._fork_server, member, path, self._sent) for actor in others]
-        call_ref = first.run.remote(id_, self._fork_server, member, path, self._sent, *peer_addresses)
-        self._running[call_ref] = running = Launch(place, actors, nodes, time.monotonic(), id_, shared)
+        peer_addresses = [
+            actor.start_peer_host.remote(self._fork_server, member, path, self._code_refs) for actor in others
+        ]
+        call_ref = first.run.remote(id_, self._fork_server, member, path, self._code_refs, *peer_addresses)
+        self._running[call_ref] = launch = Launch(allocation, actors, nodes, time.monotonic(), id_, shared)
         if member.needed:
-            self._awaited.append(running)
+            self._awaited.append(launch)
 
-    def _start_actor(self, place: Allocation, host: int) -> Any:
-        actor = place.reservation.start(ACTOR, place.member.needs, place.bundle + host)
+    def _start_actor(self, allocation: Allocation, host: int) -> Any:
+        actor = allocation.reservation.start(ACTOR, allocation.member.needs, allocation.bundle + host)
         if self._address is not None and (environment := RunEnvironment.get_active()).key:  # else it is inherited
             actor.activate.remote(environment)
         return actor
 
     def _get_shared_actor(self) -> Any:
         """Return a shared actor with a free thread, creating one if necessary."""
-        used = Counter(id(running.actors[0]) for running in self._running.values())
+        used = Counter(id(launch.actors[0]) for launch in self._running.values())
         free = next((actor for actor in self._shared if used[id(actor)] < MEMBERS_PER_ACTOR), None)
         if free is None:
             free = ACTOR.options(num_cpus=0, max_concurrency=2 * MEMBERS_PER_ACTOR).remote()
@@ -276,13 +235,13 @@ class RayLauncher:
 
     def _find_launches(self, member: str) -> list[Launch]:
         """Return the member's current launch, as a list of at most one."""
-        return [running for running in list(self._running.values()) if running.place.member.name == member]
+        return [launch for launch in list(self._running.values()) if launch.allocation.member.name == member]
 
     def _watch(self, watcher: Watcher) -> None:
-        asked_s = -math.inf
+        polled_s = -math.inf
         while not self._closing.is_set():
-            if self._moves and time.monotonic() >= asked_s + DRAIN_POLL_S:
-                self._leaving, asked_s = list_draining_nodes(ray.get_runtime_context().gcs_address), time.monotonic()
+            if self._can_move and time.monotonic() >= polled_s + DRAIN_POLL_S:
+                self._draining, polled_s = list_draining_nodes(ray.get_runtime_context().gcs_address), time.monotonic()
             if self._running:
                 ended, _ = ray.wait(list(self._running), num_returns=1, timeout=POLL_S)
             else:
@@ -300,161 +259,173 @@ class RayLauncher:
 
     def _run_due(self) -> None:
         now_s = time.monotonic()
-        for due_s, place in list(self._due):
-            if due_s <= now_s and (place.member.needed or self._short_since is None):
-                self._due.remove((due_s, place))
-                name = place.member.name
-                if place.reservation.closed:
-                    place.reservation, place.bundle = self._reserve(_list_host_needs(place.member)), 0
-                elif place.restarts.repeated and self._try_reserve_elsewhere(
-                    place, self._nodes.get(name, ()), "died repeatedly"
+        for due_s, allocation in list(self._restarts):
+            if due_s <= now_s and (allocation.member.needed or self._starved_since_s is None):
+                self._restarts.remove((due_s, allocation))
+                name = allocation.member.name
+                if allocation.reservation.closed:
+                    allocation.reservation, allocation.bundle = self._reserve(_list_host_needs(allocation.member)), 0
+                elif allocation.restarts.repeated and self._try_reserve_elsewhere(
+                    allocation, self._nodes.get(name, ()), "died repeatedly"
                 ):
-                    self._switch_reservation(place)
-                self._run(place)
+                    self._switch_reservation(allocation)
+                self._run(allocation)
 
     def _move_slow_members(self, watcher: Watcher) -> None:
         """Move slow members to another node that has capacity now, each at most once."""
         slow, self._slow = self._slow, set()
-        for call_ref, running in list(self._running.items()):
-            place, nodes = running.place, _get_nodes(running)
-            if place.member.name not in slow or place.was_slow or place.elsewhere is not None:
+        for call_ref, launch in list(self._running.items()):
+            allocation, nodes = launch.allocation, launch.get_nodes()
+            if allocation.member.name not in slow or allocation.was_slow or allocation.next_reservation is not None:
                 continue
-            if self._try_reserve_elsewhere(place, nodes, "is slow"):
-                place.was_slow = True
-                self._end(call_ref, "moved off a slow node", watcher)
+            if self._try_reserve_elsewhere(allocation, nodes, "is slow"):
+                allocation.was_slow = True
+                self._relocate(call_ref, "moved off a slow node", watcher)
 
-    def _try_reserve_elsewhere(self, place: Allocation, nodes: Sequence[Node], why: str) -> bool:
+    def _try_reserve_elsewhere(self, allocation: Allocation, nodes: Sequence[Node], reason: str) -> bool:
         """Try to reserve resources for a member outside `nodes`, and return whether that succeeded."""
-        if not self._moves or not nodes:
+        if not self._can_move or not nodes:
             return False
         other_nodes = {NODE_ID: exclude_values(node.id for node in nodes)}
         reservation = self._reserve(
-            [need._replace(labels={**need.labels, **other_nodes}) for need in _list_host_needs(place.member)]
+            [need._replace(labels={**need.labels, **other_nodes}) for need in _list_host_needs(allocation.member)]
         )
         if not reservation.wait(PLACEMENT_WAIT_S):
             reservation.close()
             return False
         log.warning(
-            "member_moved", member=place.member.name, because=f"the member {why} on node {_format_nodes(nodes)}"
+            "member_moved", member=allocation.member.name, because=f"the member {reason} on node {_format_nodes(nodes)}"
         )
-        place.elsewhere = reservation
+        allocation.next_reservation = reservation
         return True
 
     def _handle_exit(self, call_ref: Any, watcher: Watcher) -> None:
-        running = self._running[call_ref]
-        place, name, nodes = running.place, running.place.member.name, _get_nodes(running)
+        launch = self._running[call_ref]
+        allocation, name, nodes = launch.allocation, launch.allocation.member.name, launch.get_nodes()
         if nodes:
             self._nodes[name] = nodes  # first, because another thread may be calling `is_node_lost`
         del self._running[call_ref]
-        running.kill()  # the call or one actor may have ended alone
-        end = _get_exception(call_ref)
-        if isinstance(end, ray.exceptions.RayActorError):
-            self._shared = [actor for actor in self._shared if actor is not running.actors[0]]
-        reason = "was killed by the engine" if end and running.id in self._killed else _describe_exception(end)
+        launch.kill()  # the call or one actor may have ended alone
+        error = _get_exception(call_ref)
+        if isinstance(error, ray.exceptions.RayActorError):
+            self._shared = [actor for actor in self._shared if actor is not launch.actors[0]]
+        reason = "was killed by the engine" if error and launch.id in self._killed else _describe_exception(error)
         if not reason:
             return
         if lost := [node for node in nodes if not is_node_reachable(node)]:
-            reason, place.restarts = f"lost its node {_format_nodes(lost)}", RestartPolicy(place.member.restarts)
+            reason, allocation.restarts = (
+                f"lost its node {_format_nodes(lost)}",
+                RestartPolicy(allocation.member.restarts),
+            )
         if name in self._retiring:
-            self._quarantine(place)
-        if place.elsewhere is not None:
-            self._switch_reservation(place)
+            self._quarantine(allocation)
+        if allocation.next_reservation is not None:
+            self._switch_reservation(allocation)
         watcher.died(name, reason)
-        pause_s = place.restarts.pause_s(time.monotonic() - running.started_s)
+        pause_s = allocation.restarts.pause_s(time.monotonic() - launch.started_s)
         if pause_s is None:
             log.error("member_given_up", member=name, reason=reason)
         else:
             log.warning("member_restarted", member=name, reason=reason)
-            self._due.append((time.monotonic() + pause_s, place))
+            self._restarts.append((time.monotonic() + pause_s, allocation))
 
-    def _quarantine(self, place: Allocation) -> None:
+    def _quarantine(self, allocation: Allocation) -> None:
         """Keep a member's resources reserved, and let it wait for others as an optional member."""
-        self._retiring.discard(place.member.name)
-        self._quarantined.append(place.reservation)
-        needs = place.member.needs
+        self._retiring.discard(allocation.member.name)
+        self._quarantined.append(allocation.reservation)
+        needs = allocation.member.needs
         if self._address is None and needs.gpu:  # a private instance has no spare logical CPUs
             needs = needs._replace(cpu=0)
-        place.member = replace(place.member, needed=False, needs=needs)
-        place.restarts = RestartPolicy(place.member.restarts)
-        place.elsewhere = place.elsewhere or self._reserve(_list_host_needs(place.member))
+        allocation.member = replace(allocation.member, needed=False, needs=needs)
+        allocation.restarts = RestartPolicy(allocation.member.restarts)
+        allocation.next_reservation = allocation.next_reservation or self._reserve(_list_host_needs(allocation.member))
 
     def _move_draining_members(self, watcher: Watcher) -> None:
         """Move members off draining nodes, each as soon as another node has capacity."""
-        for call_ref, running in list(self._running.items()):
-            place = running.place
-            if self._leaving.isdisjoint(node.id for node in _get_nodes(running)):
+        for call_ref, launch in list(self._running.items()):
+            allocation = launch.allocation
+            if self._draining.isdisjoint(node.id for node in launch.get_nodes()):
                 continue
-            if place.elsewhere is None:
-                place.elsewhere = self._reserve(_list_host_needs(place.member))
-            elif not place.elsewhere.is_pending():
-                self._end(call_ref, "moved off a draining node", watcher)
+            if allocation.next_reservation is None:
+                allocation.next_reservation = self._reserve(_list_host_needs(allocation.member))
+            elif not allocation.next_reservation.is_pending():
+                self._relocate(call_ref, "moved off a draining node", watcher)
 
     def _place_stranded_members(self) -> None:
         """Place required members one by one if they lost their node and do not fit elsewhere together."""
-        for call_ref, running in list(self._running.items()) if self._moves else ():
-            place = running.place
-            hosts = place.member.hosts
-            if place.reservation.bundles == hosts or time.monotonic() - running.started_s < PREEMPT_AFTER_S:
+        for call_ref, launch in list(self._running.items()) if self._can_move else ():
+            allocation = launch.allocation
+            hosts = allocation.member.hosts
+            if allocation.reservation.bundles == hosts or time.monotonic() - launch.started_s < PREEMPT_AFTER_S:
                 continue
-            if _get_nodes(running) or place.reservation.is_placed(range(place.bundle, place.bundle + hosts)):
-                if place.stranded and place.elsewhere is not None:
-                    place.elsewhere.close()
-                    place.elsewhere = None
-                place.stranded = False
-            elif place.elsewhere is None:
-                place.elsewhere, place.stranded = Unreserved(ACTOR, _list_host_needs(place.member)), True
-                self._stack.callback(place.elsewhere.close)
-            elif not place.elsewhere.is_pending():
-                log.warning("member_moved", member=place.member.name, because="its placement group does not fit")
+            if launch.get_nodes() or allocation.reservation.is_placed(
+                range(allocation.bundle, allocation.bundle + hosts)
+            ):
+                if allocation.stranded and allocation.next_reservation is not None:
+                    allocation.next_reservation.close()
+                    allocation.next_reservation = None
+                allocation.stranded = False
+            elif allocation.next_reservation is None:
+                allocation.next_reservation, allocation.stranded = (
+                    Unreserved(ACTOR, _list_host_needs(allocation.member)),
+                    True,
+                )
+                self._stack.callback(allocation.next_reservation.close)
+            elif not allocation.next_reservation.is_pending():
+                log.warning("member_moved", member=allocation.member.name, because="its placement group does not fit")
                 del self._running[call_ref]
-                self._awaited = [other for other in self._awaited if other is not running]
-                running.kill()
-                self._switch_reservation(place)
-                self._run(place)
+                self._awaited = [other for other in self._awaited if other is not launch]
+                launch.kill()
+                self._switch_reservation(allocation)
+                self._run(allocation)
 
     def _preempt_optional_member(self, watcher: Watcher) -> None:
         """Preempt one optional member every PREEMPT_AFTER_S while required members lack a node."""
-        self._awaited = [running for running in self._awaited if not _get_nodes(running)]
-        sought = {running.place.reservation for running in self._awaited}
-        sought |= {place.elsewhere for place in self._places.values() if place.elsewhere and place.member.needed}
-        if not any(reservation.is_pending() for reservation in sought):
-            self._short_since = None
+        self._awaited = [launch for launch in self._awaited if not launch.get_nodes()]
+        needed = {launch.allocation.reservation for launch in self._awaited}
+        needed |= {
+            allocation.next_reservation
+            for allocation in self._allocations.values()
+            if allocation.next_reservation and allocation.member.needed
+        }
+        if not any(reservation.is_pending() for reservation in needed):
+            self._starved_since_s = None
             return
         now_s = time.monotonic()
-        self._short_since = self._short_since or now_s
-        lost = [running.place.member.needs for running in self._awaited]
+        self._starved_since_s = self._starved_since_s or now_s
+        lost = [launch.allocation.member.needs for launch in self._awaited]
         others = [
             call_ref
-            for call_ref, running in self._running.items()
+            for call_ref, launch in self._running.items()
             # Ending a healthy member to start a lost one just like it would gain nothing.
-            if self._is_preemptible(running)
-            and (self._leaving or not lost or lost != [running.place.member.needs] * len(lost))
+            if self._is_preemptible(launch)
+            and (self._draining or not lost or lost != [launch.allocation.member.needs] * len(lost))
         ]
-        if others and now_s - self._short_since >= PREEMPT_AFTER_S:
-            self._short_since = now_s
-            self._end(others[-1], "was preempted for a required process", watcher)
+        if others and now_s - self._starved_since_s >= PREEMPT_AFTER_S:
+            self._starved_since_s = now_s
+            self._relocate(others[-1], "was preempted for a required process", watcher)
 
-    def _is_preemptible(self, running: Launch) -> bool:
-        nodes = _get_nodes(running)
-        leaves = not self._leaving.isdisjoint(node.id for node in nodes)
-        return not running.place.member.needed and bool(nodes) and not leaves
+    def _is_preemptible(self, launch: Launch) -> bool:
+        nodes = launch.get_nodes()
+        is_draining = not self._draining.isdisjoint(node.id for node in nodes)
+        return not launch.allocation.member.needed and bool(nodes) and not is_draining
 
-    def _end(self, call_ref: Any, reason: str, watcher: Watcher) -> None:
+    def _relocate(self, call_ref: Any, reason: str, watcher: Watcher) -> None:
         """Kill a member and schedule its restart wherever there is capacity."""
-        running = self._running.pop(call_ref)
-        place, name = running.place, running.place.member.name
-        self._nodes[name] = _get_nodes(running)
-        running.kill()
-        self._switch_reservation(place)
+        launch = self._running.pop(call_ref)
+        allocation, name = launch.allocation, launch.allocation.member.name
+        self._nodes[name] = launch.get_nodes()
+        launch.kill()
+        self._switch_reservation(allocation)
         watcher.died(name, reason)
-        self._due.append((time.monotonic(), place))
+        self._restarts.append((time.monotonic(), allocation))
 
-    def _switch_reservation(self, place: Allocation) -> None:
-        """Release a member's reservation and switch to `place.elsewhere`."""
-        reservation, place.elsewhere, place.stranded = place.elsewhere, None, False
-        self._release_reservation(place)
+    def _switch_reservation(self, allocation: Allocation) -> None:
+        """Release a member's reservation and switch to `allocation.next_reservation`."""
+        reservation, allocation.next_reservation, allocation.stranded = allocation.next_reservation, None, False
+        self._release_reservation(allocation)
         if reservation is not None:
-            place.reservation, place.bundle = reservation, 0
+            allocation.reservation, allocation.bundle = reservation, 0
 
 
 def can_share_actor(member: Member) -> bool:
@@ -476,15 +447,6 @@ def _sum_needs(needs: Sequence[ResourceRequest]) -> ResourceRequest:
     )
 
 
-def _get_nodes(running: Launch) -> Sequence[Node]:
-    """Return the member's nodes, or () until all its actors are up."""
-    try:
-        nodes: Sequence[Node] = ray.get(running.nodes, timeout=0)
-    except ray.exceptions.RayError:
-        return ()
-    return nodes
-
-
 def _format_nodes(nodes: Sequence[Node]) -> str:
     return " and ".join(map(str, nodes))
 
@@ -494,13 +456,13 @@ def _get_exception(call_ref: Any) -> Exception | None:
     try:
         ray.get(call_ref)
     except ray.exceptions.RayError as error:
-        end: Exception = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
-        return end
+        cause: Exception = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+        return cause
     return None
 
 
-def _describe_exception(end: Exception | None) -> str:
+def _describe_exception(error: Exception | None) -> str:
     """Describe the exception in one line, or return "" if there is none."""
-    if isinstance(end, ray.exceptions.RayError):  # also from another host of the member
-        return f"ended: {' '.join(str(end).split())}"
-    return "" if end is None else describe_exit(end)
+    if isinstance(error, ray.exceptions.RayError):  # also from another host of the member
+        return f"ended: {' '.join(str(error).split())}"
+    return "" if error is None else describe_exit(error)

@@ -39,7 +39,7 @@ CONNECT_TIMEOUT_S = 3.0
 REQUEST_TIMEOUT_S = 20.0
 """Timeout of a request."""
 
-OF_TYPE, SOME = "accelerator_type:", 0.001
+ACCELERATOR_PREFIX, ACCELERATOR_AMOUNT = "accelerator_type:", 0.001
 """Prefix of Ray's accelerator type resource (1 per node), and the amount that Ray requests of it."""
 
 
@@ -135,7 +135,10 @@ def request_capacity(address: str, needs: Sequence[ResourceRequest]) -> None:
     """
     bundles = [need.bundle for need in needs]
     typed = [
-        {**bundle, **({f"{OF_TYPE}{need.labels[GPU_TYPE]}": SOME} if GPU_TYPE in need.labels else {})}
+        {
+            **bundle,
+            **({f"{ACCELERATOR_PREFIX}{need.labels[GPU_TYPE]}": ACCELERATOR_AMOUNT} if GPU_TYPE in need.labels else {}),
+        }
         for need, bundle in zip(needs, bundles, strict=True)
     ]
     older = gcs_service_pb2.InternalKVPutRequest(
@@ -143,10 +146,10 @@ def request_capacity(address: str, needs: Sequence[ResourceRequest]) -> None:
     )
     newer = autoscaler_pb2.RequestClusterResourceConstraintRequest()
     for need, bundle in zip(needs, bundles, strict=True):
-        wanted = newer.cluster_resource_constraint.resource_requests.add(count=1).request
-        wanted.resources_bundle.update(bundle)
+        request = newer.cluster_resource_constraint.resource_requests.add(count=1).request
+        request.resources_bundle.update(bundle)
         if need.labels:
-            wanted.label_selectors.add().label_constraints.extend(
+            request.label_selectors.add().label_constraints.extend(
                 common_pb2.LabelSelectorConstraint(
                     label_key=name, operator=common_pb2.LABEL_OPERATOR_IN, label_values=[value]
                 )
@@ -178,9 +181,9 @@ def get_jobs_api_address(address: str) -> str:
 
 
 def _read_dashboard_key(address: str, key: str) -> str:
-    wanted = gcs_service_pb2.InternalKVGetRequest(key=key.encode(), namespace=ray_constants.KV_NAMESPACE_DASHBOARD)
+    request = gcs_service_pb2.InternalKVGetRequest(key=key.encode(), namespace=ray_constants.KV_NAMESPACE_DASHBOARD)
     with open_head_channel(address) as channel:
-        found = gcs_service_pb2_grpc.InternalKVGcsServiceStub(channel).InternalKVGet(wanted, timeout=REQUEST_TIMEOUT_S)
+        found = gcs_service_pb2_grpc.InternalKVGcsServiceStub(channel).InternalKVGet(request, timeout=REQUEST_TIMEOUT_S)
     return str(found.value.decode())
 
 

@@ -69,7 +69,7 @@ class Unreserved:
         self.closed, self.bundles = False, len(needs)
         self._actors: dict[int, Any] = {}
         self._actors = {bundle: self.start(actor_class, need, bundle) for bundle, need in enumerate(needs)}
-        self._up = {bundle: actor.node.remote() for bundle, actor in self._actors.items()}
+        self._ready_refs = {bundle: actor.node.remote() for bundle, actor in self._actors.items()}
 
     def is_pending(self) -> bool:
         """Return whether an actor that has not been handed out is still pending."""
@@ -77,8 +77,8 @@ class Unreserved:
 
     def is_placed(self, bundles: Iterable[int]) -> bool:
         """Return whether the first actors of these bundles are up."""
-        up = [self._up[bundle] for bundle in bundles]
-        return not up or not ray.wait(up, num_returns=len(up), timeout=0)[1]
+        refs = [self._ready_refs[bundle] for bundle in bundles]
+        return not refs or not ray.wait(refs, num_returns=len(refs), timeout=0)[1]
 
     def start(self, actor_class: Any, needs: ResourceRequest, bundle: int) -> Any:
         """Return the bundle's pre-created actor, or on later calls a new actor on any node."""

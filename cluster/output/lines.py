@@ -27,7 +27,7 @@ class LineSplitter:
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
         self._unfinished = ""
-        self._redrawn_s = monotonic()
+        self._last_redraw_s = monotonic()
 
     def feed(self, chunk: bytes, *, final: bool = False) -> list[str]:
         """Return the lines that this chunk completes. If `final`, also return an unfinished last line."""
@@ -39,9 +39,9 @@ class LineSplitter:
         elif "\r" in rest[:-1]:
             drawn, _, current = rest[:-1].rpartition("\r")
             rest = current + rest[-1]
-            if monotonic() - self._redrawn_s >= PROGRESS_BAR_S and (state := _get_last_state(drawn)):
+            if monotonic() - self._last_redraw_s >= PROGRESS_BAR_S and (state := _get_last_state(drawn)):
                 lines.append(state)
-                self._redrawn_s = monotonic()
+                self._last_redraw_s = monotonic()
         if len(rest) > MAX_LINE_CHARS:
             rest = redact(rest)
             lines.append(rest[:-OVERLAP_CHARS])

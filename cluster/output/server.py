@@ -28,7 +28,7 @@ from ripieno.cluster.output.connection import (
 )
 from ripieno.cluster.output.lines import LineSplitter
 
-MAX_GREETING = 256
+MAX_UNAUTHENTICATED = 256
 """Maximum number of connections that have not authenticated yet. Further ones wait."""
 
 MAX_HELLO_BYTES = 1 << 10
@@ -69,7 +69,7 @@ class OutputServer:
             self._listener = socket.socket(socket.AF_UNIX)
             self._listener.bind(f"\0{self.address.host}")
             self._listener.listen(socket.SOMAXCONN)
-        self._greeting = BoundedSemaphore(MAX_GREETING)
+        self._handshake_slots = BoundedSemaphore(MAX_UNAUTHENTICATED)
         self._connections: dict[Thread, socket.socket] = {}
         self._closed = False
         self._acceptor = Thread(target=self._accept, name="output server", daemon=True)
@@ -98,13 +98,13 @@ class OutputServer:
                     return
                 time.sleep(0.1)  # out of file descriptors
                 continue
-            self._greeting.acquire()
+            self._handshake_slots.acquire()
             if self._tls is not None:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
                 try:
                     connection = self._tls.wrap_socket(connection, server_side=True, do_handshake_on_connect=False)
                 except OSError:
-                    self._greeting.release()
+                    self._handshake_slots.release()
                     continue
             self._connections = {thread: open_ for thread, open_ in self._connections.items() if thread.is_alive()}
             thread = Thread(target=self._serve, args=(connection,), name="output receiver", daemon=True)
@@ -117,7 +117,7 @@ class OutputServer:
                 connection.settimeout(TIMEOUT_S)
                 _, hello = next(_read_frames(stream, MAX_HELLO_BYTES), (b"", b""))
             finally:
-                self._greeting.release()
+                self._handshake_slots.release()
             secret, _, source = hello.partition(b" ")
             if hmac.compare_digest(secret, self.address.secret.encode()):
                 connection.settimeout(None)

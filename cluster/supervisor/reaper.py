@@ -110,11 +110,11 @@ def _kill_descendants() -> None:
 
 
 def _list_children() -> set[int]:
-    children, me = set(), os.getpid()
+    children, own_pid = set(), os.getpid()
     for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - importing pathlib is slow
         try:
             with open(f"/proc/{name}/stat", "rb") as stat:  # noqa: PTH123
-                if int(stat.read().rpartition(b")")[2].split()[1]) == me:
+                if int(stat.read().rpartition(b")")[2].split()[1]) == own_pid:
                     children.add(int(name))
         except (OSError, IndexError):
             continue  # the process has ended

@@ -140,7 +140,7 @@ class SupervisedCommand:
         self._outcome = CommandExit(code, bool(killed), tuple(sanitize_text(line, TAIL_LINE_CHARS) for line in tail))
 
     def _read_output(self) -> None:
-        pending, shown_s = {"stdout": b"", "stderr": b""}, time.monotonic()
+        pending, delivered_s = {"stdout": b"", "stderr": b""}, time.monotonic()
         with selectors.PollSelector() as selector:
             for stream in pending:
                 selector.register(getattr(self._reaper, stream), selectors.EVENT_READ, stream)
@@ -151,11 +151,11 @@ class SupervisedCommand:
                 for key, _ in ready:
                     stream, chunk = key.data, os.read(key.fd, 1 << 16)
                     *lines, rest = (pending[stream] + chunk).split(b"\n")
-                    if (redrawn := rest.rfind(b"\r", 0, -1)) >= 0:
-                        rest = rest[redrawn + 1 :]
-                        if time.monotonic() - shown_s >= REDRAW_S:
+                    if (last_return := rest.rfind(b"\r", 0, -1)) >= 0:
+                        rest = rest[last_return + 1 :]
+                        if time.monotonic() - delivered_s >= REDRAW_S:
                             lines.append(rest)
-                            shown_s = time.monotonic()
+                            delivered_s = time.monotonic()
                     if not chunk:
                         selector.unregister(key.fileobj)
                     if rest and (not chunk or len(rest) > MAX_LINE_BYTES):

@@ -104,7 +104,7 @@ def detach_outliers(model: CompressibleModel, *, fraction: Fraction = 0.005) -> 
     for name in model.matrices:
         weight = model.tensors[name].to_dense()
         outliers = weight.where(mark_largest(weight.abs(), fraction), 0)
-        model.tensors[name] = replace(FactoredTensor.of(weight - outliers), residual=outliers)
+        model.tensors[name] = replace(FactoredTensor.from_tensor(weight - outliers), residual=outliers)
 
 
 @compression_method("detach_significant", source="arXiv:2503.01901", phase="refine")
@@ -185,4 +185,4 @@ def align_weights(model: CompressibleModel, *, old_classes: Count = 1) -> None:
     head = model.tensors[model.matrices[-1]].to_dense()
     old, new = head[:old_classes], head[old_classes:]
     aligned = torch.cat([old, new * old.norm(dim=1).mean() / new.norm(dim=1).mean()])
-    model.tensors[model.matrices[-1]] = FactoredTensor.of(aligned)
+    model.tensors[model.matrices[-1]] = FactoredTensor.from_tensor(aligned)

@@ -417,7 +417,7 @@ def describe_model_mismatch(task: Task, arguments: Mapping[str, Any], source: So
     try:
         sharded = task._compute.shards_weights
         module = build_without_values(task, arguments, 0) if sharded else build_model(task, arguments)
-        layout = Layout.of(module, values=not sharded)
+        layout = Layout.from_module(module, values=not sharded)
     except Exception as error:  # the user's model() may raise anything
         description = f"{type(error).__name__}: {' '.join(str(error).split())}".rstrip(".")
         return f"cannot be loaded: {model} raised {description}"

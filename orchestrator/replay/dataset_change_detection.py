@@ -18,7 +18,7 @@ def find_changed_splits(core: Core, local: LocalTask) -> list[str]:
     changed = []
     for metric, by_worker in sorted(core.state.troubles.likenesses.items()):
         split = metric.removeprefix(FINGERPRINT)
-        now = local.likeness(Split(split)).get(metric) if by_worker else None
+        now = local.fingerprint_split(Split(split)).get(metric) if by_worker else None
         if now is not None and not any(
             isclose(now, then, rel_tol=FINGERPRINT_TOLERANCE) for then in by_worker.values()
         ):

@@ -84,7 +84,7 @@ def open_run(files: RunFolder, spec: Spec, started: Started, journal: FileJourna
     """Open a run with its own shared memory, which is freed on exit. Values left by a killed engine are reused."""
     memory = get_shared_memory_path(files.path)
     goes_on = journal.position > 0 and memory.parent == SHM_ROOT  # on a disk, a power loss may have corrupted them
-    reap(memory.parent, SHARED_PREFIX, but=memory if goes_on else None)
+    reap(memory.parent, SHARED_PREFIX, keep=memory if goes_on else None)
     files.snapshots.mkdir(exist_ok=True)
     try:
         with closing(SharedFolder(memory, create=True, inherit=goes_on)) as shared:

@@ -81,11 +81,11 @@ class LocalTask:
         return self._context.samples(split)
 
     @isolate_user_code()
-    def likeness(self, split: Split) -> Mapping[str, float]:
-        """See `Context.likeness`. Empty if the data may depend on a `Task.previous` that this task lacks."""
+    def fingerprint_split(self, split: Split) -> Mapping[str, float]:
+        """See `Context.fingerprint_split`. Empty if the data may depend on a `Task.previous` that this task lacks."""
         if self._spec.previous and self._context.task.previous is None:
             return {}
-        return self._context.likeness(split)
+        return self._context.fingerprint_split(split)
 
     @isolate_user_code()
     def parameters(self) -> int:

@@ -99,17 +99,19 @@ class GangValues(SharedValues):
 
     def get(self, ref: Ref) -> Tensors:
         """Return a value. All ranks must call this."""
-        return self._ranks.shown(super().get(ref) if self._ranks.is_near else {})
+        return self._ranks.broadcast_tensors(super().get(ref) if self._ranks.is_on_first_host else {})
 
     def room(self, like: Tensors) -> Tensors:
         """Allocate an output shaped like rank 0's `like`. All ranks must call this."""
         if self._ranks.rank:
-            temporary, forms = self._ranks.told(None)
-            return decode(self._folder.join(temporary)) if self._ranks.is_near else forms
+            temporary, forms = self._ranks.broadcast_object(None)
+            return decode(self._folder.join(temporary)) if self._ranks.is_on_first_host else forms
         start, _ = make_safetensors_header(like)
         draft = self._folder.draft(len(start) + sum(tensor.nbytes for tensor in like.values()), together=True)
         draft.buffer[: len(start)] = start
-        self._ranks.told((draft.aside, {name: tensor.to("meta") for name, tensor in like.items() if self._ranks.far}))
+        self._ranks.broadcast_object(
+            (draft.aside, {name: tensor.to("meta") for name, tensor in like.items() if self._ranks.remote_ranks})
+        )
         return PreallocatedTensors(decode(draft.buffer), draft)
 
 
@@ -134,4 +136,4 @@ def _init_process_group(settings: RankSettings) -> Ranks:
         device = torch.device(device.type, torch.accelerator.current_device_index())
         backend = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
     dist.init_process_group(backend, init_method=rendezvous.url, rank=rank, world_size=ranks)
-    return Ranks(rank, ranks, device, near=rendezvous.ranks[0])
+    return Ranks(rank, ranks, device, first_host_size=rendezvous.ranks[0])

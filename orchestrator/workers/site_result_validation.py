@@ -63,7 +63,9 @@ def _check_fields(work: Work, result: Result) -> str:
     missing = [*(expected.outputs.keys() - result.outputs.keys()), *(expected.metrics - result.metrics.keys())]
     if missing:
         return f"it is missing {', '.join(sorted(missing))}"
-    more = (result.outputs.keys() - expected.outputs) | (result.metrics.keys() - expected.metrics - expected.may)
+    more = (result.outputs.keys() - expected.outputs) | (
+        result.metrics.keys() - expected.metrics - expected.optional_metrics
+    )
     if more:
         return (
             f"the site's result has {len(more)} unexpected outputs or metrics, such as {min(more)[:SHOWN_CHARACTERS]!r}"

@@ -57,7 +57,7 @@ def test_a_process_on_its_second_node_is_killed_and_the_weights_are_those_of_one
 def test_a_member_begins_anew_on_another_node_when_one_of_its_two_is_gone(cluster: Cluster, tmp_path: Path) -> None:
     file, launcher, lost = tmp_path / "begun", RayLauncher(cluster.address), list[bool]()
     entry, further = (f"tests.support.forked_entry_points:{name}" for name in ("note_further", "answer"))
-    member = Member("both", entry, str(file), hosts=2, further=further)
+    member = Member("both", entry, str(file), hosts=2, peer_entry=further)
     try:
         launcher.set_members([member], Mock(died=lambda member, _: lost.append(launcher.is_node_lost(member))))
         until(lambda: file.exists() and file.read_text() == "begun with 1 ", within_s=120)

@@ -47,7 +47,7 @@ def compute_plain_gradient(quantization, seed):
 def test_gradients_are_the_plain_loops_also_when_the_weights_bring_another_base(quantization):
     context, model = Context(Quantized(), 0), {"quantization": quantization}
     for seed in (0, 1, 0):
-        inputs = {"weights": context.drawing(seed).new_model(model).weights()}
+        inputs = {"weights": context.with_seed(seed).new_model(model).weights()}
         gradient = run_kind("gradient", inputs, {"model": model, **BATCH}, context)[0]["gradient"]
         assert torch.equal(gradient[PARAMETERS], compute_plain_gradient(quantization, seed))
         run_kind("evaluate", inputs, {"model": model, "split": "test", "start": 0, "count": 8}, context)
@@ -85,7 +85,7 @@ def pair(tmp_path_factory):
 def test_gangs_train_adapters_on_a_replicated_base(pair, engine, quantization):
     model = {"quantization": quantization}
     for seed in (0, 1):
-        inputs = {"weights": Context(Quantized(), 0).drawing(seed).new_model(model).weights()}
+        inputs = {"weights": Context(Quantized(), 0).with_seed(seed).new_model(model).weights()}
         gradient = pair.do("gradient", inputs, model=model, trainer=ENGINES[engine], **BATCH)["gradient"]
         torch.testing.assert_close(gradient[PARAMETERS], compute_plain_gradient(quantization, seed))
 

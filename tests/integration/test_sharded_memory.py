@@ -39,7 +39,7 @@ def join_as_one_of_eight(device, rank=1):
     """Join torch's fake process group, whose collectives exchange nothing."""
     os.environ |= {"RANK": str(rank), "LOCAL_RANK": "0", "WORLD_SIZE": "8", "DS_ACCELERATOR": "cpu"}
     dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=8)
-    return Ranks(rank, 8, device, near=8)
+    return Ranks(rank, 8, device, first_host_size=8)
 
 
 def measure_host_peak(build):
@@ -58,7 +58,7 @@ def measure_host_peak(build):
 @pytest.mark.standin
 @pytest.mark.parametrize(("rank", "frozen_base"), [(0, False), (7, False), (1, True)])
 def test_one_fsdp_rank_of_eight_peaks_at_a_quarter_of_the_model(rank, frozen_base):
-    Ranks.told = lambda self, what: what  # the fake group broadcasts nothing
+    Ranks.broadcast_object = lambda self, value: value  # the fake group broadcasts nothing
     gang = Gang(join_as_one_of_eight(standin.get_device(), rank))
 
     def build(layers=LAYERS):

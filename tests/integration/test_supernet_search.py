@@ -200,7 +200,7 @@ def test_a_trials_schedule_equals_torchs_across_segments():
 
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.3, total_steps=10)
-    for indices in context.drawing(derive_seed(0, "trial", 0)).order(0).split(160):
+    for indices in context.with_seed(derive_seed(0, "trial", 0)).order(0).split(160):
         inputs, targets = context.dataset(Split.TRAIN)[indices]
         optimizer.zero_grad()
         cross_entropy(model(inputs), targets).backward()

@@ -14,7 +14,7 @@ from ray.autoscaler._private.fake_multi_node import node_provider as machines
 from ray.cluster_utils import Cluster
 
 from ripieno.cluster.launchers import GPU_TYPE
-from ripieno.cluster.launchers.ray_private_api import OF_TYPE
+from ripieno.cluster.launchers.ray_private_api import ACCELERATOR_PREFIX
 from tests.support.ports import free_port
 from tests.support.ray_cluster import HEAD, NODE
 
@@ -55,7 +55,7 @@ def _config(types: Sequence[str], address: str) -> object:
             "resources": {
                 "CPU": 1,
                 "GPU": 1,
-                f"{OF_TYPE}{type_}": 1,
+                f"{ACCELERATOR_PREFIX}{type_}": 1,
                 "object_store_memory": NODE["object_store_memory"],
             },
             "labels": {GPU_TYPE: type_, "zone": "a"},

@@ -45,7 +45,7 @@ def another_host(fork_server: ForkServer, task: str) -> Iterator[str]:
     training = TaskSettings(task, seed=1)
     settings = WorkerSettings(SessionCredentials("", "", "", MEMORY), "worker-0", training=training).to_json()
     child, address = fork_peer_host(
-        fork_server, Member("worker-0", "", settings, further=remote_ranks.ENTRY), "127.0.0.1"
+        fork_server, Member("worker-0", "", settings, peer_entry=remote_ranks.ENTRY), "127.0.0.1"
     )
     with child:
         yield address

@@ -178,7 +178,7 @@ def by_trial(animal: Animal) -> Compared:
     settings = {"number": 1, "batch_size": BATCH, "optimizer": ADAMW, "clip_norm": CLIP_NORM, "validation": 0}
     first, _ = keeper.run("trial", {}, start=0.0, end=0.5, **settings)
     second, _ = keeper.run("trial", first, start=0.5, end=1.0, **settings)
-    own = keeper.context.drawing(derive_seed(SEED, "trial", 1))
+    own = keeper.context.with_seed(derive_seed(SEED, "trial", 1))
     model = made(animal)
     steps = [
         (keeper.batches(own.order(0), step)[0], own.for_work(step).randomness()) for step in range(SAMPLES // BATCH)

@@ -91,7 +91,9 @@ def gradient_of_halves(context: Context, arguments: Mapping[str, Any], weights: 
 
 
 def told_by_the_gate(animal: Animal, engine: str) -> list[FindingTopic]:
-    part = DryRunPlan(model={}, learnt=(Split.TRAIN,), judged=(), batch_size=BATCH, trainer=ENGINES[engine])
+    part = DryRunPlan(
+        model={}, trained_splits=(Split.TRAIN,), evaluated_splits=(), batch_size=BATCH, trainer=ENGINES[engine]
+    )
     return [finding.about for finding in run_dry_run(Context(Cage(animal), SEED), part)[0]]
 
 

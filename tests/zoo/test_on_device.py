@@ -47,7 +47,7 @@ def compare_training(task, determinism="strict"):
         expected, found = (run_kind(kind, weights, {"model": {}, **params}, context) for context in contexts)
         torch.testing.assert_close(found[0], expected[0], rtol=1e-3, atol=1e-4)
         assert found[1] == pytest.approx(expected[1], rel=1e-3, abs=1e-4)
-    plan = DryRunPlan({}, (Split.TRAIN,), batch_size=8, parted=True, optimizers={"optimizer": SGD})
+    plan = DryRunPlan({}, (Split.TRAIN,), batch_size=8, separate_aggregator=True, optimizers={"optimizer": SGD})
     assert run_dry_run(contexts[1], plan, determinism)[0] == ()
 
 

@@ -110,7 +110,13 @@ def test_a_module_that_changes_its_parameters_is_refused_by_name_at_the_first_gr
 
 @pytest.mark.parametrize("animal", ANIMALS, ids=str)
 def test_the_gate_tells_all_that_cannot_be_trained_and_nothing_else(animal: Animal) -> None:
-    part = DryRunPlan(model={}, learnt=(Split.TRAIN,), batch_size=BATCH, parted=True, optimizers={"optimizer": ADAMW})
+    part = DryRunPlan(
+        model={},
+        trained_splits=(Split.TRAIN,),
+        batch_size=BATCH,
+        separate_aggregator=True,
+        optimizers={"optimizer": ADAMW},
+    )
     told = [finding.problem for finding in run_dry_run(Context(Cage(animal), SEED), part)[0]]
     assert len(told) == (animal not in TRAINED), told
     if animal.changes or animal.outside:

@@ -40,8 +40,8 @@ def reduce_elementwise(values: Sequence[Tensors], middle: Callable[[Tensor], Ten
     Cost: copies a million elements at a time.
     """
     step = max(8 * CHUNK // len(values), 1)
-    made = {name: tensor.clone() for name, tensor in values[0].items()}
-    for name, tensor in made.items():
+    averaged = {name: tensor.clone() for name, tensor in values[0].items()}
+    for name, tensor in averaged.items():
         flats = [value[name].reshape(-1) for value in values]
         _require_same_shape(name, [value[name] for value in values])
         if not tensor.is_floating_point():
@@ -49,7 +49,7 @@ def reduce_elementwise(values: Sequence[Tensors], middle: Callable[[Tensor], Ten
         for start in range(0, len(flats[0]) if tensor.is_floating_point() else 0, step):
             numbers = torch.stack([flat[start : start + step] for flat in flats])
             tensor.view(-1)[start : start + step] = middle(numbers)
-    return made
+    return averaged
 
 
 def _vote(tensors: Sequence[Tensor]) -> Tensor:

@@ -51,7 +51,9 @@ class Privacy(msgspec.Struct, frozen=True):
         return 1 / sqrt(self.noise_multiplier**-2 - (2 * self.count_deviation) ** -2)
 
 
-def private_mean(weights: Tensors, updates: Sequence[Update], privacy: Privacy, state: Tensors = NOTHING) -> Combined:
+def compute_private_mean(
+    weights: Tensors, updates: Sequence[Update], privacy: Privacy, state: Tensors = NOTHING
+) -> Combined:
     """Compute w + (Σᵢ Δᵢ·min(1, C/‖Δᵢ‖) + N(0, (z·C)²)) / expected. Clients count equally; buffers do not change.
 
     The divisor is the expected number of clients, because the actual number could reveal one of them. The result is not

@@ -39,11 +39,11 @@ class FedDyn(Rule, frozen=True):
         flats = [model[PARAMETERS] for model in models]
         before = [value[PARAMETERS] for value in (cohort.state,) if value]
         share = self.alpha / cohort.population
-        bent = weighted_sum(
+        corrected = weighted_sum(
             [*before, cohort.weights[PARAMETERS], *flats], [1.0] * len(before) + [share * count] + [-share] * count
         )
-        weights = weighted_sum([*flats, bent], [1.0 / count] * count + [-1.0 / self.alpha])
-        return Combined(add_mean_buffers(weights, models, [1.0] * count), {PARAMETERS: bent}, {})
+        weights = weighted_sum([*flats, corrected], [1.0 / count] * count + [-1.0 / self.alpha])
+        return Combined(add_mean_buffers(weights, models, [1.0] * count), {PARAMETERS: corrected}, {})
 
     def get_proximal(self) -> float:
         return self.alpha

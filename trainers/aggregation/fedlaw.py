@@ -91,20 +91,20 @@ class FedLaw(Rule, frozen=True):
         models = [update.weights for update in cohort.updates]
         loss_before = proxy.judge(mean).loss
         kept = learned = learn_mixture(self, cohort, proxy, mean, self.learn)
-        weights = kept.of(models)
+        weights = kept.combine(models)
         score = proxy.judge(weights)
         fell = (
             self.guard and kept.scale != 1.0 and _has_accuracy_dropped(score, proxy.judge(cohort.weights), kept.scale)
         )
         if fell:
             kept = start if self.learn == "gamma" else learn_mixture(self, cohort, proxy, mean, "lambda")
-            weights = kept.of(models)
+            weights = kept.combine(models)
             score = proxy.judge(weights)
         if not score.loss < loss_before:
             kept, weights = start, mean
             score = proxy.judge(weights)
         if (fell or self.fine_tune) and bool(
-            (tuned := FineTuning().tuned(weights, proxy))[PARAMETERS].isfinite().all()
+            (tuned := FineTuning().fine_tune(weights, proxy))[PARAMETERS].isfinite().all()
         ):
             weights, score = tuned, proxy.judge(tuned)
         metrics = {

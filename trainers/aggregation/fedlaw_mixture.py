@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from ripieno.trainers.aggregation.fedlaw import FedLaw, Learn
 
 
-def learn_mixture(rule: FedLaw, cohort: Cohort, proxy: Served, mean: Tensors, which: Learn) -> Mixture:
+def learn_mixture(rule: FedLaw, cohort: Cohort, proxy: Served, mean: Tensors, learn: Learn) -> Mixture:
     """Learn γ and λ on the proxy set, using the buffers of the clients' `mean`."""
     models = [update.weights[PARAMETERS] for update in cohort.updates]
     samples = [update.weight for update in cohort.updates]
-    shares = FedLawCombination(models, samples, which=which, limit=rule.limit)
+    shares = FedLawCombination(models, samples, learn=learn, limit=rule.limit)
     objective = ProxyObjective(proxy, {name: tensor for name, tensor in mean.items() if name != PARAMETERS})
     batches = proxy.batches(rule.batch_size, rule.epochs)
     scalars = learn_coefficients(shares, objective, batches, CoefficientSettings(lr=rule.lr)).scalars
@@ -42,17 +42,17 @@ class FedLawCombination:
         models: One or more flat [P] tensors of one dtype.
         samples: A positive weight per model.
         limit: Upper bound on |s|.
-    Cost: one copy of all models; `combine` and `pull_back` each make one pass over it.
+    Cost: one copy of all models; `combine` and `backpropagate` each make one pass over it.
     Source: Li et al. 2023, arXiv:2302.10911. We add the limit, to keep γ from diverging.
     """
 
     def __init__(
-        self, models: Sequence[Tensor], samples: Sequence[float], *, which: Learn = "both", limit: float = 0.7
+        self, models: Sequence[Tensor], samples: Sequence[float], *, learn: Learn = "both", limit: float = 0.7
     ) -> None:
         self._shares = torch.tensor(samples, dtype=torch.float64) / sum(samples)
-        self._centre = weighted_mean(models, samples)
-        self._offsets = torch.stack(list(models)).sub_(self._centre)  # [m, P]
-        self._which = which
+        self._center = weighted_mean(models, samples)
+        self._offsets = torch.stack(list(models)).sub_(self._center)  # [m, P]
+        self._learn = learn
         self._limit = limit
 
     def start(self) -> Tensor:
@@ -60,7 +60,7 @@ class FedLawCombination:
 
     def shares(self, scalars: Tensor) -> Tensor:
         """Return λ as float64 [m], positive with sum 1. Exactly the sample fractions if λ is not learned."""
-        return self._shares if self._which == "gamma" else scalars[:-1].softmax(dim=0)
+        return self._shares if self._learn == "gamma" else scalars[:-1].softmax(dim=0)
 
     def scale(self, scalars: Tensor) -> float:
         """Return γ > 0."""
@@ -68,21 +68,21 @@ class FedLawCombination:
 
     def combine(self, scalars: Tensor) -> Tensor:
         shares = self.shares(scalars).to(self._offsets.dtype)
-        return torch.addmv(self._centre, self._offsets.T, shares).mul_(self.scale(scalars))
+        return torch.addmv(self._center, self._offsets.T, shares).mul_(self.scale(scalars))
 
-    def pull_back(self, scalars: Tensor, gradient: Tensor) -> Tensor:
+    def backpropagate(self, scalars: Tensor, gradient: Tensor) -> Tensor:
         shares, scale = self.shares(scalars), self.scale(scalars)
         projections = torch.mv(self._offsets, gradient).double()  # g·(wᵢ - c), [m]
         mean = shares.dot(projections)  # g·(Σⱼ λⱼ·wⱼ - c)
-        towards = scale * shares * (projections - mean)
-        growing = scale * (torch.dot(self._centre, gradient).double() + mean)
-        if self._which == "lambda":
-            growing = torch.zeros_like(growing)
-        elif self._which == "gamma":
-            towards = torch.zeros_like(towards)
-        return torch.cat((towards, growing.view(1)))
+        share_gradient = scale * shares * (projections - mean)
+        scale_gradient = scale * (torch.dot(self._center, gradient).double() + mean)
+        if self._learn == "lambda":
+            scale_gradient = torch.zeros_like(scale_gradient)
+        elif self._learn == "gamma":
+            share_gradient = torch.zeros_like(share_gradient)
+        return torch.cat((share_gradient, scale_gradient.view(1)))
 
-    def allowed(self, scalars: Tensor) -> Tensor:
+    def project(self, scalars: Tensor) -> Tensor:
         limited = scalars.clone()
         limited[-1].clamp_(-self._limit, self._limit)
         return limited
@@ -95,7 +95,7 @@ class Mixture:
     scale: float
     shares: Sequence[float]
 
-    def of(self, models: Sequence[Tensors]) -> Tensors:
+    def combine(self, models: Sequence[Tensors]) -> Tensors:
         parameters = weighted_sum(
             [model[PARAMETERS] for model in models], [self.scale * share for share in self.shares]
         )
@@ -116,5 +116,5 @@ class ProxyObjective:
     def loss_and_gradient(self, weights: Tensor, batch: Any) -> tuple[float, Tensor]:
         return self.proxy.loss_and_gradient({PARAMETERS: weights, **self.buffers}, batch)
 
-    def judge(self, weights: Tensor) -> float:
+    def score(self, weights: Tensor) -> float:
         return self.proxy.judge({PARAMETERS: weights, **self.buffers}).loss

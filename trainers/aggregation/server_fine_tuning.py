@@ -35,13 +35,13 @@ class FineTuning(Rule, frozen=True):
         if not self.epochs:
             return Combined(mean, {}, {})
         before = proxy.judge(mean).loss
-        tuned = self.tuned(mean, proxy)
+        tuned = self.fine_tune(mean, proxy)
         after = proxy.judge(tuned).loss
         if not isfinite(after):
             tuned, after = mean, before
         return Combined(tuned, {}, {"proxy_loss_before": before, "proxy_loss_after": after})
 
-    def tuned(self, weights: Tensors, proxy: Served) -> Tensors:
+    def fine_tune(self, weights: Tensors, proxy: Served) -> Tensors:
         """Fine-tune weights on the proxy set. The result may not be finite."""
         from ripieno.trainers.training.local_training import TrainingPlan
 

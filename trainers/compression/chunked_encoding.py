@@ -28,9 +28,9 @@ class Rows(NamedTuple):
     width: int
 
     @classmethod
-    def of(cls, size: int, most: int) -> Rows:
-        """Return the fewest rows of an even width up to `most` that hold `size` >= 1 elements."""
-        rows = -(-size // most)
+    def for_size(cls, size: int, max_width: int) -> Rows:
+        """Return the fewest rows of an even width up to `max_width` that hold `size` >= 1 elements."""
+        rows = -(-size // max_width)
         return cls(rows, -(-size // rows // 2) * 2)
 
     @property
@@ -42,9 +42,11 @@ class Rows(NamedTuple):
 @lru_cache(maxsize=8)  # one model's size, and a few others
 def describe_codes(codec: Codec, size: int) -> Tensors:
     """Return meta tensors with the shapes and dtypes of the codes for a vector of `size` elements."""
-    rows, width = Rows.of(size, codec.row)
-    of_one = codec.encode(torch.zeros(1, width))
-    return {name: torch.empty(rows, *code.shape[1:], dtype=code.dtype, device="meta") for name, code in of_one.items()}
+    rows, width = Rows.for_size(size, codec.row)
+    row_codes = codec.encode(torch.zeros(1, width))
+    return {
+        name: torch.empty(rows, *code.shape[1:], dtype=code.dtype, device="meta") for name, code in row_codes.items()
+    }
 
 
 def encode(codec: Codec, vector: Tensor, before: Tensor | None, codes: Tensors, lost: Tensor) -> float:
@@ -60,9 +62,9 @@ def encode(codec: Codec, vector: Tensor, before: Tensor | None, codes: Tensors, 
     Exact: the decoded vector plus `lost` equals vector + before in float32, bit for bit, on any number of cores.
     Cost: per million elements, 4 ms for int8, 6 ms for int4 and 8 ms for top_k.
     """
-    rows = Rows.of(len(vector), codec.row)
+    rows = Rows.for_size(len(vector), codec.row)
 
-    def do(start: int, end: int) -> list[float]:
+    def encode_range(start: int, end: int) -> list[float]:
         squares = []
         for at in range(start, end, rows.chunk):
             part = lost[at : min(at + rows.chunk, end)].copy_(vector[at : min(at + rows.chunk, end)])
@@ -72,7 +74,7 @@ def encode(codec: Codec, vector: Tensor, before: Tensor | None, codes: Tensors, 
             squares.append(_encode_part(codec, part, rows, into))
         return squares
 
-    norm2 = sum(chain.from_iterable(map_ranges(len(vector), rows.chunk, do)))
+    norm2 = sum(chain.from_iterable(map_ranges(len(vector), rows.chunk, encode_range)))
     if not isfinite(norm2):
         raise Overflowed
     return norm2
@@ -100,14 +102,14 @@ def decode(codec: Codec, codes: Tensors, like: Tensor) -> Tensor:
     given = {name: (code.shape, code.dtype) for name, code in codes.items()}
     if given != expected:
         raise WeightsMismatch("the compressed result", str(expected), str(given))
-    rows, vector = Rows.of(len(like), codec.row), torch.empty_like(like)
+    rows, vector = Rows.for_size(len(like), codec.row), torch.empty_like(like)
 
-    def do(start: int, end: int) -> None:
+    def decode_range(start: int, end: int) -> None:
         for at in range(start, end, rows.chunk):
             part = vector[at : min(at + rows.chunk, end)]
             first, last = at // rows.width, -(-(at + len(part)) // rows.width)
             numbers = codec.decode({name: code[first:last] for name, code in codes.items()}, rows.width)
             part.copy_(numbers.view(-1)[: len(part)])
 
-    map_ranges(len(like), rows.chunk, do)
+    map_ranges(len(like), rows.chunk, decode_range)
     return vector

@@ -57,8 +57,8 @@ class Subspace(Codec, frozen=True):
     def decode(self, codes: Tensors, width: int) -> Tensor:
         factors = codes["factors"].float()
         rows = factors.new_empty(len(factors), width)
-        for row, of_row in zip(rows, factors, strict=True):
-            for matrix, left, right in self._iter_factors(of_row, width):
+        for row, row_factors in zip(rows, factors, strict=True):
+            for matrix, left, right in self._iter_factors(row_factors, width):
                 matrix.write(left.clamp(-1, 1) @ right, row)  # entries of a unit vector lie in [-1, 1]
         return rows
 

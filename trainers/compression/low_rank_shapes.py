@@ -48,13 +48,13 @@ def split_into_matrices(shapes: Shapes, size: int, fraction: float) -> tuple[Mat
     All matrices get the same rank, capped at their full rank. If the budget cannot cover rank 1 for each, the whole
     vector becomes one nearly square matrix.
     """
-    most, side = count_encoded_elements(size, fraction), _compute_square_side(size)
+    budget, side = count_encoded_elements(size, fraction), _compute_square_side(size)
     sides = [(shape[0], prod(shape[1:])) if shape else (1, 1) for shape in shapes if prod(shape)]
     if rest := size - sum(height * width for height, width in sides):
         sides.append((rest, 1))
-    if _count_factor_elements(sides, 1) > most:
+    if _count_factor_elements(sides, 1) > budget:
         sides = [(ceil(size / side), side)]
-    directions = bisect_right(range(1, side + 1), most, key=lambda count: _count_factor_elements(sides, count))
+    directions = bisect_right(range(1, side + 1), budget, key=lambda count: _count_factor_elements(sides, count))
     found, start = [], 0
     for height, width in sides:
         found.append(Matrix(start, height, width, min(directions, height, width)))

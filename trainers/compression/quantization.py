@@ -15,9 +15,9 @@ class QuantizedRows(NamedTuple):
     scales: Tensor
 
 
-def quantize_rows(rows: Tensor, most: int) -> QuantizedRows:
+def quantize_rows(rows: Tensor, max_level: int) -> QuantizedRows:
     """Quantize rows to integers in [-most, most], rounding half to even."""
-    scales = (rows.abs().amax(1, keepdim=True) / most).to(torch.bfloat16)
+    scales = (rows.abs().amax(1, keepdim=True) / max_level).to(torch.bfloat16)
     divisors = scales.to(torch.float32)
     divisors.masked_fill_(divisors == 0, 1)  # rows that are zero or underflow
-    return QuantizedRows((rows / divisors).round_().clamp_(-most, most), scales)
+    return QuantizedRows((rows / divisors).round_().clamp_(-max_level, max_level), scales)

@@ -48,10 +48,10 @@ class BatchLoader:
 
     def prefetch(self, batches: list[tuple[Tensor, int]]) -> None:
         """Start loading these (indices, seed) pairs in order, and drop any other batch that was loaded ahead."""
-        wanted = {(seed, indices.numpy().tobytes()): indices for indices, seed in batches if len(indices)}
-        for key in self._pending.keys() - wanted.keys():
+        requested = {(seed, indices.numpy().tobytes()): indices for indices, seed in batches if len(indices)}
+        for key in self._pending.keys() - requested.keys():
             self._pending.pop(key).cancel()
-        for key, indices in wanted.items():
+        for key, indices in requested.items():
             if key not in self._pending:
                 self._pending[key] = self._submit(indices, key[0])
 

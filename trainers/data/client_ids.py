@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, Subset
 
-from ripieno.trainers.errors import OwnersMissing
+from ripieno.trainers.errors import ClientIdsMissing
 
 
 def read_client_ids(dataset: Dataset[Any]) -> Tensor:
@@ -18,7 +18,7 @@ def read_client_ids(dataset: Dataset[Any]) -> Tensor:
     Uses the attribute `clients` (one number or string per sample), else the method `client_of(index)`.
 
     Raises:
-        OwnersMissing: The dataset has neither, or not one value per sample.
+        ClientIdsMissing: The dataset has neither, or not one value per sample.
     """
     if isinstance(dataset, Subset):
         owners = read_client_ids(dataset.dataset)[torch.as_tensor(dataset.indices)].numpy()
@@ -29,7 +29,7 @@ def read_client_ids(dataset: Dataset[Any]) -> Tensor:
     elif hasattr(dataset, "client_of"):
         names = np.asarray([dataset.client_of(index) for index in range(count)])
     else:
-        raise OwnersMissing("the dataset has neither an attribute `clients` nor a method `client_of`")
+        raise ClientIdsMissing("the dataset has neither an attribute `clients` nor a method `client_of`")
     if names.shape != (count,):
-        raise OwnersMissing(f"its `clients` has shape {list(names.shape)} for {count:,} samples")
+        raise ClientIdsMissing(f"its `clients` has shape {list(names.shape)} for {count:,} samples")
     return torch.from_numpy(np.unique(names, return_inverse=True)[1])

@@ -30,15 +30,15 @@ class DisjointClients:
     ends: Tensor
 
     @classmethod
-    def owned(cls, owners: Tensor, clients: int) -> DisjointClients:
+    def from_client_ids(cls, owners: Tensor, clients: int) -> DisjointClients:
         """Build from each sample's client, int64 [samples], in [0, clients)."""
         return cls(owners.argsort(stable=True), owners.bincount(minlength=clients).cumsum(0))
 
     @classmethod
-    def of(cls, parts: Sequence[np.ndarray[Any, Any]]) -> DisjointClients:
+    def from_parts(cls, parts: Sequence[np.ndarray[Any, Any]]) -> DisjointClients:
         owners = np.empty(sum(map(len, parts)), dtype=np.int64)
         owners[np.concatenate(parts)] = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
-        return cls.owned(torch.from_numpy(owners), len(parts))
+        return cls.from_client_ids(torch.from_numpy(owners), len(parts))
 
     def __len__(self) -> int:
         return len(self.ends)

@@ -15,7 +15,7 @@ from torch.utils.data import Dataset
 from ripieno.trainers.data.client_ids import read_client_ids
 from ripieno.trainers.data.client_indices import ClientIndices, DisjointClients, SampledClients
 from ripieno.trainers.data.labels import read_classes
-from ripieno.trainers.errors import OwnersMissing, PartitionImpossible
+from ripieno.trainers.errors import ClientIdsMissing, PartitionImpossible
 from ripieno.trainers.randomness import derive_seed
 
 
@@ -108,7 +108,7 @@ def partition_dataset(description: Partition, dataset: Dataset[Any]) -> ClientIn
     Raises:
         PartitionImpossible: There are too few samples.
         LabelsMissing: The partition needs classes, and the dataset has none.
-        OwnersMissing: A natural partition has no client ids, or the wrong number of them.
+        ClientIdsMissing: A natural partition has no client ids, or the wrong number of them.
     Cost: 30 ms for 55,000 samples, and 8 bytes per sample and per client; `Drawn` stores nothing per client.
     """
     if isinstance(description, Natural):
@@ -124,7 +124,7 @@ def partition_dataset(description: Partition, dataset: Dataset[Any]) -> ClientIn
     random = np.random.default_rng(derive_seed(description.seed, "partition", 0))
     match description:
         case Iid(clients=clients):
-            return DisjointClients.of(np.array_split(random.permutation(samples), clients))
+            return DisjointClients.from_parts(np.array_split(random.permutation(samples), clients))
         case Dirichlet(clients=clients, alpha=alpha, by=by):
             parts = _split_by_class(
                 read_classes(dataset, by).numpy(), random, lambda: random.dirichlet([alpha] * clients)
@@ -133,7 +133,7 @@ def partition_dataset(description: Partition, dataset: Dataset[Any]) -> ClientIn
             parts = _split_into_shards(read_classes(dataset, by).numpy(), random, clients, each)
         case Quantity(clients=clients, alpha=alpha):
             parts = _cut(random.permutation(samples), random.dirichlet([alpha] * clients))
-    return DisjointClients.of(_enforce_minimum(parts, description.minimum, random))
+    return DisjointClients.from_parts(_enforce_minimum(parts, description.minimum, random))
 
 
 def partition(description: Partition, dataset: Dataset[Any]) -> tuple[Tensor, ...]:
@@ -145,8 +145,8 @@ def partition(description: Partition, dataset: Dataset[Any]) -> tuple[Tensor, ..
 def _split_by_client(owners: Tensor, clients: int) -> DisjointClients:
     found = int(owners.max()) + 1
     if found != clients:
-        raise OwnersMissing(f"the dataset has {found:,} clients, but the spec asks for {clients:,}")
-    return DisjointClients.owned(owners, clients)
+        raise ClientIdsMissing(f"the dataset has {found:,} clients, but the spec asks for {clients:,}")
+    return DisjointClients.from_client_ids(owners, clients)
 
 
 def count_client_labels(parts: Sequence[Tensor], labels: Tensor) -> Tensor:
@@ -163,7 +163,7 @@ def _split_by_class(
 ) -> list[np.ndarray[Any, Any]]:
     """Shuffle each class and split it in proportions that are drawn separately for each class."""
     pieces = [_cut(random.permutation(members), shares()) for members in _group_by_class(labels)]
-    return [np.concatenate(of_client) for of_client in zip(*pieces, strict=True)]
+    return [np.concatenate(client_pieces) for client_pieces in zip(*pieces, strict=True)]
 
 
 def _split_into_shards(

@@ -51,13 +51,13 @@ def _split_stratified(labels: np.ndarray, second: int) -> tuple[np.ndarray, np.n
     """Split the indices into two stratified parts, the second of size `second`."""
     drawn = np.random.RandomState(0)
     counts = np.bincount(labels)
-    of_first = _allocate_counts(counts, len(labels) - second, drawn)
-    of_second = _allocate_counts(counts - of_first, second, drawn)
+    first_counts = _allocate_counts(counts, len(labels) - second, drawn)
+    second_counts = _allocate_counts(counts - first_counts, second, drawn)
     parts: tuple[list[int], list[int]] = ([], [])
     for number, count in enumerate(counts):
         members = np.flatnonzero(labels == number)[drawn.permutation(count)]
-        parts[0].extend(members[: of_first[number]])
-        parts[1].extend(members[of_first[number] : of_first[number] + of_second[number]])
+        parts[0].extend(members[: first_counts[number]])
+        parts[1].extend(members[first_counts[number] : first_counts[number] + second_counts[number]])
     return drawn.permutation(parts[0]), drawn.permutation(parts[1])
 
 

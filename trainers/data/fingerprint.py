@@ -17,25 +17,25 @@ ADDRESS = re.compile(r" at 0x\w+")  # memory address in a default repr
 SAMPLES = 4  # includes the first and the last
 
 
-def fingerprint_dataset(batch_of: Callable[[Tensor], Any], samples: int, seed: int, within: int = 0) -> float | None:
+def fingerprint_dataset(load_batch: Callable[[Tensor], Any], samples: int, seed: int, within: int = 0) -> float | None:
     """Compute a non-negative fingerprint of the sample count and a few samples; None if loading is nondeterministic.
 
     Integers and strings are hashed exactly. Floats enter as weighted sums of magnitudes, so rounding differences
     between machines change the result by only about 1e-6, relatively.
 
     Args:
-        batch_of: Loads the samples at the given indices.
+        load_batch: Loads the samples at the given indices.
         seed: Seeds the global generators while loading.
         within: Choose samples among the first `within` only; 0 means all.
     Cost: loads a few samples twice.
     """
     among = within or samples
     chosen = torch.linspace(0, among - 1, min(SAMPLES, among)).long()
-    made = []
+    parts = []
     for _ in range(2):
         with seed_rngs(derive_seed(seed, "likeness", 0), CPU):
-            made.append(fingerprint_batch(samples, batch_of(chosen)))
-    return made[0] if made[0] == made[1] else None
+            parts.append(fingerprint_batch(samples, load_batch(chosen)))
+    return parts[0] if parts[0] == parts[1] else None
 
 
 def fingerprint_batch(samples: int, batch: Any) -> float:

@@ -55,8 +55,8 @@ def mnist1d(split: Split) -> TensorDataset:
 
 def _whiten(templates: NDArray[np.float64]) -> NDArray[np.float64]:
     """Standardize each template, shift it to start at 0 and divide by 6."""
-    centred = templates - templates.mean(axis=1, keepdims=True)
-    scaled = centred / centred.std(axis=1, keepdims=True)
+    centered = templates - templates.mean(axis=1, keepdims=True)
+    scaled = centered / centered.std(axis=1, keepdims=True)
     whitened: NDArray[np.float64] = (scaled - scaled[:, :1]) / 6
     return whitened
 

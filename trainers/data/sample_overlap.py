@@ -23,7 +23,7 @@ TIME_LIMIT_S = 1.0
 """Time limit for loading those samples, so that slow decoding does not delay the run."""
 
 
-def datasets_overlap(some: Dataset[Any], indices: Tensor, other: Dataset[Any], size: int) -> bool:
+def datasets_overlap(probed: Dataset[Any], indices: Tensor, other: Dataset[Any], size: int) -> bool:
     """Return True if more samples at `indices` (int64 [N]) occur in `other` (of `size` >= 1) than chance explains.
 
     Returns False if the check is inconclusive: `other` has many duplicates itself, or loading is random or slow.
@@ -36,14 +36,14 @@ def datasets_overlap(some: Dataset[Any], indices: Tensor, other: Dataset[Any], s
     known = set(marks)
     if len(known) < (1 - DUPLICATE_TOLERANCE) * len(marks):
         return False
-    found = sum(mark in known for mark in _hash_samples(some, indices))
+    found = sum(mark in known for mark in _hash_samples(probed, indices))
     return found > max(1.0, DUPLICATE_TOLERANCE * len(indices) * len(marks) / size)
 
 
 def _time_read(dataset: Dataset[Any], indices: Tensor) -> float:
-    began_s = time.perf_counter()
+    started_s = time.perf_counter()
     load_samples(dataset, indices)
-    return time.perf_counter() - began_s
+    return time.perf_counter() - started_s
 
 
 def _hash_samples(dataset: Dataset[Any], indices: Tensor) -> list[bytes]:

@@ -20,7 +20,7 @@ class Backend(Protocol):
     model: nn.Module
     shards: Shards
 
-    def passes(self) -> AbstractContextManager[object]:
+    def pass_context(self) -> AbstractContextManager[object]:
         """Return the context manager for forward and backward passes."""
 
     def backward(self, loss: Tensor) -> None:

@@ -31,7 +31,7 @@ class Lockstep:
     """
 
     def __init__(self, module: nn.Module, training: Training) -> None:
-        self._training, self._way = training, 0
+        self._training, self._order_hash = training, 0
         require_shardable(module, training)
         gathered = find_fsdp_blocks(module) if training.engine == "fsdp" else [*module.modules()]
         for number, part in enumerate(gathered if training.shards_weights else ()):
@@ -43,10 +43,10 @@ class Lockstep:
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(partial(self._record_use, number))
 
-    def way(self) -> int:
+    def pop_order_hash(self) -> int:
         """Return and reset the 32-bit hash of the execution order. It is 0 if no hook ran."""
-        delta, self._way = self._way, 0
-        return delta
+        order_hash, self._order_hash = self._order_hash, 0
+        return order_hash
 
     @property
     def problem(self) -> str:
@@ -59,4 +59,4 @@ class Lockstep:
         )
 
     def _record_use(self, number: int, *_: object) -> None:
-        self._way = crc32(number.to_bytes(4), self._way)
+        self._order_hash = crc32(number.to_bytes(4), self._order_hash)

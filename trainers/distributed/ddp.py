@@ -25,7 +25,7 @@ def build_ddp_backend(module: LossModule, layout: Layout, training: Training, ra
         for parameter, piece, start in zip(trained, layout.pieces, iter_offsets(layout.pieces), strict=True)
     )
     optimizer = build_gang_optimizer(training, layout, trained)
-    shards = Shards(optimizer, VectorTransfer(ranks, owners, alike=True), layout.size)
+    shards = Shards(optimizer, VectorTransfer(ranks, owners, replicated=True), layout.size)
     dense = all(buffer.layout == torch.strided for buffer in module.buffers())  # sparse buffers cannot be broadcast
     model = DistributedDataParallel(module, find_unused_parameters=True, broadcast_buffers=dense, init_sync=False)
     return TorchBackend(model, shards, training, ranks.device)

@@ -62,7 +62,7 @@ class ZeroBackend:
             record_zero_gradients(self._zero.optimizer, [owner.tensor for owner in owners])
         self.shards = Shards(self._zero.optimizer, VectorTransfer(ranks, owners), layout.size, publish=publish)
 
-    def passes(self) -> AbstractContextManager[object]:
+    def pass_context(self) -> AbstractContextManager[object]:
         return autocast(self._training.precision, self._device)
 
     def backward(self, loss: Tensor) -> None:
@@ -73,9 +73,9 @@ class ZeroBackend:
 
     def step(self, divisor: float = 1.0) -> None:
         scaler = self._zero.loss_scaler  # the step divides the gradient by this scale
-        scaler.cur_scale, usual = scaler.cur_scale * divisor, scaler.cur_scale
+        scaler.cur_scale, original_scale = scaler.cur_scale * divisor, scaler.cur_scale
         self.model.step()
-        scaler.cur_scale = usual
+        scaler.cur_scale = original_scale
         if self._zero.overflow:
             self.shards.fill_with_nan()
 

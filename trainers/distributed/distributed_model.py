@@ -51,7 +51,7 @@ class GangModel:
         module: The module that the task built.
         whole: The wrapper for evaluation passes, which run in the module's own precision.
     Raises:
-        ModelUnsupported: See `Layout.of`.
+        ModelUnsupported: See `Layout.from_module`.
         OptimizerInvalid: The optimizer cannot be built.
     """
 
@@ -66,14 +66,14 @@ class GangModel:
         require_shardable(module, training)
         self.module, self._ranks = module, ranks
         self._places = {place.name: place for place in iter_slots(module)}
-        layout = Layout.of(module, values=False)
+        layout = Layout.from_module(module, values=False)
         own = _get_frozen(module, layout)
         if build_whole is None or not own:
             known_hash, loader = hash_frozen(own), ParameterLoader(ranks, {}, {})
             module.load_state_dict(frozen, strict=False)
         else:
             values = _get_frozen(build_whole(), layout) if ranks.rank == 0 else {}
-            known_hash = ranks.told(hash_frozen(values))
+            known_hash = ranks.broadcast_object(hash_frozen(values))
             values.update(frozen)
             loader = ParameterLoader(ranks, own, values)
         del own  # so that each whole parameter is freed when it has been sharded
@@ -103,8 +103,8 @@ class GangModel:
     def require_lockstep(self) -> None:
         """Raise ModelUnsupported if the ranks' control flow differed. Call before returning any result."""
         deltas = torch.zeros(self._ranks.size, dtype=torch.float64)
-        deltas[self._ranks.rank] = self._lockstep.way()
-        if len(self._ranks.total(deltas).unique()) > 1:
+        deltas[self._ranks.rank] = self._lockstep.pop_order_hash()
+        if len(self._ranks.all_reduce_sum(deltas).unique()) > 1:
             raise ModelUnsupported(self._lockstep.problem)
 
     def buffers(self) -> Iterator[tuple[str, Tensor]]:

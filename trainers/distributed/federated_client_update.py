@@ -55,6 +55,8 @@ def local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], cont
     require_positive_weight(request, trained)
     update = allocate_result(model, select_mutable(weights), context, ranks)
     model.engine.shards.write(update[PARAMETERS])
-    ranks.meet()
-    norm2 = ranks.told(squared_distance(update[PARAMETERS], weights[PARAMETERS]) if ranks.rank == 0 else None)
+    ranks.barrier()
+    norm2 = ranks.broadcast_object(
+        squared_distance(update[PARAMETERS], weights[PARAMETERS]) if ranks.rank == 0 else None
+    )
     return {"update": update}, check_client_metrics(request, trained, len(data.indices), norm2)

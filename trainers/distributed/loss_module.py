@@ -42,8 +42,8 @@ class LossModule(nn.Module):
         now = {id(parameter): name for name, parameter in self.named_parameters()}
         self._trained = [now[id(before[piece.name])] for piece in layout.pieces]
 
-    def forward(self, do: Callable[[], T]) -> T:
-        return do()
+    def forward(self, compute: Callable[[], T]) -> T:
+        return compute()
 
     def trained(self) -> list[nn.Parameter]:
         """Return the layout's parameters, or the backend's replacements for them."""

@@ -74,7 +74,7 @@ def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
             loss, weight, _ = run_gang_step(model, batch, request, scale, context, ranks, abandon=ranks.local).tolist()
         value = allocate_result(model, select_mutable(inputs["weights"]), context, ranks)
         model.engine.shards.write_optimizer_state({GRADIENT: value[PARAMETERS]})
-        ranks.meet()
+        ranks.barrier()
         metrics = {
             "loss": loss / weight if weight else 0.0,
             "norm2": compute_gang_norm2(value, ranks),
@@ -107,17 +107,17 @@ def local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
         metrics = _run_steps(model, request, scale, request.get_rng_context(context), ranks)
         delta = allocate_result(model, select_mutable(weights), context, ranks)
         shards.write(delta[PARAMETERS])
-        ranks.meet()
+        ranks.barrier()
         now, before = ranks.slice_shared_vector(delta[PARAMETERS]), ranks.slice_shared_vector(weights[PARAMETERS])
         torch.sub(before, now, out=now)
-        ranks.meet()
+        ranks.barrier()
         metrics["norm2"] = compute_gang_norm2(delta, ranks)
         if isfinite(metrics["norm2"]):
             break
     require_finite(metrics, *request.blocks[0][:2])
     inner = context.room(shards.describe_optimizer_state())
     shards.write_optimizer_state(inner)
-    ranks.meet()
+    ranks.barrier()
     return {"gradient": delta, "inner": inner}, metrics | make_scale_metric(request, scale)
 
 
@@ -137,14 +137,16 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     request, training = msgspec.convert(params, PrepareParams), parse_training(params)
     metrics = {f"{split_}_samples": float(context.samples(split_)) for split_ in request.splits}
     for split_ in request.splits if request.same_data else ():
-        metrics |= context.likeness(split_)
+        metrics |= context.fingerprint_split(split_)
     assert request.model is not None, "a gang has one model"
     model = gang.model(request.model, training, context, {})
     model.engine.model.train()
     ranks, block = gang.ranks, get_block(context.order(0), 0, request.batch_size)
     with seed_rank(context, ranks), _explain_sharding_errors(training):
         own = count_flops(lambda: run_gang_step(model, block, request, 1.0, context, ranks), context.device)
-        metrics |= measure_workload(block, float(ranks.total(torch.tensor([own]))), context, devices=ranks.size)
+        metrics |= measure_workload(
+            block, float(ranks.all_reduce_sum(torch.tensor([own]))), context, devices=ranks.size
+        )
     model.require_lockstep()
     return {}, {**metrics, "rehearsed": 1.0, "parameters": float(model.layout.parameters)}
 
@@ -152,7 +154,7 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
 def add_compression(kind: GangOperation) -> GangOperation:
     """Wrap an operation so that rank 0 compresses its "gradient" output if requested; see `kinds.sending`."""
 
-    def do(inputs: Mapping[str, Tensors], params: Mapping[str, Any], context: Context, gang: Gang) -> Outputs:
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Any], context: Context, gang: Gang) -> Outputs:
         inputs, missing = split_local_inputs(inputs)
         outputs, metrics = kind(inputs, params, context, gang)
         if COMPRESSION in params and gang.ranks.rank == 0:
@@ -165,7 +167,7 @@ def add_compression(kind: GangOperation) -> GangOperation:
                 outputs = {**outputs, "gradient": {**outputs["gradient"], CUTS: list_cuts(whole, gang.ranks)}}
         return outputs, {**metrics, **missing}
 
-    return do
+    return run
 
 
 GANG_OPERATIONS: Mapping[str, GangOperation] = {
@@ -204,7 +206,7 @@ def _get_start_weights(inputs: Mapping[str, Tensors], context: Context, ranks: R
         *(ranks.slice_shared_vector(value[PARAMETERS]) for value in (weights, own)),
         out=ranks.slice_shared_vector(flat[PARAMETERS]),
     )
-    ranks.meet()
+    ranks.barrier()
     return {**weights, **select_counters(own), **flat}
 
 
@@ -216,8 +218,8 @@ def _run_steps(
     loss = weight = stopped = 0.0
     with seed_rank(context, ranks):
         for batch in request.batches(context):
-            of_step, of_batch, stopped = run_gang_step(model, batch, request, scale, context, ranks).tolist()
-            loss, weight = loss + of_step, weight + of_batch
+            step_loss, batch_weight, stopped = run_gang_step(model, batch, request, scale, context, ranks).tolist()
+            loss, weight = loss + step_loss, weight + batch_weight
             steps, samples = steps + 1, samples + len(batch)
             if stopped:
                 break

@@ -103,7 +103,7 @@ class Shards:
         numbers = _view_local(tensor)
         for start, at, size in owner.ranges:
             numbers[at : at + size].copy_(buffer[start : start + size])
-        self._delivery.complete(tensor)
+        self._delivery.broadcast_if_replicated(tensor)
 
 
 def iter_offsets(pieces: Iterable[ParameterSlice]) -> Iterator[int]:

@@ -19,72 +19,72 @@ class Ranks:
 
     Attributes:
         device: The device on which this rank computes and communicates.
-        near: Number of ranks, starting at 0, on the host that stores the tensors. The rest are remote (`far`).
+        first_host_size: Number of ranks, starting at 0, on the host that stores the tensors. The rest are remote.
         local: Flat vectors are not shared, and hold only this rank's elements.
     """
 
     rank: int
     size: int
     device: torch.device
-    near: int
+    first_host_size: int
     local: bool = False
 
     @property
-    def is_near(self) -> bool:
-        return self.rank < self.near
+    def is_on_first_host(self) -> bool:
+        return self.rank < self.first_host_size
 
     @property
-    def far(self) -> range:
-        return range(self.near, self.size)
+    def remote_ranks(self) -> range:
+        return range(self.first_host_size, self.size)
 
-    def share(self, indices: Tensor) -> Tensor:
+    def select_samples(self, indices: Tensor) -> Tensor:
         """Return this rank's samples, possibly none. Counts differ by at most one between ranks."""
         return torch.tensor_split(indices, self.size)[self.rank]
 
     def split_step(self, indices: Tensor, micro_batch_size: int | None) -> list[Tensor]:
         """Return this rank's micro-batches of a step. Every rank gets the same number, so some may be empty."""
-        passes = -(-self.most(len(indices)) // (micro_batch_size or len(indices)))
-        return list(torch.tensor_split(self.share(indices), passes))
+        passes = -(-self.count_largest_share(len(indices)) // (micro_batch_size or len(indices)))
+        return list(torch.tensor_split(self.select_samples(indices), passes))
 
     def slice_shared_vector(self, vector: Tensor) -> Tensor:
         """Return this rank's slice of a vector in shared memory; empty on a remote rank."""
         if self.local:
             return vector
-        return torch.tensor_split(vector, self.near)[self.rank] if self.is_near else vector[:0]
+        return torch.tensor_split(vector, self.first_host_size)[self.rank] if self.is_on_first_host else vector[:0]
 
-    def most(self, samples: int) -> int:
+    def count_largest_share(self, samples: int) -> int:
         """Return the largest number of samples that any rank gets."""
         return -(-samples // self.size)
 
-    def total(self, numbers: Tensor) -> Tensor:
+    def all_reduce_sum(self, numbers: Tensor) -> Tensor:
         """Sum over all ranks. The result is float64 on the CPU and bit-identical on every rank."""
         summed = numbers.to(self.device, torch.float64, copy=True)
         dist.all_reduce(summed)
         return summed.cpu()
 
-    def told(self, what: Any) -> Any:
+    def broadcast_object(self, value: Any) -> Any:
         """Broadcast an object from rank 0."""
-        box = [what]
+        box = [value]
         dist.broadcast_object_list(box, device=self.device)
         return box[0]
 
-    def shown(self, value: Tensors) -> Tensors:
+    def broadcast_tensors(self, value: Tensors) -> Tensors:
         """Broadcast tensors to remote ranks. Sharded ones arrive as meta tensors; `Shards` transfers their data."""
-        if not self.far:
+        if not self.remote_ranks:
             return value
-        broadcast = self.told(
+        broadcast = self.broadcast_object(
             {name: tensor.to("meta") if is_shardable(name, tensor) else tensor for name, tensor in value.items()}
             if self.rank == 0
             else None
         )
-        return value if self.is_near else broadcast
+        return value if self.is_on_first_host else broadcast
 
-    def all_gather_objects(self, what: Any) -> list[Any]:
+    def all_gather_objects(self, value: Any) -> list[Any]:
         """All-gather an object."""
         found: list[Any] = [None] * self.size
-        dist.all_gather_object(found, what)
+        dist.all_gather_object(found, value)
         return found
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Wait for all ranks."""
         dist.barrier()

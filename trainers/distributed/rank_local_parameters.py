@@ -33,7 +33,7 @@ def can_shard(model: GangModel, optimizer: Mapping[str, Any], ranks: Ranks) -> b
 def list_cuts(model: GangModel, ranks: Ranks) -> Tensor:
     """Return every offset in the whole flat vector at which a rank's range begins. Called in all ranks."""
     starts = ranks.all_gather_objects([one.start for owner in model.engine.shards.owners for one in owner.ranges])
-    return torch.tensor(sorted({start for of_rank in starts for start in of_rank}))
+    return torch.tensor(sorted({start for rank_starts in starts for start in rank_starts}))
 
 
 class LocalView:
@@ -59,11 +59,11 @@ class LocalView:
             Owner(owner.tensor, [one._replace(start=self._localize(one.start)) for one in owner.ranges])
             for owner in whole.owners
         ]
-        single = Ranks(0, 1, ranks.device, near=1)
+        single = Ranks(0, 1, ranks.device, first_host_size=1)
         self._shards = Shards(whole.optimizer, VectorTransfer(single, owners), self.layout.size, whole.publish)
 
     @contextmanager
-    def applied(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Make the model read and write local vectors instead of whole ones."""
         model = self.model
         whole = model.layout, model.engine.shards
@@ -117,7 +117,7 @@ class LocalView:
                 self._connect(local.get(key, torch.empty(0)), base, start, start + len(tensor)).write(value[key])
             elif self._ranks.rank == 0:
                 value[key].copy_(tensor)
-        self._ranks.meet()
+        self._ranks.barrier()
         return value
 
     def _find_offset(self, key: str) -> int:

@@ -51,7 +51,7 @@ def trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Co
     training = msgspec.structs.replace(
         parse_training(params), optimizer=request.optimizer, **encode_options(request, StepOptions)
     )
-    own = context.drawing(derive_seed(context.seed, "trial", request.number))
+    own = context.with_seed(derive_seed(context.seed, "trial", request.number))
     weights = inputs["weights"] if "weights" in inputs else _initialize_weights(request, context, ranks)
     model = gang.model(request.model, training, context, weights)
     model.load(weights)
@@ -60,7 +60,7 @@ def trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Co
     seen = _train_segment(request, model, own, ranks)
     value = allocate_result(model, weights, context, ranks)
     shards.write(value[PARAMETERS])
-    ranks.meet()
+    ranks.barrier()
 
     def validate(count: int) -> Mapping[str, float]:
         collected = collect_across_ranks(model, Split.VALIDATION, range(count), own, ranks)
@@ -76,7 +76,7 @@ def trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Co
         return {"weights": value}, metrics
     memory = context.room(shards.describe_optimizer_state())
     shards.write_optimizer_state(memory)
-    ranks.meet()
+    ranks.barrier()
     return {"weights": value, "optimizer": memory}, metrics
 
 
@@ -94,9 +94,9 @@ def _train_segment(request: TrialParams, model: GangModel, own: Context, ranks: 
 
 def _initialize_weights(request: TrialParams, context: Context, ranks: Ranks) -> Tensors:
     """Initialize weights on rank 0 and share them with the other ranks."""
-    made = make_initial_weights(request, replace(context, device=CPU)) if ranks.rank == 0 else {}
-    buffers = context.room(made)
-    for name, tensor in made.items():
+    initial = make_initial_weights(request, replace(context, device=CPU)) if ranks.rank == 0 else {}
+    buffers = context.room(initial)
+    for name, tensor in initial.items():
         buffers[name].copy_(tensor)
-    ranks.meet()
-    return ranks.shown(buffers)
+    ranks.barrier()
+    return ranks.broadcast_tensors(buffers)

@@ -107,7 +107,7 @@ class ShardedReplica:
         def connect(group: Group) -> None:
             host, port = params["store"]
             store = TCPStore(host, port, timeout=timedelta(seconds=params["timeout_s"]))
-            address = params["address"] if self._ranks.is_near else find_own_address(host)
+            address = params["address"] if self._ranks.is_on_first_host else find_own_address(host)
             group.connect(PrefixStore(f"rank-{self._ranks.rank}", store), params["rank"], params["size"], address)
 
         if params["size"] > 1:
@@ -143,13 +143,15 @@ class ShardedReplica:
         elif "inner" in inputs:
             local["inner"] = view.scatter([inputs["inner"]])
         gang = replace(self._gang, ranks=replace(self._ranks, local=True))
-        with view.applied():
+        with view.activate():
             outputs, metrics = GANG_OPERATIONS[kind](local, params, replace(context, room=self._allocate), gang)
         value = outputs["gradient"]
         if "audit" in params:
             checksum = torch.tensor(crc32(view_bytes(value[PARAMETERS])))
-            return {}, {"audit": float(self._ranks.total(checksum))}
-        buffers = self._ranks.told({name: tensor.cpu() for name, tensor in value.items() if name != PARAMETERS})
+            return {}, {"audit": float(self._ranks.all_reduce_sum(checksum))}
+        buffers = self._ranks.broadcast_object(
+            {name: tensor.cpu() for name, tensor in value.items() if name != PARAMETERS}
+        )
         gradient = self._gradients[context.work_id] = LocalGradient(len(view.layout.pieces))
         gradient.finish_from(view.layout, {**buffers, PARAMETERS: value[PARAMETERS]})
         if "inner" in outputs:
@@ -187,12 +189,12 @@ class ShardedReplica:
             (view, repr(request.optimizer)),
             lambda: Stepper(view.layout, request.optimizer, on_cpu=mean.gradient.is_cpu),
         )
-        of_each = self._ranks.all_gather_objects(replica.step(mean, request, stepper, context))
-        names = [name for name in ("norm2", "slice_norm2", *SUMMED) if name in of_each[0]]
-        metrics = of_each[0] | {name: sum(one[name] for one in of_each) for name in names}
-        metrics["checksum"] = float(sum(int(one["checksum"]) for one in of_each) % (2**CHECKSUM_BITS - 1))
+        by_rank = self._ranks.all_gather_objects(replica.step(mean, request, stepper, context))
+        names = [name for name in ("norm2", "slice_norm2", *SUMMED) if name in by_rank[0]]
+        metrics = by_rank[0] | {name: sum(one[name] for one in by_rank) for name in names}
+        metrics["checksum"] = float(sum(int(one["checksum"]) for one in by_rank) % (2**CHECKSUM_BITS - 1))
         if metrics.get("slice_norm2"):
-            pushed = sum(one["effective_learning_rate"] * one["slice_norm2"] for one in of_each)
+            pushed = sum(one["effective_learning_rate"] * one["slice_norm2"] for one in by_rank)
             metrics["effective_learning_rate"] = pushed / metrics["slice_norm2"]
         return {}, metrics
 
@@ -207,7 +209,7 @@ class ShardedReplica:
         return outputs, {}
 
     def _add_up(self, numbers: list[float]) -> list[float]:
-        total: list[float] = self._ranks.total(torch.tensor(numbers, dtype=torch.float64)).tolist()
+        total: list[float] = self._ranks.all_reduce_sum(torch.tensor(numbers, dtype=torch.float64)).tolist()
         return total
 
     def _block_on(self, operation: Callable[[Group], Any], params: Any, context: Context) -> Any:

@@ -21,7 +21,7 @@ class TorchBackend:
         self._training, self._device = training, device
         self._trained = [parameter for group in shards.optimizer.param_groups for parameter in group["params"]]
 
-    def passes(self) -> AbstractContextManager[object]:
+    def pass_context(self) -> AbstractContextManager[object]:
         return autocast(self._training.precision, self._device)
 
     def backward(self, loss: Tensor) -> None:

@@ -49,8 +49,8 @@ def allocate_result(model: GangModel, like: Tensors, context: Context, ranks: Ra
 def compute_gang_norm2(value: Tensors, ranks: Ranks) -> float:
     """Return the squared norm of the parameters, once all ranks have written them."""
     if ranks.local:
-        return float(ranks.total(torch.tensor(squared_norm(value[PARAMETERS]), dtype=torch.float64)))
-    return float(ranks.told(squared_norm(value[PARAMETERS]) if ranks.rank == 0 else None))
+        return float(ranks.all_reduce_sum(torch.tensor(squared_norm(value[PARAMETERS]), dtype=torch.float64)))
+    return float(ranks.broadcast_object(squared_norm(value[PARAMETERS]) if ranks.rank == 0 else None))
 
 
 def run_gang_step(
@@ -74,22 +74,22 @@ def run_gang_step(
     """
     parts, engine = ranks.split_step(batch, options.micro_batch_size), model.engine
     passes = len(parts)
-    usual, total = 0.0, torch.zeros(3, dtype=torch.float64)
+    normalizer, total = 0.0, torch.zeros(3, dtype=torch.float64)
     for done, part in enumerate(parts, start=1):
-        with engine.passes():
+        with engine.pass_context():
             counted = part if len(part) else batch[:1]
             samples = context.batch(Split.TRAIN, counted)
             loss, weight = engine.model(partial(compute_raw_loss, context.task, model.module, samples, len(counted)))
         weight = weight if len(part) else 0.0
         interrupted = float(context.interrupted())
-        whole = ranks.total(torch.tensor([loss.detach() * weight if weight else 0.0, weight, interrupted]))
-        usual = usual or float(whole[1])  # one normalizer for all passes keeps the factors near 1
-        engine.backward(loss * (weight * ranks.size / usual * scale if usual else 0.0))
+        whole = ranks.all_reduce_sum(torch.tensor([loss.detach() * weight if weight else 0.0, weight, interrupted]))
+        normalizer = normalizer or float(whole[1])  # one normalizer for all passes keeps the factors near 1
+        engine.backward(loss * (weight * ranks.size / normalizer * scale if normalizer else 0.0))
         total += whole
         if abandon and total[2] and done < passes:
             engine.step()  # zeroes the gradient
             raise Interrupted(done, passes)
-    engine.step(scale * float(total[1]) / usual if usual else 1.0)
+    engine.step(scale * float(total[1]) / normalizer if normalizer else 1.0)
     return total
 
 
@@ -102,12 +102,12 @@ def seed_rank(context: Context, ranks: Ranks) -> Any:
 
 def collect_across_ranks(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> MetricState:
     """Run `collect_metrics` with the samples split among the ranks. Every rank gets the combined result."""
-    own, size = ranks.share(torch.tensor(samples)).tolist(), context.evaluation_batch
+    own, size = ranks.select_samples(torch.tensor(samples)).tolist(), context.evaluation_batch
     collected = collect_metrics(
         model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.whole
     )
     # dummy passes for the other ranks' collectives
-    for _ in range(-(-len(own) // size), -(-ranks.most(len(samples)) // size)):
+    for _ in range(-(-len(own) // size), -(-ranks.count_largest_share(len(samples)) // size)):
         collect_metrics(model, split, samples[:1], context, within=model.whole)
     model.engine.shards.publish()  # reshard, so that `train()` modifies the shards
     model.require_lockstep()

@@ -34,31 +34,31 @@ class VectorTransfer:
     A remote rank sends and receives its elements packed in one contiguous buffer.
 
     Args:
-        alike: Every rank owns all elements. Rank 0 then does the writing and broadcasts to remote ranks.
+        replicated: Every rank owns all elements. Rank 0 then does the writing and broadcasts to remote ranks.
     Attributes:
         owners: This rank's owners, with ranges that index the tensors from `fetch_vector` and `fill_vector`.
         writers: The owners whose elements this rank must write.
     """
 
-    def __init__(self, ranks: Ranks, owners: Iterable[Owner], *, alike: bool = False) -> None:
+    def __init__(self, ranks: Ranks, owners: Iterable[Owner], *, replicated: bool = False) -> None:
         owners = self.given = tuple(owners)
-        self._told = alike and bool(ranks.far)
-        self.owners = tuple(_drop_ranges(owners) if alike and not ranks.is_near else owners)
+        self._broadcasts = replicated and bool(ranks.remote_ranks)
+        self.owners = tuple(_drop_ranges(owners) if replicated and not ranks.is_on_first_host else owners)
         ranges = [one for owner in self.owners for one in owner.ranges]
         self._row = sum(one.size for one in ranges)
-        self._near = ranks.rank % ranks.near  # the local rank that serves this one
+        self._first_host_size = ranks.rank % ranks.first_host_size  # the local rank that serves this one
         self._served: Mapping[int, Sequence[Range]] = {}
-        if ranks.far:
-            of_each = ranks.all_gather_objects(ranges)
-            served = ranks.far[ranks.rank :: ranks.near] if ranks.is_near else ()
-            self._served = {rank: of_each[rank] for rank in served if any(one.size for one in of_each[rank])}
-        if not ranks.is_near:
+        if ranks.remote_ranks:
+            by_rank = ranks.all_gather_objects(ranges)
+            served = ranks.remote_ranks[ranks.rank :: ranks.first_host_size] if ranks.is_on_first_host else ()
+            self._served = {rank: by_rank[rank] for rank in served if any(one.size for one in by_rank[rank])}
+        if not ranks.is_on_first_host:
             self.owners = tuple(_pack_ranges(self.owners))
-        self.writers = () if alike and ranks.rank else self.owners
+        self.writers = () if replicated and ranks.rank else self.owners
 
-    def complete(self, tensor: Tensor) -> None:
+    def broadcast_if_replicated(self, tensor: Tensor) -> None:
         """Broadcast a replicated tensor, if necessary, after its ranges were read."""
-        if self._told:
+        if self._broadcasts:
             dist.broadcast(tensor, 0)
 
     def fetch_vector(self, flat: Tensor) -> Tensor:
@@ -69,7 +69,7 @@ class VectorTransfer:
             return flat
         row = torch.empty(self._row, dtype=flat.dtype)
         if self._row:
-            dist.recv(row, self._near)
+            dist.recv(row, self._first_host_size)
         return row
 
     @contextmanager
@@ -79,7 +79,7 @@ class VectorTransfer:
             row = torch.empty(self._row, dtype=flat.dtype)
             yield row
             if self._row:
-                dist.send(row, self._near)
+                dist.send(row, self._first_host_size)
             return
         yield flat
         for rank, ranges in self._served.items():

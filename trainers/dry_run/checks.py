@@ -23,7 +23,7 @@ from ripieno.trainers.dry_run.error_descriptions import describe_batch, describe
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples, report_user_errors
 from ripieno.trainers.dry_run.hidden_state_check import ModelPair
 from ripieno.trainers.dry_run.inputs_and_findings import DryRunPlan
-from ripieno.trainers.errors import FiguresInvalid, NotTogether
+from ripieno.trainers.errors import MetricsInvalid, NotVectorizable
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
 from ripieno.trainers.merging.errors import PredictionsInvalid
@@ -93,8 +93,8 @@ def require_order(context: Context, split: Split, count: int) -> None:
         return
     call = f"{type(context.task).__name__}.order()"
     with report_user_errors(call):
-        first, again = (context.shuffled(split, torch.arange(count), context.run_seed) for _ in range(2))
-    if not torch.equal(first, again):
+        first, second = (context.shuffled(split, torch.arange(count), context.run_seed) for _ in range(2))
+    if not torch.equal(first, second):
         raise CheckFailed(
             f"{call} returns a different order when called again for the same epoch, so workers would disagree. "
             "Use only the global random generators, which are seeded, and no mutable state"
@@ -120,13 +120,13 @@ def take_gradient(context: Context, part: DryRunPlan, pair: ModelPair, split: Sp
     assert isinstance(loss, Tensor)
     with report_user_errors(f"the backward pass of {call}"):
         torch.autograd.backward(loss)
-        if part.parted:
+        if part.separate_aggregator:
             model.require_unchanged(pair.first)
         else:
             model.weights()
         model.take_gradient()
-    for name, part_of_task in vars(context.task).items():
-        if isinstance(part_of_task, nn.Module) and any(p.grad is not None for p in part_of_task.parameters()):
+    for name, attribute in vars(context.task).items():
+        if isinstance(attribute, nn.Module) and any(p.grad is not None for p in attribute.parameters()):
             raise CheckFailed(
                 f"{call} uses self.{name}, which is not part of the module that {type(context.task).__name__}.model() "
                 "returns, so it would be neither trained nor saved. Make it part of the model, or freeze it with "
@@ -140,7 +140,7 @@ def check_vectorized_pass(context: Context, pair: ModelPair, split: Split, indic
     pair.used.load(pair.first)
     try:
         check_vmap(context, pair.used, split, indices)
-    except NotTogether as error:
+    except NotVectorizable as error:
         raise CheckFailed(str(error)) from error
 
 
@@ -150,7 +150,7 @@ def check_task_metrics(context: Context, model: FlatModel, split: Split, indices
     collected, call = MetricState(), f"{task}.metrics()"
     with torch.no_grad():  # as in evaluation, the batch does not require grad even if the data does
         batch = load_checked_batch(context, split, indices)
-    with report_user_errors(call, f", given {describe_batch(batch)} of data({split})"), context.judging():
+    with report_user_errors(call, f", given {describe_batch(batch)} of data({split})"), context.evaluation_mode():
         try:
             metrics: object = context.task._bind_split(split).metrics(model.module.eval(), batch)
         except RuntimeError as error:
@@ -164,8 +164,8 @@ def check_task_metrics(context: Context, model: FlatModel, split: Split, indices
         collected.add(metrics, len(indices))
         collected.require_summary(context.task)
         with context.randomness():
-            return frozenset((*collected.sums, *collected.figures(context.task)))
-    except FiguresInvalid as error:
+            return frozenset((*collected.sums, *collected.compute_metrics(context.task)))
+    except MetricsInvalid as error:
         raise CheckFailed(str(error).replace("Task.", f"{task}.", 1)) from error
     except USER_ERRORS as error:
         whole = len(indices) == context.samples(split)
@@ -219,7 +219,7 @@ def check_ensemble_predictions(context: Context, part: DryRunPlan, count: int) -
         outputs, _ = predict({"weights": context.new_model(part.model).weights()}, span, context)
         predictions = outputs["predictions"]
         (predicted,) = (value for name, value in predictions.items() if name != "targets")
-        MemberPredictions.of([predicted] * 2, predictions["targets"], context.task.quantiles)
+        MemberPredictions.from_predictions([predicted] * 2, predictions["targets"], context.task.quantiles)
         require_calibration_samples(count, context.task.quantiles)
 
 

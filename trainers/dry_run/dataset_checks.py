@@ -18,23 +18,23 @@ DRY_RUN_SAMPLES = 8
 
 def diagnose_dataset(dataset: object) -> str:
     """Explain why this is not a map-style dataset, as a predicate that follows "data(…)"; "" if it is one."""
-    wanted = "return a map-style dataset with __len__ and __getitem__"
+    advice = "return a map-style dataset with __len__ and __getitem__"
     if dataset is None:
-        return f"returned None; {wanted}"
+        return f"returned None; {advice}"
     if isinstance(dataset, DataLoader):
         return "returned a DataLoader; return the dataset itself, because Ripieno makes the batches"
     if isinstance(dataset, IterableDataset):
         kind = f"{_describe_type(dataset)}, an IterableDataset, whose samples cannot be indexed"
-        return f"returned {kind}; {wanted}. For streamed data, use ripieno.data.Shards, which loads one shard at a time"
+        return f"returned {kind}; {advice}. For streamed data, use ripieno.data.Shards, which loads one shard at a time"
     if hasattr(dataset, "iloc"):  # pandas: len() counts rows, but [] selects columns
         return (
             f"returned {_describe_type(dataset)}, which is indexed by column; return TensorDataset(inputs, "
             "targets) instead"
         )
     if isinstance(dataset, Mapping):
-        return f"returned {_describe_type(dataset)}, which is indexed by key; {wanted}"
+        return f"returned {_describe_type(dataset)}, which is indexed by key; {advice}"
     missing = [name for name in ("__len__", "__getitem__") if not hasattr(dataset, name)]
-    return f"returned {_describe_type(dataset)}, which has no {' and no '.join(missing)}; {wanted}" if missing else ""
+    return f"returned {_describe_type(dataset)}, which has no {' and no '.join(missing)}; {advice}" if missing else ""
 
 
 def pick_spaced_indices(dataset: Dataset[Any], count: int) -> Tensor:

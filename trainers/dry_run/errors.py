@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ripieno.trainers.dry_run.error_descriptions import describe_user_error
-from ripieno.trainers.errors import FrozenUnknown, TrainersError
+from ripieno.trainers.errors import FreezePatternUnmatched, TrainersError
 from ripieno.trainers.exit_guard import is_shutdown_request
 
 USER_ERRORS = (Exception, SystemExit)
@@ -30,7 +30,7 @@ class TooFewSamples(CheckFailed):
 
 @contextmanager
 def report_user_errors(call: str, given: str = "") -> Iterator[None]:
-    """Convert every exception raised inside, except FrozenUnknown, to CheckFailed.
+    """Convert every exception raised inside, except FreezePatternUnmatched, to CheckFailed.
 
     Args:
         call: The user's function call, for the message.
@@ -38,7 +38,7 @@ def report_user_errors(call: str, given: str = "") -> Iterator[None]:
     """
     try:
         yield
-    except (CheckFailed, FrozenUnknown):
+    except (CheckFailed, FreezePatternUnmatched):
         raise
     except TrainersError as error:
         raise CheckFailed(f"{call}: {str(error).rstrip('.')}") from error

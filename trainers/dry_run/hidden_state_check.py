@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 from ripieno.trainers.data.batches import map_batch
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, report_user_errors
 from ripieno.trainers.dry_run.inputs_and_findings import DryRunPlan
-from ripieno.trainers.errors import FrozenUnknown
+from ripieno.trainers.errors import FreezePatternUnmatched
 from ripieno.trainers.models.building import build_model
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.reserved_arguments import strip_freeze_patterns
@@ -131,12 +131,12 @@ def _build_if_small(context: Context, part: DryRunPlan, call: str) -> object:
 
 def _require_memory(part: DryRunPlan, call: str, size_bytes: int) -> None:
     """Raise CheckFailed if the model and its offloaded state exceed this machine's memory."""
-    most = memory_bytes()
-    if (whole := size_bytes * (part.offloaded + (not part.on_disk))) > most:
+    limit_bytes = memory_bytes()
+    if (whole := size_bytes * (part.offloaded + (not part.on_disk))) > limit_bytes:
         more = f" ({whole / 1e9:,.1f} GB with offloaded state)" if part.offloaded else ""
         fix = ". With fsdp or ZeRO stage 3, RIPIENO_SHARED_DIR moves the weights to a disk"
         raise CheckFailed(
-            f"{call} needs {size_bytes / 1e9:,.1f} GB{more}, but this machine has {most / 1e9:,.1f} GB of memory"
+            f"{call} needs {size_bytes / 1e9:,.1f} GB{more}, but this machine has {limit_bytes / 1e9:,.1f} GB of memory"
             f"{fix if part.trainer and not part.on_disk else ''}"
         )
 
@@ -176,7 +176,7 @@ def _count_bytes_on_meta(context: Context, part: DryRunPlan) -> int:
         with seed_rngs(context.seed, context.device), torch.device("meta"):
             module = build_model(copy.copy(context.task), part.model)
         return _count_bytes(module)
-    except FrozenUnknown:
+    except FreezePatternUnmatched:
         raise
     except USER_ERRORS:
         return 0

@@ -52,13 +52,13 @@ TakeStep: TypeAlias = Callable[[Context, FlatStep, Tensors], Tensors]
 """Steps the weights in place, given the stored state, and returns the new state."""
 
 
-def check_hooks(context: Context, plan: DryRunPlan, pair: ModelPair, learnt: Mapping[Split, Tensor]) -> None:
-    """Call each hook twice with equal inputs. `learnt` has samples with a gradient, by split. Raises CheckFailed."""
+def check_hooks(context: Context, plan: DryRunPlan, pair: ModelPair, gradient_samples: Mapping[Split, Tensor]) -> None:
+    """Call each hook twice with equal inputs. Each of `gradient_samples` gives a gradient. Raises CheckFailed."""
     if has_hook(context.task, "initialise"):
         _check_initialise(context, pair, Split.VALIDATION if plan.federated else Split.TRAIN)
     if not has_step_hooks(context.task):
         return
-    gradient, inner = _compute_gradient(context, pair, learnt), plan.optimizers["optimizer"]
+    gradient, inner = _compute_gradient(context, pair, gradient_samples), plan.optimizers["optimizer"]
     outer = plan.optimizers.get("server_optimizer" if plan.federated else "outer_optimizer")
     has_local_steps = plan.federated or outer is not None
     if has_local_steps and has_hook(context.task, "after_step"):
@@ -91,27 +91,27 @@ def _check_steps(
 def _check_initialise(context: Context, pair: ModelPair, split: Split) -> None:
     with report_user_errors(f"making batches of {type(context.task).__name__}.data({split})"), context.randomness():
         batches = list(islice(iter_first_epoch(context, split), BATCHES + 1))
-    shortened = False
+    truncated = False
 
     def iter_batches() -> Iterator[Any]:
-        nonlocal shortened
+        nonlocal truncated
         yield from deepcopy(batches[:BATCHES])
-        shortened = len(batches) > BATCHES
+        truncated = len(batches) > BATCHES
 
     try:
         with _watch_task(context, pair.used.module, "initialise", "a buffer"):
-            first, again = (call_initialise(pair.used, pair.first, iter_batches(), context) for _ in range(2))
-            _require_equal(context, "initialise", first, again)
+            first, second = (call_initialise(pair.used, pair.first, iter_batches(), context) for _ in range(2))
+            _require_equal(context, "initialise", first, second)
     except CheckFailed as failure:
-        if not (failure.raised and shortened):  # it may need more batches
+        if not (failure.raised and truncated):  # it may need more batches
             raise
 
 
-def _compute_gradient(context: Context, pair: ModelPair, learnt: Mapping[Split, Tensor]) -> Tensors:
+def _compute_gradient(context: Context, pair: ModelPair, gradient_samples: Mapping[Split, Tensor]) -> Tensors:
     """Return a gradient with its buffers. It is zero if this machine has no data to train on."""
-    if not learnt:
+    if not gradient_samples:
         return {**select_mutable(pair.first), PARAMETERS: torch.zeros_like(pair.first[PARAMETERS])}
-    split, indices = next(iter(learnt.items()))
+    split, indices = next(iter(gradient_samples.items()))
     pair.used.load(pair.first)
     with report_user_errors(f"{type(context.task).__name__}.loss()"), context.randomness():
         run_batch_backward(context.task, pair.used.module, context.batch(split, indices), len(indices))
@@ -132,8 +132,8 @@ def _step_twice(context: Context, step: FlatStep, state: Tensors, take: TakeStep
 
     module = context.model(step.model).module
     before = _describe_plain_attributes(module)
-    (weights, new_state), again = take_on_copies(), take_on_copies()
-    _require_equal(context, "after_step", {**weights, **new_state}, {**again[0], **again[1]})
+    (weights, new_state), second = take_on_copies(), take_on_copies()
+    _require_equal(context, "after_step", {**weights, **new_state}, {**second[0], **second[1]})
     if changed := _find_change(before, _describe_plain_attributes(module)):
         raise CheckFailed(
             f"{type(context.task).__name__}.after_step() changes the model's attribute {changed}, which is neither "
@@ -148,7 +148,7 @@ def _take_flat_step(context: Context, step: FlatStep, state: Tensors) -> Tensors
     stepper = None if step.optimizer is None else context.stepper(step.model, step.optimizer)
     lr = 1.0 if stepper is None else float(stepper.options["lr"])
 
-    def take(own: Tensors, room: Tensors | None) -> Tensors:
+    def take(own: Tensors, out: Tensors | None) -> Tensors:
         if stepper is not None:
             return stepper.step(flat, step.gradient, own or stepper.first_state(), unused=step.unused)
         flat.sub_(step.gradient, alpha=PSEUDO_GRADIENT_SCALE)
@@ -177,8 +177,8 @@ def _take_local_step(context: Context, step: FlatStep, state: Tensors) -> Tensor
     return {name: tensor.clone() for name, tensor in new.items()}
 
 
-def _require_equal(context: Context, hook: str, first: Tensors, again: Tensors) -> None:
-    if first.keys() != again.keys() or not all(same_bits(first[name], again[name]) for name in first):
+def _require_equal(context: Context, hook: str, first: Tensors, second: Tensors) -> None:
+    if first.keys() != second.keys() or not all(same_bits(first[name], second[name]) for name in first):
         raise CheckFailed(
             f"{type(context.task).__name__}.{hook}() gives a different result when called again with the same inputs, "
             "so replicas, resumed runs and replays would differ. Use only the global random generators, which are "
@@ -187,7 +187,7 @@ def _require_equal(context: Context, hook: str, first: Tensors, again: Tensors) 
 
 
 @contextmanager
-def _watch_task(context: Context, model: nn.Module, hook: str, instead: str) -> Iterator[None]:
+def _watch_task(context: Context, model: nn.Module, hook: str, advice: str) -> Iterator[None]:
     """Raise CheckFailed if the block raises or changes an attribute of the task, which takes precedence."""
     task, call = context.task, f"{type(context.task).__name__}.{hook}()"
 
@@ -209,7 +209,7 @@ def _watch_task(context: Context, model: nn.Module, hook: str, instead: str) -> 
         if changed := _find_change(before, describe()):
             raise CheckFailed(
                 f"{call} changes self.{changed}, which is neither saved nor shared between processes. Keep that state "
-                f"in {instead}"
+                f"in {advice}"
             )
 
 

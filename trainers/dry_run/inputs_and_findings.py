@@ -17,10 +17,10 @@ class DryRunPlan:
 
     Attributes:
         model: Arguments of `Task.model`.
-        learnt: Splits that are trained on.
-        judged: Splits that are evaluated, if they have samples.
+        trained_splits: Splits that are trained on.
+        evaluated_splits: Splits that are evaluated, if they have samples.
         batch_size: Samples per gradient, >= 1.
-        parted: True if optimizer steps and gradients are computed in different processes.
+        separate_aggregator: True if optimizer steps and gradients are computed in different processes.
         offloaded: Number of parameter-sized copies offloaded to host memory.
         on_disk: True if the model is sharded and its whole weights are kept on a disk.
         optimizers: Optimizer settings, keyed by a name that findings refer to.
@@ -33,11 +33,11 @@ class DryRunPlan:
     """
 
     model: Mapping[str, Any]
-    learnt: tuple[Split, ...] = ()
-    judged: tuple[Split, ...] = (Split.VALIDATION, Split.TEST)
+    trained_splits: tuple[Split, ...] = ()
+    evaluated_splits: tuple[Split, ...] = (Split.VALIDATION, Split.TEST)
     batch_size: int = 64
     precision: Precision = "float32"
-    parted: bool = False
+    separate_aggregator: bool = False
     offloaded: int = 0
     on_disk: bool = False
     optimizers: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)

@@ -22,7 +22,7 @@ from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamp
 from ripieno.trainers.dry_run.hidden_state_check import ModelPair, build_model_pair, require_no_hidden_state
 from ripieno.trainers.dry_run.hook_checks import check_hooks
 from ripieno.trainers.dry_run.inputs_and_findings import DryRunPlan, Finding, FindingTopic, Metrics
-from ripieno.trainers.errors import FrozenUnknown, ModelUnsupported
+from ripieno.trainers.errors import FreezePatternUnmatched, ModelUnsupported
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_raw_loss, run_batch_backward
@@ -40,7 +40,7 @@ LARGE_MODEL_PARAMETERS = 5_000_000
 
 
 def run_dry_run(
-    context: Context, part: DryRunPlan, mode: Determinism = "strict"
+    context: Context, plan: DryRunPlan, mode: Determinism = "strict"
 ) -> tuple[tuple[Finding, ...], Metrics]:
     """Run one batch of each split. Return the problems found and the available metric names.
 
@@ -54,63 +54,63 @@ def run_dry_run(
     """
     # otherwise summation order could differ between the two models
     threads = torch.get_num_threads() if mode == "strict" else 1
-    rehearsal = _DryRun(context, part, threads)
+    dry_run = _DryRun(context, plan, threads)
     with _use_worker_settings(mode), warnings.catch_warnings(action="ignore"):
-        rehearsal.go()
-    return tuple(rehearsal.findings), rehearsal.metrics
+        dry_run.run()
+    return tuple(dry_run.findings), dry_run.metrics
 
 
 @dataclass(slots=True)
 class _DryRun:
     context: Context
-    part: DryRunPlan
+    plan: DryRunPlan
     threads: int  # available to a large model
     sizes: tuple[int, ...] = (DRY_RUN_SAMPLES,)  # batch sizes to try, in order
     findings: list[Finding] = field(default_factory=list)
     metrics: dict[Split, frozenset[str]] = field(default_factory=dict)
-    learnt: dict[Split, Tensor] = field(default_factory=dict)  # samples that produced a gradient
+    gradient_samples: dict[Split, Tensor] = field(default_factory=dict)  # samples that produced a gradient
 
-    def go(self) -> None:
+    def run(self) -> None:
         samples = {}
-        for split in dict.fromkeys((*self.part.learnt, *self.part.judged)):
+        for split in dict.fromkeys((*self.plan.trained_splits, *self.plan.evaluated_splits)):
             with self._record_errors(FindingTopic.TASK):
                 samples[split] = checks.count_samples(self.context, split)
         pair = None
         with self._record_errors(FindingTopic.MODEL):
-            pair = build_model_pair(self.context, self.part)
+            pair = build_model_pair(self.context, self.plan)
         if pair is None:
             return
         if pair.used.layout.parameters >= LARGE_MODEL_PARAMETERS:
             self.sizes = (2, DRY_RUN_SAMPLES)
             torch.set_num_threads(self.threads)
-        for split in self.part.learnt:
+        for split in self.plan.trained_splits:
             if split in samples:
-                self._learn(pair, split, samples[split])
-        for split in self.part.judged if not any(finding.raised for finding in self.findings) else ():
+                self._check_training(pair, split, samples[split])
+        for split in self.plan.evaluated_splits if not any(finding.raised for finding in self.findings) else ():
             if samples.get(split):  # metrics would repeat an exception from the loss
                 self._check_evaluation(pair.used, split)
-        for split, indices in [*self.learnt.items()][:1] if not self.findings else ():
+        for split, indices in [*self.gradient_samples.items()][:1] if not self.findings else ():
             with self._record_errors(FindingTopic.TASK):
                 require_no_hidden_state(self.context, pair, split, indices)
-        if self.part.optimizers and not self.findings:
+        if self.plan.optimizers and not self.findings:
             with self._record_errors(FindingTopic.TASK):
-                check_hooks(self.context, self.part, pair, self.learnt)
-        if self.part.trainer is not None and Split.TRAIN in self.learnt and not self.findings:
+                check_hooks(self.context, self.plan, pair, self.gradient_samples)
+        if self.plan.trainer is not None and Split.TRAIN in self.gradient_samples and not self.findings:
             with self._record_errors(FindingTopic.TRAINER):
-                require_lockstep(self.context, pair, self.part.trainer)
-        if self.part.predicts and samples.get(Split.VALIDATION):
+                require_lockstep(self.context, pair, self.plan.trainer)
+        if self.plan.predicts and samples.get(Split.VALIDATION):
             with self._record_errors(FindingTopic.PREDICTIONS):
-                checks.check_ensemble_predictions(self.context, self.part, samples[Split.VALIDATION])
-        if self.part.flips and samples.get(Split.VALIDATION):
+                checks.check_ensemble_predictions(self.context, self.plan, samples[Split.VALIDATION])
+        if self.plan.flips and samples.get(Split.VALIDATION):
             with self._record_errors(FindingTopic.NEGATIVE_FLIPS):
-                checks.check_classification(self.context, self.part)
+                checks.check_classification(self.context, self.plan)
 
-    def _learn(self, pair: ModelPair, split: Split, count: int) -> None:
+    def _check_training(self, pair: ModelPair, split: Split, count: int) -> None:
         if not count:
             problem = f"{type(self.context.task).__name__}.data({split}) has no samples to train on"
             self.findings.append(Finding(FindingTopic.TASK, problem))
             return
-        whole = self.part.batch_size
+        whole = self.plan.batch_size
         attempts = [pick_spaced_indices(self.context.dataset(split), min(size, whole)) for size in self.sizes]
         attempts.append(get_block(torch.arange(count), 0, whole))
         found = len(self.findings)
@@ -118,15 +118,20 @@ class _DryRun:
             checks.require_order(self.context, split, count)
             checks.require_classes(self.context, pair.used, split, attempts[0])
             require_finite_samples(self.context, pair.used, split)
-            self.learnt[split] = _try_in_order(
-                attempts, lambda indices: checks.take_gradient(self.context, self.part, pair, split, indices)
+            self.gradient_samples[split] = _try_in_order(
+                attempts, lambda indices: checks.take_gradient(self.context, self.plan, pair, split, indices)
             )
-        for name, settings in self.part.optimizers.items() if len(self.findings) == found else ():
+        for name, settings in self.plan.optimizers.items() if len(self.findings) == found else ():
             with self._record_errors(FindingTopic.OPTIMIZER, name):
                 checks.take_step(pair.used, settings)
-        if self.part.together and split is Split.TRAIN and split in self.learnt and len(self.findings) == found:
+        if (
+            self.plan.together
+            and split is Split.TRAIN
+            and split in self.gradient_samples
+            and len(self.findings) == found
+        ):
             with self._record_errors(FindingTopic.TOGETHER):
-                checks.check_vectorized_pass(self.context, pair, split, self.learnt[split])
+                checks.check_vectorized_pass(self.context, pair, split, self.gradient_samples[split])
 
     def _check_evaluation(self, model: FlatModel, split: Split) -> None:
         attempts = [
@@ -134,19 +139,19 @@ class _DryRun:
             for size in (*self.sizes, self.context.evaluation_batch)
         ]
 
-        def names(indices: Tensor) -> frozenset[str]:
+        def check_metrics(indices: Tensor) -> frozenset[str]:
             return checks.check_task_metrics(self.context, model, split, indices)
 
         with self._record_errors(FindingTopic.TASK):
             if type(self.context.task).metrics is Task.metrics:
                 checks.require_classes(self.context, model, split, attempts[0])
-            if split not in self.part.learnt:
+            if split not in self.plan.trained_splits:
                 require_finite_samples(self.context, model, split)
             with suppress(TooFewSamples):
-                found = _try_in_order(attempts, names)
+                found = _try_in_order(attempts, check_metrics)
                 for more in attempts[1:] if split is Split.VALIDATION else ():
-                    if not self.part.chosen_by <= found:  # some metrics appear only in some batches
-                        found |= names(more)
+                    if not self.plan.chosen_by <= found:  # some metrics appear only in some batches
+                        found |= check_metrics(more)
                 self.metrics[split] = found
 
     @contextmanager
@@ -154,7 +159,7 @@ class _DryRun:
         """Record errors raised inside as findings."""
         try:
             yield
-        except FrozenUnknown as unknown:
+        except FreezePatternUnmatched as unknown:
             self.findings.append(Finding(FindingTopic.FROZEN, str(unknown)))
         except CheckFailed as unfit:
             if not isinstance(unfit.__cause__, torch.OutOfMemoryError):  # the run may shard the model, or split batches
@@ -195,10 +200,12 @@ def require_lockstep(context: Context, pair: ModelPair, trainer: Mapping[str, An
         raise CheckFailed(unsupported.problem) from unsupported
     model.load(pair.first)
     with suppress(*USER_ERRORS), context.randomness():  # such small batches may legitimately fail
-        for some in pick_spaced_indices(context.dataset(Split.TRAIN), PASSES * SAMPLES).split(SAMPLES):
-            counts = run_batch_backward(context.task, model.module, context.batch(Split.TRAIN, some), len(some)).weight
-            delta = lockstep.way()
-            deltas |= {delta} if counts else set()
+        for indices in pick_spaced_indices(context.dataset(Split.TRAIN), PASSES * SAMPLES).split(SAMPLES):
+            counts = run_batch_backward(
+                context.task, model.module, context.batch(Split.TRAIN, indices), len(indices)
+            ).weight
+            order_hash = lockstep.pop_order_hash()
+            deltas |= {order_hash} if counts else set()
     if len(deltas) > 1:
         raise CheckFailed(lockstep.problem)
 
@@ -213,7 +220,7 @@ def require_finite_samples(context: Context, model: FlatModel, split: Split) -> 
         return
     sample, value = found
     try:
-        with context.judging():
+        with context.evaluation_mode():
             indices = torch.cat([torch.tensor([sample]), pick_spaced_indices(context.dataset(split), DRY_RUN_SAMPLES)])
             batch = context.batch(split, indices)
             loss, weight = compute_raw_loss(context.task, model.module.eval(), batch, len(indices))

@@ -92,7 +92,7 @@ def describe_machine(device: torch.device) -> dict[str, float]:
     return {f"machine.{name}": float(crc32(text.encode())) for name, text in described.items()}
 
 
-def find_own_address(towards: str) -> str:
+def find_own_address(remote_host: str) -> str:
     """Return the IP address at which peers reach this process: that of GLOO_SOCKET_IFNAME, else of its route to a host.
 
     Raises:
@@ -106,7 +106,7 @@ def find_own_address(towards: str) -> str:
         raise ExchangeAborted(
             f"{INTERFACE} is {name!r}, but this host's interfaces are {', '.join(sorted(interfaces))}"
         )
-    (family, kind, _, _, target), *_ = socket.getaddrinfo(towards, 1, type=socket.SOCK_DGRAM)
+    (family, kind, _, _, target), *_ = socket.getaddrinfo(remote_host, 1, type=socket.SOCK_DGRAM)
     with socket.socket(family, kind) as probe:
         probe.connect(target)  # sends nothing
         return str(probe.getsockname()[0])

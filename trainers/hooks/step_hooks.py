@@ -227,35 +227,35 @@ def step_with_hooks(
     step: FlatStep,
     take: Callable[[Tensors, Tensors | None], Tensors],
     state: Tensors,
-    room: Tensors | None,
+    out: Tensors | None,
     context: Context,
 ) -> tuple[Tensors, dict[str, float]]:
     """Take a step with the hooks, and return the new state and the hooks' metrics.
 
     Args:
-        take: Steps `step.weights`, given the optimizer's part of `state` and of `room`, and returns the new state.
-        state: The stored state. Not modified, unless `room` shares its memory.
-        room: Output tensors shaped like `state`, or None. They are returned if the new state fits them.
+        take: Steps `step.weights`, given the optimizer's part of `state` and of `out`, and returns the new state.
+        state: The stored state. Not modified, unless `out` shares its memory.
+        out: Output tensors shaped like `state`, or None. They are returned if the new state fits them.
     Raises:
         HookInvalid: Errors of the user's hook pass through.
     Cost: 40 µs, and a copy of the memory. A hook that uses the model adds two copies of the weights, unless resident.
     """
-    own_room = room and strip_memory(room)
+    optimizer_out = out and strip_memory(out)
     if not has_step_hooks(context.task):
-        return take(strip_memory(state), own_room), {}
+        return take(strip_memory(state), optimizer_out), {}
     memory = {
         name.removeprefix(HOOK): tensor if step.resident else tensor.clone()
         for name, tensor in state.items()
         if name.startswith(HOOK)
     }
-    new, metrics = _FlatHooks(step, context, memory).run(lambda: take(strip_memory(state), own_room))
-    fits = room is not None and not step.resident and new.keys() == room.keys()
-    if room is None or not fits or any((new[n].shape, new[n].dtype) != (room[n].shape, room[n].dtype) for n in room):
+    new, metrics = _FlatHooks(step, context, memory).run(lambda: take(strip_memory(state), optimizer_out))
+    fits = out is not None and not step.resident and new.keys() == out.keys()
+    if out is None or not fits or any((new[n].shape, new[n].dtype) != (out[n].shape, out[n].dtype) for n in out):
         return new, metrics
     for name, tensor in new.items():
-        if tensor is not room[name]:
-            room[name].copy_(tensor)
-    return room, metrics
+        if tensor is not out[name]:
+            out[name].copy_(tensor)
+    return out, metrics
 
 
 class _FlatHooks(_Hooks):
@@ -284,19 +284,21 @@ class _FlatHooks(_Hooks):
         return {} if optimizer is None else view_parameter_state(self._model.layout, optimizer, self._state, number)
 
     def _call_task(self, progress: float, learning_rate: float) -> dict[str, Scalar]:
-        lent: dict[int, dict[str, Tensor]] = {}
+        shared_state: dict[int, dict[str, Tensor]] = {}
 
         def lend_state(number: int) -> Mapping[str, Tensor]:
-            if number not in lent:
+            if number not in shared_state:
                 views = self._get_state(number).items()
-                lent[number] = {key: _place(one, self._context.device) if one.dim() else one for key, one in views}
-            return lent[number]
+                shared_state[number] = {
+                    key: _place(one, self._context.device) if one.dim() else one for key, one in views
+                }
+            return shared_state[number]
 
         with load_on_first_use(self._model.module, self._load):
             metrics = self._call_with_memory(progress, learning_rate, lend_state)
         if self._loaded:
             store_weights(self._model, self._step.weights, "Task.after_step")
-        for number, tensors in lent.items():
+        for number, tensors in shared_state.items():
             for key, view in self._get_state(number).items():
                 if view.data_ptr() != tensors[key].data_ptr():
                     view.copy_(tensors[key])

@@ -78,8 +78,8 @@ def store_weights(model: FlatModel, weights: Tensors, hook: str) -> None:
         model.store(weights)
     except ModelChanged as error:
         problem = f"{error.name} {error.problem.replace(' in the forward pass', '')}"
-        remedy = "Change only the values of trainable parameters and of buffers, in place"
-        raise HookInvalid(hook, f"changed the model's structure: {problem}. {remedy}") from None
+        advice = "Change only the values of trainable parameters and of buffers, in place"
+        raise HookInvalid(hook, f"changed the model's structure: {problem}. {advice}") from None
 
 
 def _describe(value: object) -> str:

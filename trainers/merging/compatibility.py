@@ -119,12 +119,12 @@ def incompatible(sources: Sequence[Source], *, allow_unrelated: bool) -> list[Me
 
 def _check_values(sources: Sequence[Source], allow_unrelated: bool, *, all_numbers: bool) -> list[MergeError]:
     """Run all value checks, reading each tensor once."""
-    of_first = sources[0].headers
-    headers = {name: of_first[name] for name in list_shared_tensors(sources)}
+    first_headers = sources[0].headers
+    headers = {name: first_headers[name] for name in list_shared_tensors(sources)}
     products = find_factors(headers)
     factors = {name for product in products for name in product}
     found: list[MergeError] = [*check_vocabularies(sources)]
-    similarities, unlike = [Similarity() for _ in sources[1:]], set[str]()
+    similarities, differing_names = [Similarity() for _ in sources[1:]], set[str]()
     for name, header in headers.items():
         if not header.dtype.is_floating_point and prod(header.shape) == 1:
             continue
@@ -133,23 +133,23 @@ def _check_values(sources: Sequence[Source], allow_unrelated: bool, *, all_numbe
             found.extend(_check_integers(name, sources, tensors))
             continue
         if name in factors and _differ(tensors):
-            unlike.add(name)
+            differing_names.add(name)
         if all_numbers:
             found.extend(_check_finite(name, sources, tensors))
         if len(header.shape) >= 2 and prod(header.shape) >= MIN_ELEMENTS:
             first, *others = map(_sample, tensors)
-            for likeness, other in zip(similarities, others, strict=True):
-                likeness.add(name, first, other)
+            for similarity, other in zip(similarities, others, strict=True):
+                similarity.add(name, first, other)
     for product in products:
-        differing = [name for name in product if name in unlike]
+        differing = [name for name in product if name in differing_names]
         if len(differing) > 1:
             found.append(SourcesFactored((differing[0], differing[1])))
     if found or allow_unrelated:
         return found
     return [
-        SourcesUnrelated(source.name, sources[0].name, likeness.least, likeness.cosine, MIN_COSINE)
-        for source, likeness in zip(sources[1:], similarities, strict=True)
-        if likeness.cosine < MIN_COSINE
+        SourcesUnrelated(source.name, sources[0].name, similarity.least_similar, similarity.cosine, MIN_COSINE)
+        for source, similarity in zip(sources[1:], similarities, strict=True)
+        if similarity.cosine < MIN_COSINE
     ]
 
 
@@ -207,7 +207,7 @@ class Similarity:
         return median(self.cosines.values()) if self.cosines else 1.0
 
     @property
-    def least(self) -> str:
+    def least_similar(self) -> str:
         """The name of the least similar tensor."""
         return min(self.cosines, key=lambda name: self.cosines[name], default="")
 
@@ -218,11 +218,11 @@ def _describe_differences(peer: str, expected: Mapping[str, Header], given: Mapp
     for name in sorted(given.keys() - expected.keys()):
         yield f"tensor {name!r} is missing from {peer!r}"
     for name in sorted(expected.keys() & given.keys()):
-        actual, wanted = given[name], expected[name]
-        if actual.shape != wanted.shape:
-            yield f"tensor {name!r} has shape {list(actual.shape)}, but {list(wanted.shape)} in {peer!r}"
-        elif actual.dtype != wanted.dtype:
-            yield f"tensor {name!r} has dtype {actual.dtype}, but {wanted.dtype} in {peer!r}"
+        actual, reference = given[name], expected[name]
+        if actual.shape != reference.shape:
+            yield f"tensor {name!r} has shape {list(actual.shape)}, but {list(reference.shape)} in {peer!r}"
+        elif actual.dtype != reference.dtype:
+            yield f"tensor {name!r} has dtype {actual.dtype}, but {reference.dtype} in {peer!r}"
 
 
 def check_vocabularies(models: Sequence[Source]) -> Iterator[VocabulariesDiffer]:
@@ -230,13 +230,13 @@ def check_vocabularies(models: Sequence[Source]) -> Iterator[VocabulariesDiffer]
 
     IDs that only one tokenizer has, and models without a tokenizer, are ignored. Cost: 0.1 s per tokenizer.
     """
-    spoken = [(model.name, words) for model in models if (words := _read_tokens(model))]
-    for name, words in spoken[1:]:
-        peer, expected = spoken[0]
-        places = sorted(place for place in words.keys() & expected.keys() if words[place] != expected[place])
+    vocabularies = [(model.name, tokens) for model in models if (tokens := _read_tokens(model))]
+    for name, tokens in vocabularies[1:]:
+        peer, expected = vocabularies[0]
+        places = sorted(place for place in tokens.keys() & expected.keys() if tokens[place] != expected[place])
         if places:
             place = places[0]
-            yield VocabulariesDiffer(name, peer, len(places), place, words[place], expected[place])
+            yield VocabulariesDiffer(name, peer, len(places), place, tokens[place], expected[place])
 
 
 def _read_tokens(model: Source) -> Mapping[int, str]:
@@ -248,7 +248,9 @@ def _read_tokens(model: Source) -> Mapping[int, str]:
         if (file := folder / "tokenizer.json").is_file():
             tokenizer: Any = json.loads(file.read_bytes())
             vocabulary = tokenizer["model"]["vocab"]
-            listed = enumerate(word for word, _ in vocabulary) if isinstance(vocabulary, list) else _invert(vocabulary)
+            listed = (
+                enumerate(token for token, _ in vocabulary) if isinstance(vocabulary, list) else _invert(vocabulary)
+            )
             return {**dict(listed), **{added["id"]: added["content"] for added in tokenizer.get("added_tokens") or ()}}
         if (file := folder / "vocab.json").is_file():
             return dict(_invert(json.loads(file.read_bytes())))
@@ -260,4 +262,4 @@ def _read_tokens(model: Source) -> Mapping[int, str]:
 
 
 def _invert(vocabulary: Mapping[str, int]) -> Iterator[tuple[int, str]]:
-    return ((place, word) for word, place in vocabulary.items())
+    return ((place, token) for token, place in vocabulary.items())

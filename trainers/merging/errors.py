@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from ripieno.trainers.errors import TrainersError, suggest_name
 
-SHOWN = 3
+MAX_LISTED = 3
 """Number of differing tensors that a message lists."""
 
 
@@ -107,8 +107,8 @@ class SourcesDiffer(MergeError):
         self.source, self.peer, self.differing = source, peer, differing
 
     def __str__(self) -> str:
-        more = len(self.differing) - SHOWN
-        shown = "; ".join(self.differing[:SHOWN]) + (f"; and {more} more" if more > 0 else "")
+        more = len(self.differing) - MAX_LISTED
+        shown = "; ".join(self.differing[:MAX_LISTED]) + (f"; and {more} more" if more > 0 else "")
         return (
             f"sources {self.source!r} and {self.peer!r} cannot be merged: {shown}. Merging needs the same "
             "architecture and dtype (convert with model.to(dtype)). If only the heads differ, use "
@@ -146,18 +146,19 @@ class SourcesDiscrete(MergeError):
 
 
 class VocabulariesDiffer(MergeError):
-    """Two tokenizers disagree on `count` token IDs. `place`, `word` and `expected` describe the first."""
+    """Two tokenizers disagree on `count` token IDs. `token_id`, `token` and `expected` describe the first."""
 
-    def __init__(self, source: str, peer: str, count: int, place: int, word: str, expected: str) -> None:
-        super().__init__(source, peer, count, place, word, expected)
+    def __init__(self, source: str, peer: str, count: int, token_id: int, token: str, expected: str) -> None:
+        super().__init__(source, peer, count, token_id, token, expected)
         self.source, self.peer, self.count = source, peer, count
-        self.place, self.word, self.expected = place, word, expected
+        self.token_id, self.token, self.expected = token_id, token, expected
 
     def __str__(self) -> str:
-        many = f" ({self.count:,} IDs differ)" if self.count > 1 else ""
+        count_note = f" ({self.count:,} IDs differ)" if self.count > 1 else ""
         return (
-            f"sources {self.source!r} and {self.peer!r} have different vocabularies{many}: token ID {self.place} is "
-            f"{self.word!r} in the first and {self.expected!r} in the second. Merge models that share a vocabulary."
+            f"sources {self.source!r} and {self.peer!r} have different vocabularies{count_note}: "
+            f"token ID {self.token_id} is {self.token!r} in the first and {self.expected!r} in the second. "
+            "Merge models that share a vocabulary."
         )
 
 
@@ -180,16 +181,16 @@ class SourcesFactored(MergeError):
 class SourcesUnrelated(MergeError):
     """Two models have different initializations. `cosine` is the median, `tensor` the least similar."""
 
-    def __init__(self, source: str, peer: str, tensor: str, cosine: float, least: float) -> None:
-        super().__init__(source, peer, tensor, cosine, least)
-        self.source, self.peer, self.tensor, self.cosine, self.least = source, peer, tensor, cosine, least
+    def __init__(self, source: str, peer: str, tensor: str, cosine: float, minimum: float) -> None:
+        super().__init__(source, peer, tensor, cosine, minimum)
+        self.source, self.peer, self.tensor, self.cosine, self.minimum = source, peer, tensor, cosine, minimum
 
     def __str__(self) -> str:
         return (
             f"sources {self.source!r} and {self.peer!r} appear to have different initializations: the median cosine "
-            f"similarity of their matrices is {self.cosine:.3f}, below {self.least} (least similar: {self.tensor!r}). "
-            "Averaging such models destroys them. Merge models fine-tuned from the same base, use method: "
-            "git_re_basin or method: ensemble, or set allow_unrelated: true."
+            f"similarity of their matrices is {self.cosine:.3f}, below {self.minimum} "
+            f"(least similar: {self.tensor!r}). Averaging such models destroys them. Merge models fine-tuned from "
+            "the same base, use method: git_re_basin or method: ensemble, or set allow_unrelated: true."
         )
 
 

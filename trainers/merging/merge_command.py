@@ -87,8 +87,8 @@ def _run(request: Request) -> int:
         found = unusable(plan.models, allow_unrelated=True) if isinstance(error, SourceNonFinite) else [error]
         print(*found, "nothing was written", sep="\n", file=sys.stderr)
         return 2
-    made = list(manifest["tensors"].values())
-    print(*(f"{made.count(origin)} {origin}" for origin in dict.fromkeys(made)), sep=", ")
+    origins = list(manifest["tensors"].values())
+    print(*(f"{origins.count(origin)} {origin}" for origin in dict.fromkeys(origins)), sep=", ")
     if kept := [name for name, origin in manifest["tensors"].items() if origin == TensorOrigin.KEPT]:
         print(f"kept from {plan.sources[0].name}: {', '.join(kept)}")
     print(f"manifest: {request.out / MANIFEST}")

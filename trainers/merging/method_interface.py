@@ -187,8 +187,8 @@ def derive_schema(function: Callable[..., object]) -> Mapping[str, Option]:
 
 
 def _parse_option(annotation: Any, default: Any) -> Option:
-    of_all, *others = get_args(annotation) if get_origin(annotation) is Union else (annotation,)
-    return Option(of_all if others == [BySource] else annotation, default, others == [BySource])
+    common, *others = get_args(annotation) if get_origin(annotation) is Union else (annotation,)
+    return Option(common if others == [BySource] else annotation, default, others == [BySource])
 
 
 def merge_method(

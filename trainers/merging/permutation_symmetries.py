@@ -46,16 +46,16 @@ class AxisTracer(TorchDispatchMode):
             self.factors.fix(*self.axes(tensor))
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        outputs, made = func(*args, **(kwargs or {})), None
+        outputs, output = func(*args, **(kwargs or {})), None
         if (rule := _find_rule(func.overloadpacket.__name__.strip("_"), func.tags)) and not _list_tensors(kwargs):
             with suppress(Exception):  # a call signature that the rule does not handle
-                made = rule(self, args, outputs)
-        if made is None:
+                output = rule(self, args, outputs)
+        if output is None:
             self.fix((args, kwargs, outputs))
             return outputs
         # further tuple items are auxiliary outputs
         for tensor in _list_tensors(outputs)[: 1 if isinstance(outputs, tuple) else None]:
-            self._seen[id(tensor)] = tensor, made
+            self._seen[id(tensor)] = tensor, output
         return outputs
 
 
@@ -75,35 +75,35 @@ def _find_rule(name: str, tags: Sequence[torch.Tag]) -> Rule | None:
     return next((rule for names, rule in RULES.items() if re.fullmatch(names, name)), None)
 
 
-def _trace_pointwise(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_pointwise(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a pointwise operation with broadcasting."""
-    return _broadcast(seen, [seen.axes(tensor) for tensor in _list_tensors(args)], made.shape)
+    return _broadcast(tracer, [tracer.axes(tensor) for tensor in _list_tensors(args)], output.shape)
 
 
-def _broadcast(seen: AxisTracer, several: Sequence[Axes], shape: Sequence[int]) -> Axes:
-    axes = [seen.factors.new(size) for size in shape]
-    for given in several:
+def _broadcast(tracer: AxisTracer, operands: Sequence[Axes], shape: Sequence[int]) -> Axes:
+    axes = [tracer.factors.new(size) for size in shape]
+    for given in operands:
         for one, other in zip(reversed(axes), reversed(given), strict=False):
-            if seen.factors.now(other):
-                seen.factors.join(one, other)
+            if tracer.factors.now(other):
+                tracer.factors.join(one, other)
     return axes
 
 
-def _trace_identity(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
-    return seen.axes(args[0])
+def _trace_identity(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
+    return tracer.axes(args[0])
 
 
-def _trace_reshape(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_reshape(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a reshape."""
-    axes = [seen.factors.new(size) for size in made.shape]
-    seen.factors.join(sum(seen.axes(args[0]), ()), sum(axes, ()))
+    axes = [tracer.factors.new(size) for size in output.shape]
+    tracer.factors.join(sum(tracer.axes(args[0]), ()), sum(axes, ()))
     return axes
 
 
-def _trace_permute(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_permute(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace `t`, `transpose` and `permute`."""
     tensor, *order = args
-    axes, places = seen.axes(tensor), list(range(tensor.dim()))
+    axes, places = tracer.axes(tensor), list(range(tensor.dim()))
     if not order:
         return axes[::-1]
     if isinstance(order[0], int):
@@ -113,90 +113,92 @@ def _trace_permute(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
     return [axes[place] for place in places]
 
 
-def _trace_select(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_select(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace `select`, which fixes and removes an axis."""
-    axes = list(seen.axes(args[0]))
-    seen.factors.fix(axes.pop(args[1]))
+    axes = list(tracer.axes(args[0]))
+    tracer.factors.fix(axes.pop(args[1]))
     return axes
 
 
-def _trace_matmul(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_matmul(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a matrix product, optionally batched or with a leading addend."""
-    *added, (*batch, rows, inner), (*other_batch, same, columns) = (seen.axes(tensor) for tensor in _list_tensors(args))
-    seen.factors.join(inner, same)
+    *added, (*batch, rows, inner), (*other_batch, same, columns) = (
+        tracer.axes(tensor) for tensor in _list_tensors(args)
+    )
+    tracer.factors.join(inner, same)
     for one, other in zip(batch, other_batch, strict=True):
-        seen.factors.join(one, other)
-    return _broadcast(seen, [[*batch, rows, columns], *added], made.shape)
+        tracer.factors.join(one, other)
+    return _broadcast(tracer, [[*batch, rows, columns], *added], output.shape)
 
 
-def _trace_convolution(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes | None:
+def _trace_convolution(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes | None:
     """Trace a convolution. Input and output channels are both groups times channels per group."""
     images, kernels, bias, *_, transposed, _, groups = args
     if transposed:
         return None
-    (batch, channels, *places), (outputs, inputs, *window) = seen.axes(images), seen.axes(kernels)
-    group, outputs_of_one = seen.factors.new(groups), seen.factors.new(kernels.shape[0] // groups)
-    seen.factors.join(channels, (*group, *inputs))
-    seen.factors.join(outputs, (*group, *outputs_of_one))
+    (batch, channels, *places), (outputs, inputs, *window) = tracer.axes(images), tracer.axes(kernels)
+    group, group_outputs = tracer.factors.new(groups), tracer.factors.new(kernels.shape[0] // groups)
+    tracer.factors.join(channels, (*group, *inputs))
+    tracer.factors.join(outputs, (*group, *group_outputs))
     if bias is not None:
-        seen.factors.join(outputs, seen.axes(bias)[0])
-    seen.factors.fix(*places, *window)
-    return [batch, outputs, *(seen.factors.new(size, fixed=True) for size in made.shape[2:])]
+        tracer.factors.join(outputs, tracer.axes(bias)[0])
+    tracer.factors.fix(*places, *window)
+    return [batch, outputs, *(tracer.factors.new(size, fixed=True) for size in output.shape[2:])]
 
 
-def _trace_batch_norm(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_batch_norm(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace batch normalization."""
-    axes = seen.axes(args[0])
+    axes = tracer.axes(args[0])
     for tensor in _list_tensors(args[1:]):
-        seen.factors.join(axes[1], seen.axes(tensor)[0])
+        tracer.factors.join(axes[1], tracer.axes(tensor)[0])
     return axes
 
 
-def _trace_group_norm(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_group_norm(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace group normalization. Channels must stay in their group."""
     groups = args[6]
-    axes = seen.axes(args[0])
-    seen.factors.join(axes[1], (*seen.factors.new(groups), *seen.factors.new(args[0].shape[1] // groups)))
-    return _trace_batch_norm(seen, args, made)
+    axes = tracer.axes(args[0])
+    tracer.factors.join(axes[1], (*tracer.factors.new(groups), *tracer.factors.new(args[0].shape[1] // groups)))
+    return _trace_batch_norm(tracer, args, output)
 
 
-def _trace_layer_norm(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_layer_norm(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace layer normalization, whose weights span the last axes."""
-    _broadcast(seen, [seen.axes(tensor) for tensor in _list_tensors(args)], args[0].shape)
-    return seen.axes(args[0])
+    _broadcast(tracer, [tracer.axes(tensor) for tensor in _list_tensors(args)], args[0].shape)
+    return tracer.axes(args[0])
 
 
-def _trace_embedding(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_embedding(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace an embedding lookup. The vocabulary axis is fixed."""
-    words, width = seen.axes(args[0])
-    seen.factors.fix(words)
-    return [*seen.axes(args[1]), width]
+    words, width = tracer.axes(args[0])
+    tracer.factors.fix(words)
+    return [*tracer.axes(args[1]), width]
 
 
-def _trace_reduction(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_reduction(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a sum or mean over some or all axes."""
-    tensor, over, keeps = (*args, None, None)[:3]
-    over = range(tensor.dim()) if over is None or over == [] else [over] if isinstance(over, int) else over
-    reduced = {place % tensor.dim() for place in over} if tensor.dim() else set()
-    axes = [() if place in reduced else axis for place, axis in enumerate(seen.axes(tensor))]
+    tensor, dims, keeps = (*args, None, None)[:3]
+    dims = range(tensor.dim()) if dims is None or dims == [] else [dims] if isinstance(dims, int) else dims
+    reduced = {place % tensor.dim() for place in dims} if tensor.dim() else set()
+    axes = [() if place in reduced else axis for place, axis in enumerate(tracer.axes(tensor))]
     return axes if keeps is True else [axis for place, axis in enumerate(axes) if place not in reduced]
 
 
-def _trace_pooling(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes:
+def _trace_pooling(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace 2D pooling, which keeps the channels and fixes the spatial axes."""
-    first = made[0] if isinstance(made, tuple) else made
-    *channels, height, width = seen.axes(args[0])
-    seen.factors.fix(height, width)
-    return [*channels, *(seen.factors.new(size, fixed=True) for size in first.shape[-2:])]
+    first = output[0] if isinstance(output, tuple) else output
+    *channels, height, width = tracer.axes(args[0])
+    tracer.factors.fix(height, width)
+    return [*channels, *(tracer.factors.new(size, fixed=True) for size in first.shape[-2:])]
 
 
-def _trace_split(seen: AxisTracer, args: Sequence[Any], made: Any) -> Axes | None:
+def _trace_split(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes | None:
     """Trace a split into equal pieces. The axis becomes pieces times elements per piece."""
     tensor, _, place = (*args, 0)[:3]
-    if len({piece.shape for piece in made}) > 1:
+    if len({piece.shape for piece in output}) > 1:
         return None
-    axes, within = list(seen.axes(tensor)), seen.factors.new(made[0].shape[place])
-    seen.factors.join(axes[place], (*seen.factors.new(len(made), fixed=True), *within))
+    axes, within = list(tracer.axes(tensor)), tracer.factors.new(output[0].shape[place])
+    tracer.factors.join(axes[place], (*tracer.factors.new(len(output), fixed=True), *within))
     axes[place] = within
     return axes
 

@@ -32,14 +32,14 @@ def regmean(
     mean = torch.stack(flat).mean(dim=0)
     if not grams:
         return mean
-    inputs, wanted = torch.zeros_like(grams[0], dtype=torch.float64), torch.zeros_like(mean)
+    inputs, target = torch.zeros_like(grams[0], dtype=torch.float64), torch.zeros_like(mean)
     for weights, gram in zip(flat, grams, strict=True):
         own = gram.double() * correlations
         own.diagonal().copy_(gram.diagonal())
         inputs += own
-        wanted += weights @ own
+        target += weights @ own
     pull = RIDGE * float(inputs.trace()) / len(inputs) or 1.0
     inputs.diagonal().add_(pull)
-    wanted.add_(mean, alpha=pull)
-    merged: Tensor = torch.linalg.solve(inputs, wanted.T).T
+    target.add_(mean, alpha=pull)
+    merged: Tensor = torch.linalg.solve(inputs, target.T).T
     return merged.reshape(sources[0].shape)

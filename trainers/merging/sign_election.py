@@ -29,7 +29,7 @@ def merge_by_sign_election(
         changes = cancelled.view(len(places), -1).T.contiguous()
         signs = torch.full_like(changes[0], tie_sign or (election.balance > 0) - (election.balance < 0))
         both = zip(changes.split(CHUNK, dim=1), signs.split(CHUNK), strict=True)
-        steps = (election.step(some, sign) for some, sign in both)
+        steps = (election.step(part, sign) for part, sign in both)
         result.view(-1)[places] = add_to_base(base.reshape(-1)[places], steps, alpha)
     return result
 

@@ -29,7 +29,7 @@ class MergedTensor(NamedTuple):
 
     name: str
     tensor: Tensor
-    how: TensorOrigin
+    origin: TensorOrigin
 
 
 class Sink(Protocol):
@@ -38,7 +38,7 @@ class Sink(Protocol):
     def order(self, result: Mapping[str, Header]) -> list[str]:
         """Receive the output headers before merging starts, and return tensor names in the order wanted."""
 
-    def put(self, made: MergedTensor) -> None:
+    def put(self, merged: MergedTensor) -> None:
         """Take ownership of the next tensor."""
 
 
@@ -51,12 +51,12 @@ class Kept:
     def order(self, result: Mapping[str, Header]) -> list[str]:
         return list(result)
 
-    def put(self, made: MergedTensor | str, tensor: Tensor | None = None) -> None:
+    def put(self, merged: MergedTensor | str, tensor: Tensor | None = None) -> None:
         """Keep a tensor; `put(name, tensor)` is the first release's form."""
-        if isinstance(made, MergedTensor):
-            made, tensor, _ = made
+        if isinstance(merged, MergedTensor):
+            merged, tensor, _ = merged
         assert tensor is not None
-        self.tensors[made] = tensor
+        self.tensors[merged] = tensor
 
 
 def merge(plan: Plan, sink: Sink) -> None:
@@ -84,15 +84,15 @@ def merge(plan: Plan, sink: Sink) -> None:
     put: Callable[..., None] = sink.put
     takes_name = sum(each.default is each.empty for each in signature(put).parameters.values()) == 2  # first release
     with open_single_threaded_pool(plan.threads) as pool:
-        for made in map_with_prefetch(
+        for merged in map_with_prefetch(
             pool, partial(_merge_named, plan, shared), sizes, sum(nlargest(plan.threads + 1, sizes.values()))
         ):
-            put(*made[:2]) if takes_name else put(made)
-            del made  # free the memory before the next tensor
+            put(*merged[:2]) if takes_name else put(merged)
+            del merged  # free the memory before the next tensor
 
 
-def _merge_named(plan: Plan, alike: Set[str], name: str) -> MergedTensor:
-    if name in alike:
+def _merge_named(plan: Plan, identical: Set[str], name: str) -> MergedTensor:
+    if name in identical:
         base = None if plan.base is None else plan.base.tensor(name)
         sources = [source.tensor(name) for source in plan.sources]
         tensor, origin = merge_tensor(plan.method, plan.options_of(name), name, base, sources)

@@ -32,13 +32,13 @@ def iter_delta_chunks(
     size = flats[0].numel()
     step = max(1, min(CHUNK, MAX_CHUNK_ELEMENTS // len(flats), size))
     parts = torch.empty(len(flats), step, dtype=dtype or get_delta_dtype(flats[0].dtype))
-    start_of = None if base is None else base.reshape(-1)
+    flat_base = None if base is None else base.reshape(-1)
     for start in range(0, size, step):
         part = parts[:, : size - start]
         for row, flat in zip(part.unbind(), flats, strict=True):
             row.copy_(flat[start : start + step])
-        if start_of is not None:
-            part.sub_(start_of[start : start + step].to(part.dtype))
+        if flat_base is not None:
+            part.sub_(flat_base[start : start + step].to(part.dtype))
         yield part
 
 
@@ -102,7 +102,7 @@ def compute_gram(base: Tensor | None, sources: Sequence[Tensor]) -> Tensor:
     return products
 
 
-def mean_cosine(base: Tensor, sources: Sequence[Tensor]) -> float:
+def compute_mean_cosine(base: Tensor, sources: Sequence[Tensor]) -> float:
     """Return the mean pairwise cosine of N >= 2 task vectors. A zero vector has cosine 0."""
     products = compute_gram(base, sources)
     lengths = products.diagonal().sqrt()

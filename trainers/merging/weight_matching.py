@@ -62,14 +62,14 @@ def match_weights(orders: Symmetries, weights: Tensors, to: Tensors, by: Set[str
     matching = _Matching(orders, {name: (to[name], weights[name]) for name in sorted(by)})
     waiting = set(orders.units)
     while waiting:
-        factor = max(sorted(waiting), key=lambda one: matching.numbers(matching.clear(waiting - {one}), one))
+        factor = max(sorted(waiting), key=lambda one: matching.count_elements(matching.clear(waiting - {one}), one))
         waiting.remove(factor)
         matching.assign(factor, matching.clear(waiting))
     for _ in range(SWEEPS):
         if not sum(matching.assign(factor, by) for factor in orders.units):
             break
     return {
-        name: matching.ordered(name, tensor).reshape(tensor.shape) if name in orders.parts else tensor
+        name: matching.permute(name, tensor).reshape(tensor.shape) if name in orders.parts else tensor
         for name, tensor in weights.items()
     }
 
@@ -87,15 +87,15 @@ class _Matching:
         """Return the names of tensors that have none of these factors."""
         return [name for name in self._pairs if waiting.isdisjoint(self._orders.factors[name])]
 
-    def numbers(self, names: Iterable[str], factor: int) -> int:
+    def count_elements(self, names: Iterable[str], factor: int) -> int:
         """Count the elements of the named tensors that have this factor."""
         return sum(prod(self._orders.parts[name]) for name in names if factor in self._orders.factors[name])
 
-    def ordered(self, name: str, tensor: Tensor, but: int | None = None) -> Tensor:
-        """Split a tensor's axes into factors and permute all of them except axis `but`."""
+    def permute(self, name: str, tensor: Tensor, skip_axis: int | None = None) -> Tensor:
+        """Split a tensor's axes into factors and permute all of them except axis `skip_axis`."""
         tensor = tensor.reshape(list(self._orders.parts[name]))
         for part, factor in enumerate(self._orders.factors[name]):
-            if factor in self._places and part != but:
+            if factor in self._places and part != skip_axis:
                 tensor = tensor.index_select(part, self._places[factor])
         return tensor
 
@@ -104,17 +104,17 @@ class _Matching:
         from scipy.optimize import linear_sum_assignment  # imported late: takes half a second
 
         units = torch.arange(self._orders.units[factor])
-        likeness = torch.zeros(len(units), len(units), dtype=torch.float64)
+        similarity = torch.zeros(len(units), len(units), dtype=torch.float64)
         for name in names:
             peer, own = self._pairs[name]
             for part, runs in enumerate(self._orders.factors[name]):
                 if runs == factor:
-                    both = peer.reshape(list(self._orders.parts[name])), self.ordered(name, own, but=part)
+                    both = peer.reshape(list(self._orders.parts[name])), self.permute(name, own, skip_axis=part)
                     rows, columns = (one.movedim(part, 0).reshape(len(units), -1).double() for one in both)
-                    likeness += rows @ columns.T
-        best = torch.from_numpy(linear_sum_assignment(likeness.numpy(), maximize=True)[1])
-        gain = float((likeness[units, best] - likeness[units, self._places[factor]]).sum())
-        if gain <= GAIN * float(likeness.abs().max()):
+                    similarity += rows @ columns.T
+        best = torch.from_numpy(linear_sum_assignment(similarity.numpy(), maximize=True)[1])
+        gain = float((similarity[units, best] - similarity[units, self._places[factor]]).sum())
+        if gain <= GAIN * float(similarity.abs().max()):
             return False
         self._places[factor] = best
         return True

@@ -83,7 +83,7 @@ class CompressibleModel:
     ) -> None:
         model.load(weights)
         state = model.layout.to_untied_state(weights)
-        self.tensors = {name: FactoredTensor.of(tensor.clone()) for name, tensor in state.items()}
+        self.tensors = {name: FactoredTensor.from_tensor(tensor.clone()) for name, tensor in state.items()}
         self.parameters = list(selected)
         self.matrices = [name for name, shape in selected.items() if len(shape) >= 2]
         self.entropy_coded, self.device = False, context.device

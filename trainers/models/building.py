@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from ripieno.trainers.errors import FrozenUnknown
+from ripieno.trainers.errors import FreezePatternUnmatched
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Quantiles, Stacked
 from ripieno.trainers.models.activation_checkpointing import enable_checkpointing
 from ripieno.trainers.models.reserved_arguments import COVERING, FROZEN, MEMBERS, OUTPUTS, VALUES, strip_freeze_patterns
@@ -28,7 +28,7 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
     Returns:
         The task's model, or an ensemble of such models.
     Raises:
-        FrozenUnknown: A freeze pattern matches no parameter.
+        FreezePatternUnmatched: A freeze pattern matches no parameter.
     """
     if COVERING in arguments:
         largest = {name: value for name, value in arguments.items() if name != COVERING}
@@ -37,12 +37,12 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
         return Supernet(partial(build_model, task), [*others, largest])
     if MEMBERS in arguments:
         members = [build_model(task, member) for member in arguments[MEMBERS]]
-        of_values = bool(arguments.get(VALUES))
+        is_regression = bool(arguments.get(VALUES))
         if OUTPUTS in arguments:
             if task.quantiles:
                 return Quantiles(members, task.quantiles)
-            return Stacked(members, arguments[OUTPUTS], of_values=of_values)
-        return Ensemble(members, of_values=of_values)
+            return Stacked(members, arguments[OUTPUTS], is_regression=is_regression)
+        return Ensemble(members, is_regression=is_regression)
     model = task.model(**strip_freeze_patterns(arguments))
     for pattern in arguments.get(FROZEN, ()):
         _freeze(model, pattern)
@@ -55,10 +55,10 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
 
 
 def _freeze(model: nn.Module, pattern: str) -> None:
-    """Freeze the parameters that match a pattern. Raises FrozenUnknown."""
+    """Freeze the parameters that match a pattern. Raises FreezePatternUnmatched."""
     names = dict(model.named_parameters(remove_duplicate=False))
     matched = [parameter for name, parameter in names.items() if fnmatchcase(name, pattern)]
     if not matched:
-        raise FrozenUnknown(pattern, tuple(names))
+        raise FreezePatternUnmatched(pattern, tuple(names))
     for parameter in matched:
         parameter.requires_grad_(False)

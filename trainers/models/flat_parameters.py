@@ -36,11 +36,11 @@ class FlatModel:
     """A module on a device, with flat access to its weights.
 
     Raises:
-        ModelUnsupported: See `Layout.of`.
+        ModelUnsupported: See `Layout.from_module`.
     """
 
     def __init__(self, module: nn.Module, device: torch.device) -> None:
-        self.layout = Layout.of(module)
+        self.layout = Layout.from_module(module)
         self.module, self._device = module.to(device), device
         self._quantized = QuantizedParts(self.module, device)
         places = {place.name: place for place in iter_slots(self.module)}
@@ -337,7 +337,7 @@ def unflatten(module: nn.Module, weights: Tensors) -> nn.Module:
     Raises:
         WeightsMismatch: The weights do not fit the model.
     """
-    module.load_state_dict(Layout.of(module).to_state_dict(weights))
+    module.load_state_dict(Layout.from_module(module).to_state_dict(weights))
     return module
 
 

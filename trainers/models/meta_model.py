@@ -81,7 +81,7 @@ class _MetaBuild:
     def __init__(self, reseed: int | None = None) -> None:
         self._reseed, self._real_bytes = reseed, 0
         self._replacements = WeakIdKeyDictionary()  # real parameter -> meta parameter, which keeps ties
-        self._made: list[weakref.ref[nn.Parameter]] = []
+        self._created: list[weakref.ref[nn.Parameter]] = []
         self.rng_state: Tensor | None = None
         self.used_rng = False
 
@@ -109,12 +109,12 @@ class _MetaBuild:
         own = {id(parameter) for parameter in model.parameters()}
 
         def has_strays() -> bool:
-            made = (reference() for reference in self._made)
-            return any(self._replacements.values()) or any(one is not None and id(one) not in own for one in made)
+            created = (reference() for reference in self._created)
+            return any(self._replacements.values()) or any(one is not None and id(one) not in own for one in created)
 
         if has_strays() and (gc.collect(), has_strays())[1]:
             return "Task.model keeps parameters outside the model"
-        self._made.clear()
+        self._created.clear()
         for name, parameter in model.named_parameters():
             if is_quantized(parameter):
                 return f"{name} is quantized"
@@ -140,7 +140,7 @@ class _MetaBuild:
             meta = nn.Parameter(parameter.detach().to("meta"), parameter.requires_grad)
             vars(meta).update(vars(parameter))
             self._replacements[parameter] = (meta,)
-            self._made.append(weakref.ref(meta))
+            self._created.append(weakref.ref(meta))
         return next(iter(self._replacements[parameter]), parameter)
 
 

@@ -34,7 +34,7 @@ class Outline(NamedTuple):
 def build_outline(task: Task, arguments: Mapping[str, Any], seed: int) -> Outline:
     """Build on the meta device, or on disk if the layout needs frozen values. Raises ModelUnsupported."""
     module = build_without_values(task, arguments, seed)
-    layout = Layout.of(module, values=False)
+    layout = Layout.from_module(module, values=False)
     if layout.frozen and any(parameter.is_meta for parameter in module.parameters()):
         module = build_on_disk(task, arguments, seed)
     state = get_state(module)

@@ -41,7 +41,7 @@ class SubnetMapping:
     kernels: frozenset[str]
 
     @classmethod
-    def of(cls, model: FlatModel) -> SubnetMapping:
+    def from_model(cls, model: FlatModel) -> SubnetMapping:
         owners = dict(model.module.named_modules())
         owned = [(piece, owners.get(piece.name.rpartition(".")[0])) for piece in model.layout.pieces]
         keys = tuple(make_sharing_key(piece.name, piece.shape, owner) for piece, owner in owned)
@@ -74,7 +74,7 @@ def grow_supernet(shared: Tensors, model: FlatModel) -> Tensors:
     Start with {} and the largest model, so that narrow architectures inherit the widest one's smaller initial scale.
     Elements that no architecture has used yet are NaN.
     """
-    outline = SubnetMapping.of(model)
+    outline = SubnetMapping.from_model(model)
     more = dict(shared)
     for key, own in zip(outline.keys, outline.layout.views(model.weights()[PARAMETERS]), strict=True):
         known = shared.get(key, own)

@@ -34,7 +34,7 @@ class TrainedParameters:
         self._views: set[int] = set()  # the numbers of the homes that are views of `_shared`
         self._version: object = None
         self._sums: Tensor | None = None  # of the loaded values, unless they can be compared directly
-        self._set_homes([parameter.detach() for parameter in parameters])
+        self._set_storages([parameter.detach() for parameter in parameters])
 
     def load(self, flat: Tensor, version: object = None) -> None:
         """Give the parameters the values of `flat` [P].
@@ -47,16 +47,16 @@ class TrainedParameters:
             self.unshare()
         elif flat is not self._shared:
             self._share(flat)
-        for parameter, home, at in zip(self.parameters, self.homes, self._at, strict=True):
+        for parameter, storage, at in zip(self.parameters, self.storages, self._addresses, strict=True):
             if parameter.data_ptr() != at:
-                parameter.data = home
-        if len(self._views) < len(self.homes):
+                parameter.data = storage
+        if len(self._views) < len(self.storages):
             into, from_ = [], []
             parts = pin_for(flat, self._device).split_with_sizes(self._sizes)
-            for number, (home, row, part) in enumerate(zip(self.homes, self._rows, parts, strict=True)):
+            for number, (storage, row, part) in enumerate(zip(self.storages, self._rows, parts, strict=True)):
                 if number not in self._views:
-                    into.append(home if row is None else row)
-                    from_.append(part.view(home.shape) if row is None else part)
+                    into.append(storage if row is None else row)
+                    from_.append(part.view(storage.shape) if row is None else part)
             torch._foreach_copy_(into, from_, non_blocking=self._device.type != "cpu")
         if version is None or version is not self._version:  # else a modification of `flat` would become the reference
             self._sums = None if self._device.type == "cpu" and not self._views else sum_bits(self.flatten())
@@ -78,14 +78,14 @@ class TrainedParameters:
     def unshare(self) -> None:
         """Give every parameter its own memory again, with the same values."""
         if self._views:
-            self._set_homes(self._copy_homes(self._views))
+            self._set_storages(self._copy_storages(self._views))
         self._shared, self._views = None, set()
 
     def flatten(self) -> list[Tensor]:
         """Return each parameter's current data, flattened."""
         return [
             row if row is not None and parameter.data_ptr() == at else parameter.detach().reshape(-1)
-            for parameter, at, row in zip(self.parameters, self._at, self._rows, strict=True)
+            for parameter, at, row in zip(self.parameters, self._addresses, self._rows, strict=True)
         ]
 
     def find_modified(self, flat: Tensor) -> Scalar:
@@ -97,28 +97,32 @@ class TrainedParameters:
 
     def find_reshaped(self) -> int | None:
         """Return the index of the first parameter whose shape or dtype has changed."""
-        for number, (parameter, home, at) in enumerate(zip(self.parameters, self.homes, self._at, strict=True)):
-            if parameter.data_ptr() != at and (parameter.shape, parameter.dtype) != (home.shape, home.dtype):
+        for number, (parameter, storage, at) in enumerate(
+            zip(self.parameters, self.storages, self._addresses, strict=True)
+        ):
+            if parameter.data_ptr() != at and (parameter.shape, parameter.dtype) != (storage.shape, storage.dtype):
                 return number
         return None
 
     def _share(self, flat: Tensor) -> None:
         parts = flat.split_with_sizes(self._sizes)
         views = {n for n, part in enumerate(parts) if self._movable[n] and _get_offset(part) == self._offsets[n]}
-        homes = self._copy_homes(self._views - views)
+        storages = self._copy_storages(self._views - views)
         for number in views:
-            homes[number] = parts[number].as_strided(homes[number].shape, homes[number].stride())
-        self._set_homes(homes)
+            storages[number] = parts[number].as_strided(storages[number].shape, storages[number].stride())
+        self._set_storages(storages)
         self._shared, self._views = flat, views
 
-    def _set_homes(self, homes: list[Tensor]) -> None:
-        for parameter, home in zip(self.parameters, homes, strict=True):
-            parameter.data = home
-        self.homes, self._at = homes, [home.data_ptr() for home in homes]
-        self._rows = [home.view(-1) if home.is_contiguous() else None for home in homes]
+    def _set_storages(self, storages: list[Tensor]) -> None:
+        for parameter, storage in zip(self.parameters, storages, strict=True):
+            parameter.data = storage
+        self.storages, self._addresses = storages, [storage.data_ptr() for storage in storages]
+        self._rows = [storage.view(-1) if storage.is_contiguous() else None for storage in storages]
 
-    def _copy_homes(self, numbers: set[int]) -> list[Tensor]:
-        return [_copy_at(home, self._offsets[n]) if n in numbers else home for n, home in enumerate(self.homes)]
+    def _copy_storages(self, numbers: set[int]) -> list[Tensor]:
+        return [
+            _copy_at(storage, self._offsets[n]) if n in numbers else storage for n, storage in enumerate(self.storages)
+        ]
 
 
 def is_aligned(tensor: Tensor) -> bool:

@@ -46,16 +46,18 @@ def evaluate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     """Evaluate the input "weights". If the task has a summary, output "collected" for `summarise`.
 
     Metrics: the task's means; weight.<name> where the weight differs from the sample count; samples; the split's
-    fingerprint (`Context.likeness`); and the rate of `find_negative_flips` relative to the input "before", if given.
+    fingerprint; and the rate of `find_negative_flips` relative to the input "before", if given.
 
     Raises:
-        WeightsMismatch, FiguresInvalid, SamplesMissing.
+        WeightsMismatch, MetricsInvalid, SamplesMissing.
     """
     request = msgspec.convert(params, EvaluateParams)
     model = context.model(request.model)
     model.load(inputs["weights"])
     span = context.span(request.split, request.start, request.count)
-    samples = span if request.drawn is None else context.drawn(request.split, request.drawn)[span.start : span.stop]
+    samples = (
+        span if request.drawn is None else context.sample_subset(request.split, request.drawn)[span.start : span.stop]
+    )
     collected = collect_metrics(model, request.split, samples, context)
     if request.before is not None:
         models = (request.before, inputs["before"]), (request.model, inputs["weights"])
@@ -63,38 +65,43 @@ def evaluate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     return make_evaluation_result(collected, request, context)
 
 
-def make_evaluation_result(collected: MetricState, asked: EvaluateParams, context: Context) -> Outputs:
+def make_evaluation_result(collected: MetricState, request: EvaluateParams, context: Context) -> Outputs:
     """Build the operation's result from the accumulated metrics."""
     weights = {WEIGHT + name: weight for name, weight in collected.get_custom_weights().items()}
     weights |= {LOST: 1.0} if collected.lost else {}
     means_only = type(context.task).summary is LightningTask.summary and not collected.rows
     outputs = {"collected": collected.value()} if has_summary(context.task) and not means_only else {}
-    return outputs, {**collected.means(), **weights, **context.likeness(asked.split), SAMPLES: float(asked.count)}
+    return outputs, {
+        **collected.means(),
+        **weights,
+        **context.fingerprint_split(request.split),
+        SAMPLES: float(request.count),
+    }
 
 
 def validate_weights(
-    model: FlatModel, weights: Tensors, samples: range, context: Context, wanted: str | None
+    model: FlatModel, weights: Tensors, samples: range, context: Context, metric: str | None
 ) -> dict[str, float]:
     """Evaluate the weights on validation samples, and return the metrics as validation_<name>.
 
     If `Task.summary` fails on a subset, for example because a class is missing, only the means are returned. For
-    `wanted`, see `MetricState.figures`.
+    `metric`, see `MetricState.compute_metrics`.
     """
     model.load(weights)
-    return compute_validation_metrics(collect_metrics(model, Split.VALIDATION, samples, context), context, wanted)
+    return compute_validation_metrics(collect_metrics(model, Split.VALIDATION, samples, context), context, metric)
 
 
-def compute_validation_metrics(collected: MetricState, context: Context, wanted: str | None) -> dict[str, float]:
+def compute_validation_metrics(collected: MetricState, context: Context, metric: str | None) -> dict[str, float]:
     """Return the result of `validate_weights` from accumulated metrics."""
     try:
-        metrics = collected.figures(context.task, wanted)
+        metrics = collected.compute_metrics(context.task, metric)
     except TrainersError:
         raise
     except Exception:
         if collected.samples == context.samples(Split.VALIDATION):
             raise
         metrics = collected.means()
-    return {f"validation_{name}": figure for name, figure in metrics.items()}
+    return {f"validation_{name}": value for name, value in metrics.items()}
 
 
 class LoadedModel(Protocol):
@@ -117,13 +124,13 @@ def collect_metrics(
     Results are added to `collected`, if given. `within` wraps the call for each batch.
 
     Raises:
-        FiguresInvalid: The task returned invalid metrics.
+        MetricsInvalid: The task returned invalid metrics.
     Memory: One batch's forward pass, plus the per-sample rows that the task returns.
     """
     collected = MetricState() if collected is None else collected
     if isinstance(samples, range):
         samples = torch.arange(samples.start, samples.stop, samples.step)
-    with context.judging():
+    with context.evaluation_mode():
         model.module.eval()
         for size, batch in context.batches(split, samples):
             try:

@@ -23,14 +23,14 @@ def summarize_split(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     """Merge the inputs "collected.<n>" from `evaluate`, in sample order. The metrics are the means and the summary.
 
     Raises:
-        FiguresInvalid, and the errors of `Task.summary`.
+        MetricsInvalid, and the errors of `Task.summary`.
     Memory: The per-sample rows of the whole split.
     """
     request = msgspec.convert(params, SummarizeParams)
     collected = MetricState.from_parts([inputs[f"collected.{number}"] for number in range(request.parts)])
     with context.randomness():
         try:
-            return {}, collected.figures(context.task)
+            return {}, collected.compute_metrics(context.task)
         except Exception:
             if request.whole:
                 raise

@@ -26,9 +26,9 @@ class ResultSchema(NamedTuple):
     Attributes:
         outputs: For each output, a function from the input weights to tensors of the expected shapes and dtypes.
         metrics: The required metrics.
-        may: The optional metrics.
+        optional_metrics: The optional metrics.
     """
 
     outputs: Mapping[str, Callable[[Tensors], Tensors]]
     metrics: frozenset[str]
-    may: frozenset[str] = frozenset()
+    optional_metrics: frozenset[str] = frozenset()

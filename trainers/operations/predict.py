@@ -59,7 +59,7 @@ def compute_predictions(
 ) -> Tensors:
     """Return the loaded model's predictions in the format of `predict`. `classes` rejects regression."""
     predicted, labels = [], []
-    with context.judging():
+    with context.evaluation_mode():
         model.module.eval()
         for _, batch in context.batches(split, samples):
             targets = _get_targets(batch)

@@ -55,7 +55,7 @@ class _Source:
         name = ", ".join(request.files) or f"{type(context.task).__name__}.data({self.split})"
         if not self.samples:
             raise DataInvalid(name, "has no samples to predict")
-        self.targets = Targets.of(dataset)
+        self.targets = Targets.from_dataset(dataset)
         keep = (
             dataset.list_unread_columns() if request.keep is None and isinstance(dataset, ArrowData) else request.keep
         )
@@ -65,7 +65,7 @@ class _Source:
                 problem = f"has {len(self.kept):,} rows, but Task.load_files returns {self.samples:,} samples"
                 raise DataInvalid(name, f"{problem}, so columns cannot be copied. Set predict.keep to []")
         with predicting(context.task, self.targets):
-            fingerprint = [*context.likeness(self.split).values()]
+            fingerprint = [*context.fingerprint_split(self.split).values()]
         self.metrics = {"samples": float(self.samples), **({"fingerprint": fingerprint[0]} if fingerprint else {})}
 
     def enter(self, context: Context) -> Context:
@@ -77,7 +77,7 @@ class _Source:
         module = context.model(request.model).module
         span, tables = context.span(self.split, request.start, request.count), []
         indices = torch.arange(span.start, span.stop)
-        with context.judging(), predicting(context.task, self.targets):
+        with context.evaluation_mode(), predicting(context.task, self.targets):
             module.eval()
             task = context.task._bind_split(self.split)
             for size, batch in context.batches(self.split, indices):
@@ -114,7 +114,7 @@ def predict_rows(inputs: Mapping[str, Tensors], params: Mapping[str, Json], cont
     """Output the "rows" that `Task.predict` gives for the input "weights". Metrics: as of `load_predictor`.
 
     Raises:
-        DataInvalid, FiguresInvalid, SamplesMissing, WeightsMismatch.
+        DataInvalid, MetricsInvalid, SamplesMissing, WeightsMismatch.
     Memory: One batch's forward pass, plus the rows.
     """
     request = msgspec.convert(params, PredictRowsParams)

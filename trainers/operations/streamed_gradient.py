@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from math import isfinite
@@ -12,6 +12,7 @@ from torch import Tensor
 from ripieno.trainers.devices import Stopwatch
 from ripieno.trainers.errors import Interrupted, OverlapUnsafe
 from ripieno.trainers.exchange.streaming_gradient import LocalGradient
+from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.gradient import (
     GradientParams,
     is_scale_final,
@@ -28,7 +29,7 @@ from ripieno.trainers.training.worker_context import Context
 
 
 def stream_gradient(
-    asked: GradientParams,
+    request: GradientParams,
     weights: Tensors,
     context: Context,
     gradient: LocalGradient,
@@ -38,7 +39,7 @@ def stream_gradient(
     """Compute the gradient of one block of data into `gradient`.
 
     Args:
-        asked: The parameters of the kind "gradient".
+        request: The parameters of the kind "gradient".
         weights: The replica's weights, which the model uses without a copy; see `FlatModel.load`. They are stepped in
             place only after `gradient.dropped` is set.
         context: The work item's context.
@@ -55,52 +56,37 @@ def stream_gradient(
     Exact: The same bits as the kind "gradient".
     Cost: One wait for the device.
     """
-    model, indices = context.model(asked.model), asked.indices(context)
-    published: dict[int, tuple[Tensor, int]] = {}  # each tensor, and the version that it will have in the end
+    model, indices = context.model(request.model), request.indices(context)
+    publisher = _Publisher(model, gradient, between_parameters)
+    measure = partial(_measure, model, weights, rough=request.rough_norm)
     stopwatch: Stopwatch | None = None  # started by the announcement
 
-    def publish(number: int, divisor: float, parameter: Tensor) -> None:
-        between_parameters()
-        if gradient.dropped:
-            raise Interrupted(0, 1)
-        if number not in published and (tensor := parameter.grad) is not None:
-            published[number] = tensor, tensor._version + (divisor != 1)
-            gradient.publish(number, tensor if divisor == 1 else tensor / divisor)
-
-    def before_last(passed: BackwardResult, divisor: float) -> None:
+    def before_last(result: BackwardResult, divisor: float) -> None:
         nonlocal stopwatch
-        metrics = {"loss": passed.loss, "norm2": 0.0, **make_size_metrics(len(indices), passed.weight)}
-        if announce is None or not isfinite(passed.loss):
-            return
-        for number, parameter in model.trained.items():
-            hooks.callback(parameter.register_post_accumulate_grad_hook(partial(publish, number, divisor)).remove)
-        announce(rewards | metrics)
-        stopwatch = Stopwatch(context.device)
-
-    def measure() -> dict[str, Scalar]:
-        found = [parameter.grad for parameter in model.trained.values() if parameter.grad is not None]
-        norm2 = sum_squares([one for one in found if not one.is_sparse], rough=asked.rough_norm)
-        return {**model.find_modified(weights), "norm2": norm2}
+        if announce is not None and isfinite(result.loss):
+            publisher.register_hooks(hooks, divisor)
+            announce(rewards | _make_metrics(result, len(indices), 0.0))
+            stopwatch = Stopwatch(context.device)
 
     def verify(values: Mapping[str, float]) -> None:
         if not gradient.dropped:
             model.require_unmodified(values)
-        require_finite({"loss": passed.loss, "norm2": values["norm2"]}, asked.epoch, asked.block)
+        require_finite({"loss": result.loss, "norm2": values["norm2"]}, request.epoch, request.block)
         gradient.metrics = {"norm2": values["norm2"], **({"backward_s": stopwatch.read_s()} if stopwatch else {})}
 
-    overlaps = announce is not None and asked.precision != "float16"
-    for scale in iter_loss_scales(asked):
+    overlaps = announce is not None and request.precision != "float16"
+    for scale in iter_loss_scales(request):
         model.load(weights, share=True)
-        rewards = select_subnet(asked.subnet, model, context)
-        with asked.get_rng_context(context).randomness(), ExitStack() as hooks:
-            passed = accumulate_gradient(
-                model, indices, asked, scale, context, before_last if overlaps else None, measure
+        rewards = select_subnet(request.subnet, model, context)
+        with request.get_rng_context(context).randomness(), ExitStack() as hooks:
+            result = accumulate_gradient(
+                model, indices, request, scale, context, before_last if overlaps else None, measure
             )
-        scalars = passed.measured or measure()
+        scalars = result.measured or measure()
         buffers, tensors = {name: buffer.clone() for name, buffer in model.buffers()}, model.take_gradients()
         postponed = stopwatch is not None and context.device.type != "cpu"
         values = {"norm2": 0.0} if postponed else read_scalars(scalars)
-        metrics = {"loss": passed.loss, "norm2": values["norm2"], **make_size_metrics(len(indices), passed.weight)}
+        metrics = _make_metrics(result, len(indices), values["norm2"])
         if is_scale_final(metrics):
             break
         if not gradient.dropped:
@@ -112,8 +98,44 @@ def stream_gradient(
         model.postpone_check()
     else:
         verify(values)
-    for number, (tensor, version) in published.items():
-        if tensors[number] is not tensor or tensor._version != version:
-            raise OverlapUnsafe(model.layout.pieces[number].name)
+    publisher.require_unchanged(tensors)
     gradient.finish(tensors, buffers)
-    return rewards | metrics | make_scale_metric(asked, scale)
+    return rewards | metrics | make_scale_metric(request, scale)
+
+
+class _Publisher:
+    """Publishes each parameter's gradient as soon as the backward pass has computed it."""
+
+    def __init__(self, model: FlatModel, gradient: LocalGradient, between_parameters: Callable[[], object]) -> None:
+        self._model, self._gradient, self._between_parameters = model, gradient, between_parameters
+        self._published: dict[int, tuple[Tensor, int]] = {}  # each tensor, and the version that it will have in the end
+
+    def register_hooks(self, hooks: ExitStack, divisor: float) -> None:
+        """Publish the gradients, divided by `divisor`, until `hooks` is closed."""
+        for number, parameter in self._model.trained.items():
+            hooks.callback(parameter.register_post_accumulate_grad_hook(partial(self._publish, number, divisor)).remove)
+
+    def require_unchanged(self, final: Sequence[Tensor | None]) -> None:
+        """Raise OverlapUnsafe unless the published gradients are the `final` ones."""
+        for number, (tensor, version) in self._published.items():
+            if final[number] is not tensor or tensor._version != version:
+                raise OverlapUnsafe(self._model.layout.pieces[number].name)
+
+    def _publish(self, number: int, divisor: float, parameter: Tensor) -> None:
+        self._between_parameters()
+        if self._gradient.dropped:
+            raise Interrupted(0, 1)
+        if number not in self._published and (tensor := parameter.grad) is not None:
+            self._published[number] = tensor, tensor._version + (divisor != 1)
+            self._gradient.publish(number, tensor if divisor == 1 else tensor / divisor)
+
+
+def _measure(model: FlatModel, weights: Tensors, *, rough: bool) -> dict[str, Scalar]:
+    """Return the gradient's squared norm and the checks for modified weights, without waiting for the device."""
+    gradients = [parameter.grad for parameter in model.trained.values() if parameter.grad is not None]
+    norm2 = sum_squares([gradient for gradient in gradients if not gradient.is_sparse], rough=rough)
+    return {**model.find_modified(weights), "norm2": norm2}
+
+
+def _make_metrics(result: BackwardResult, samples: int, norm2: float) -> dict[str, float]:
+    return {"loss": result.loss, "norm2": norm2, **make_size_metrics(samples, result.weight)}

@@ -21,7 +21,7 @@ from ripieno.trainers.operations.operation_type import Json, Kind, Outputs, Resu
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context, allocate_private
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from ripieno.trainers.weights.resident_placeholder import LACKED, make_remote_ref, split_local_inputs
+from ripieno.trainers.weights.resident_placeholder import MISSING_PREFIX, make_remote_ref, split_local_inputs
 
 COMPRESSION, RESIDUAL = "compression", "residual"
 """Names of the parameter with the settings for `make_codec`, and of the error-feedback value."""
@@ -43,7 +43,7 @@ def with_compression(kind: Kind, output: str) -> Kind:
         Overflowed: The output plus the residual is not finite.
     """
 
-    def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         inputs, missing = split_local_inputs(inputs)
         settings: Any = params.get(COMPRESSION)
         outputs, metrics = kind(
@@ -54,33 +54,33 @@ def with_compression(kind: Kind, output: str) -> Kind:
             outputs, metrics = compress_output((outputs, metrics), output, inputs, codec, context.room)
         return outputs, {**metrics, **missing}
 
-    return do
+    return run
 
 
 def compress_output(
-    answer: Outputs, output: str, inputs: Mapping[str, Tensors], codec: Codec, room: Callable[[Tensors], Tensors]
+    result: Outputs, output: str, inputs: Mapping[str, Tensors], codec: Codec, allocate: Callable[[Tensors], Tensors]
 ) -> Outputs:
     """Compress one output of a work item's result; see `with_compression`."""
-    outputs, metrics = answer
+    outputs, metrics = result
     value = outputs[output]
     vector = value[PARAMETERS]
     if output == UPDATE:
         vector = vector - inputs["weights"][PARAMETERS]
-    sent = room(describe_compressed(codec, value))
+    sent = allocate(describe_compressed(codec, value))
     for name in sent.keys() & value.keys():
         sent[name].copy_(value[name])
-    residual = room({PARAMETERS: torch.empty(len(vector), device="meta")})
+    residual = allocate({PARAMETERS: torch.empty(len(vector), device="meta")})
     before = inputs.get(RESIDUAL, {}).get(PARAMETERS)
     norm2 = encode(codec, vector, before, _select_codes(sent), residual[PARAMETERS])
     sizes = {"sent_bytes": _count_bytes(sent), "full_bytes": _count_bytes(value)}
-    of_sent = {"norm2": norm2} if "norm2" in metrics else {}
-    return {**outputs, output: sent, RESIDUAL: residual}, {**metrics, **of_sent, **sizes}
+    sent_metrics = {"norm2": norm2} if "norm2" in metrics else {}
+    return {**outputs, output: sent, RESIDUAL: residual}, {**metrics, **sent_metrics, **sizes}
 
 
 def with_decompression(kind: Kind, prefix: str) -> Kind:
     """Wrap an operation so that inputs whose names start with `prefix` are decompressed first."""
 
-    def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         settings: Any = params.get(COMPRESSION)
         if settings is None:
             return kind(inputs, params, context)
@@ -92,21 +92,23 @@ def with_decompression(kind: Kind, prefix: str) -> Kind:
                 received[name] = _decompress(codec, value, weights[PARAMETERS], base)
         return kind(received, params, context)
 
-    return do
+    return run
 
 
-def compress_schema(answer: ResultSchema, params: Mapping[str, Json], output: str) -> ResultSchema:
+def compress_schema(result: ResultSchema, params: Mapping[str, Json], output: str) -> ResultSchema:
     """Return the result schema with `output` compressed, if the parameters request it."""
     settings: Any = params.get(COMPRESSION)
     if settings is None:
-        return answer
-    codec, template = make_codec(settings), answer.outputs[output]
+        return result
+    codec, template = make_codec(settings), result.outputs[output]
     outputs = {
         output: lambda weights: describe_compressed(codec, template(weights)),
         RESIDUAL: lambda weights: make_remote_ref(),
     }
     return ResultSchema(
-        {**answer.outputs, **outputs}, answer.metrics | {"sent_bytes", "full_bytes"}, answer.may | {LACKED + RESIDUAL}
+        {**result.outputs, **outputs},
+        result.metrics | {"sent_bytes", "full_bytes"},
+        result.optional_metrics | {MISSING_PREFIX + RESIDUAL},
     )
 
 

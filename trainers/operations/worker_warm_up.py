@@ -53,19 +53,19 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     The warm-up computes the first batch's gradient on a throwaway model, so that it leaves no module state behind. Its
     errors are ignored, because the real work raises them again.
 
-    Metrics: <split>_samples, parameters, rehearsed (0 or 1), and those of `measure_workload` and `Context.likeness`.
+    Metrics: <split>_samples, parameters, rehearsed (0 or 1), the splits' fingerprints and those of `measure_workload`.
 
     Raises:
         ModelUnsupported, OptimizerInvalid, DataInvalid, and the errors of `Task.data` and `Task.model`.
     """
     request = msgspec.convert(params, PrepareParams)
-    return {}, context.prepared(msgspec.json.encode(request), lambda: _prepare_worker(request, context))
+    return {}, context.prepare_once(msgspec.json.encode(request), lambda: _prepare_worker(request, context))
 
 
 def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, float]:
     metrics = {f"{split}_samples": float(context.samples(split)) for split in request.splits}
     for split in request.splits if request.same_data else ():
-        metrics |= context.likeness(split)
+        metrics |= context.fingerprint_split(split)
     if request.optimizer is not None:
         make_optimizer(request.optimizer, [nn.Parameter(torch.zeros(1))])  # the first optimizer imports much of torch
     if request.model is None:

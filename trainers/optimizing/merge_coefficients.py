@@ -29,10 +29,10 @@ class Combination(Protocol):
     def combine(self, scalars: Tensor) -> Tensor:
         """Return the combined weights [P] as a new tensor."""
 
-    def pull_back(self, scalars: Tensor, gradient: Tensor) -> Tensor:
+    def backpropagate(self, scalars: Tensor, gradient: Tensor) -> Tensor:
         """Return ∂loss/∂scalars [n], given `gradient` = ∂loss/∂weights [P]. It is zero for a fixed coefficient."""
 
-    def allowed(self, scalars: Tensor) -> Tensor:
+    def project(self, scalars: Tensor) -> Tensor:
         """Project the coefficients onto their bounds, if any."""
 
 
@@ -42,7 +42,7 @@ class Objective(Protocol[Batch_contra]):
     def loss_and_gradient(self, weights: Tensor, batch: Batch_contra) -> tuple[float, Tensor]:
         """Return the loss of flat weights [P] on a batch, and its gradient [P]."""
 
-    def judge(self, weights: Tensor) -> float:
+    def score(self, weights: Tensor) -> float:
         """Return the score used to select coefficients, such as the loss on all data. Lower is better."""
 
 
@@ -59,14 +59,14 @@ class CoefficientSettings:
 
     Attributes:
         weight_decay: Decoupled decay of every coefficient toward 0.
-        judge_every: With BEST, steps between evaluations. The last step is always evaluated.
+        evaluate_every: With BEST, steps between evaluations. The last step is always evaluated.
     """
 
     lr: float = 0.02
     betas: tuple[float, float] = (0.5, 0.999)
     weight_decay: float = 0.0
     keep: Keep = Keep.LAST
-    judge_every: int = 1
+    evaluate_every: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,26 +95,26 @@ def learn_coefficients(
     The initial coefficients are kept unless others score better. A non-finite loss or gradient ends learning with the
     best coefficients evaluated so far.
 
-    Cost: Per step, one `combine`, one model gradient and one `pull_back`.
+    Cost: Per step, one `combine`, one model gradient and one `backpropagate`.
     Source: Li et al. 2023, arXiv:2302.10911, which keeps m models in the autograd graph; the closed form is ours.
     """
     first = combination.start()
     parameter = nn.Parameter(first.clone())
     adamw = {"lr": settings.lr, "betas": settings.betas, "weight_decay": settings.weight_decay, "foreach": False}
     optimizer = make_optimizer({"name": "adamw", **adamw}, [parameter])
-    before = objective.judge(combination.combine(first))
+    before = objective.score(combination.combine(first))
     kept, after = first, before if isfinite(before) else inf
     steps, evaluations = 0, 0
     for batch in batches:
         scalars = parameter.detach()
         loss, gradient = objective.loss_and_gradient(combination.combine(scalars), batch)
-        parameter.grad = combination.pull_back(scalars, gradient)
+        parameter.grad = combination.backpropagate(scalars, gradient)
         if not isfinite(loss) or not bool(parameter.grad.isfinite().all()):
             return LearnedCoefficients(kept, before, after, kept is not first, steps)
         step_once(optimizer)
-        parameter.data = combination.allowed(parameter.detach())
+        parameter.data = combination.project(parameter.detach())
         steps += 1
-        if settings.keep is Keep.BEST and steps % settings.judge_every == 0:
+        if settings.keep is Keep.BEST and steps % settings.evaluate_every == 0:
             kept, after = _select_better(combination, objective, parameter, kept, after)
             evaluations = steps
     if evaluations != steps:
@@ -126,5 +126,5 @@ def _select_better(
     combination: Combination, objective: Objective[Batch], parameter: nn.Parameter, kept: Tensor, after: float
 ) -> tuple[Tensor, float]:
     scalars = parameter.detach().clone()
-    judgement = objective.judge(combination.combine(scalars))
-    return (scalars, judgement) if judgement < after else (kept, after)
+    score = objective.score(combination.combine(scalars))
+    return (scalars, score) if score < after else (kept, after)

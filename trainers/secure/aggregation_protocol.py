@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from torch import Tensor
 
-from ripieno.trainers.errors import SumRefused
+from ripieno.trainers.errors import SecureSumRefused
 from ripieno.trainers.secure.pairwise_masks import SECRET_BYTES, add_mask, derive_shared_secret
 from ripieno.trainers.secure.shamir import SHARE_BYTES, combine_shares, split_secret
 
@@ -36,14 +36,14 @@ NONCE = bytes(12)
 
 
 class Party:
-    """The state of site `me` in one secure sum. Each sum needs a new instance, with new secrets.
+    """The state of site `name` in one secure sum. Each sum needs a new instance, with new secrets.
 
     Holds: a repeated request, as from a restarted server, gets the same reply. A request that would reuse masks for
     other values, or a key for other secrets, is refused, because the difference would leak the site's update.
     """
 
-    def __init__(self, me: str) -> None:
-        self.me = me
+    def __init__(self, name: str) -> None:
+        self.name = name
         self._sealing, self._masking, self._own = X25519PrivateKey.generate(), X25519PrivateKey.generate(), b""
         self._keys: Mapping[str, bytes] = {}
         self._shares: dict[str, bytes] = {}  # per site, its two shares concatenated
@@ -53,7 +53,7 @@ class Party:
         self._opened: tuple[frozenset[str], frozenset[str]] | None = None
 
     @property
-    def known(self) -> frozenset[str]:
+    def known_sites(self) -> frozenset[str]:
         """The sites whose shares this site holds, including itself."""
         return frozenset(self._shares)
 
@@ -62,25 +62,25 @@ class Party:
         """The public keys for encryption and for masking, concatenated."""
         return b"".join(key.public_key().public_bytes_raw() for key in (self._sealing, self._masking))
 
-    def sealed(self, keys: Mapping[str, bytes], threshold: int) -> Mapping[str, bytes]:
+    def share_secrets(self, keys: Mapping[str, bytes], threshold: int) -> Mapping[str, bytes]:
         """Split this site's secrets and return the encrypted shares for each other site.
 
         Args:
             keys: Public keys of all participating sites.
             threshold: Number of sites that must remain at the end.
         Raises:
-            SumRefused: The threshold is not a majority, or an earlier request had other participants.
+            SecureSumRefused: The threshold is not a majority, or an earlier request had other participants.
         """
-        if self.me not in keys or keys[self.me] != self.keys or not len(keys) < 2 * threshold <= 2 * len(keys):
-            raise SumRefused(
-                self.me,
+        if self.name not in keys or keys[self.name] != self.keys or not len(keys) < 2 * threshold <= 2 * len(keys):
+            raise SecureSumRefused(
+                self.name,
                 f"the secure aggregation threshold is {threshold}, but must be a majority of the {len(keys)} sites. "
                 "The list of sites must also contain this site's public keys",
             )
         if self._sealed:
             if (self._keys, self._threshold) != (keys, threshold):
-                raise SumRefused(
-                    self.me,
+                raise SecureSumRefused(
+                    self.name,
                     "this site has already shared its secret keys with a different set of sites",
                 )
             return self._sealed
@@ -89,61 +89,61 @@ class Party:
         secrets = (self._masking.private_bytes_raw(), self._own)
         parts = zip(keys, *(split_secret(secret, points, threshold) for secret in secrets), strict=True)
         whole = {site: key + own for site, key, own in parts}
-        self._shares[self.me] = whole.pop(self.me)
+        self._shares[self.name] = whole.pop(self.name)
         self._sealed = {
-            site: self._make_cipher(site, self.me, site).encrypt(NONCE, plaintext, None)
+            site: self._make_cipher(site, self.name, site).encrypt(NONCE, plaintext, None)
             for site, plaintext in whole.items()
         }
         return self._sealed
 
-    def masked(self, numbers: Tensor, sealed: Mapping[str, bytes]) -> Tensor:
+    def mask(self, numbers: Tensor, sealed: Mapping[str, bytes]) -> Tensor:
         """Mask int64 [D] `numbers` in place and return them. `sealed` has the other sites' shares for this site.
 
         Raises:
-            SumRefused: There are too few shares, a share fails authentication, or the masks were used for other values.
+            SecureSumRefused: Shares are missing or fail authentication, or the masks were used for other values.
         """
         if len(sealed) + 1 < self._threshold:
-            raise SumRefused(
-                self.me,
+            raise SecureSumRefused(
+                self.name,
                 f"only {len(sealed) + 1} sites are participating, but secure aggregation needs at least "
                 f"{self._threshold}",
             )
         fingerprint = blake2b(numbers.numpy().data).digest(), sealed
         if self._masked not in (None, fingerprint):
-            raise SumRefused(
-                self.me,
+            raise SecureSumRefused(
+                self.name,
                 "this site's random masks were already used for a different update and must not be reused",
             )
         for site, ciphertext in sealed.items():
             try:
-                self._shares[site] = self._make_cipher(site, site, self.me).decrypt(NONCE, ciphertext, None)
+                self._shares[site] = self._make_cipher(site, site, self.name).decrypt(NONCE, ciphertext, None)
             except InvalidTag:
-                raise SumRefused(self.me, f"the encrypted shares from {site} failed authentication") from None
+                raise SecureSumRefused(self.name, f"the encrypted shares from {site} failed authentication") from None
         self._masked = fingerprint
         add_mask(numbers, self._own, 1)
         for site in sealed:
             add_mask(
                 numbers,
                 derive_shared_secret(self._masking, self._keys[site][SECRET_BYTES:], "mask"),
-                _get_mask_sign(self.me, site),
+                _get_mask_sign(self.name, site),
             )
         return numbers
 
-    def opened(self, present: frozenset[str], dropped: frozenset[str]) -> Mapping[str, bytes]:
+    def reveal_shares(self, present: frozenset[str], dropped: frozenset[str]) -> Mapping[str, bytes]:
         """Reveal one share per site: of the self mask for sites in `present`, and of the key for those in `dropped`.
 
         Raises:
-            SumRefused: The shares would expose an update, or other shares of this sum were already revealed.
+            SecureSumRefused: The shares would expose an update, or other shares of this sum were already revealed.
         """
         if present & dropped or len(present) < self._threshold or not (present | dropped) <= self._shares.keys():
-            raise SumRefused(
-                self.me,
+            raise SecureSumRefused(
+                self.name,
                 f"computing the sum in secure aggregation needs at least {self._threshold} known sites that have not "
                 f"dropped out; got {len(present)}",
             )
         if self._opened not in (None, (present, dropped)):
-            raise SumRefused(
-                self.me,
+            raise SecureSumRefused(
+                self.name,
                 "the sum of the updates was already revealed for a different set of sites, and a second sum could "
                 "expose one site's update",
             )

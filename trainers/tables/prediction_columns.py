@@ -11,7 +11,7 @@ import pyarrow as pa
 import torch
 from torch import Tensor
 
-from ripieno.trainers.errors import FiguresInvalid
+from ripieno.trainers.errors import MetricsInvalid
 from ripieno.trainers.tasks.metrics import Each
 
 INDEX = "index"
@@ -21,12 +21,12 @@ PREDICT = "Task.predict"
 
 
 def make_table(columns: Any, rows: int) -> Any:
-    """Return the columns of one batch as a `pyarrow.Table`. Raises FiguresInvalid."""
+    """Return the columns of one batch as a `pyarrow.Table`. Raises MetricsInvalid."""
     if not isinstance(columns, Mapping) or not columns:
         given = "no columns" if isinstance(columns, Mapping) else type(columns).__name__
-        raise FiguresInvalid(PREDICT, f"{given}; it must return a mapping from column names to one value per sample")
+        raise MetricsInvalid(PREDICT, f"{given}; it must return a mapping from column names to one value per sample")
     if INDEX in columns:
-        raise FiguresInvalid(PREDICT, f"a column with the reserved name {INDEX!r}; rename the column")
+        raise MetricsInvalid(PREDICT, f"a column with the reserved name {INDEX!r}; rename the column")
     return pa.table({str(name): _make_column(name, values, rows) for name, values in columns.items()})
 
 
@@ -35,11 +35,11 @@ def _make_column(name: str, values: Any, rows: int) -> Any:
     is_sequence = isinstance(values, list | tuple) or (isinstance(values, np.ndarray) and values.ndim)
     if not is_sequence or len(values) != rows:
         given = f"{len(values)} values" if is_sequence else "a single value"
-        raise FiguresInvalid(PREDICT, f"{given} as {name!r} for a batch of {rows}; give one value per sample")
+        raise MetricsInvalid(PREDICT, f"{given} as {name!r} for a batch of {rows}; give one value per sample")
     try:
         return _nest(values) if isinstance(values, np.ndarray) else pa.array([*map(_to_python, values)])
     except (pa.ArrowException, OverflowError) as error:
-        raise FiguresInvalid(PREDICT, f"values as {name!r} that Parquet cannot store ({error})") from error
+        raise MetricsInvalid(PREDICT, f"values as {name!r} that Parquet cannot store ({error})") from error
 
 
 def _nest(values: np.ndarray[Any, Any]) -> Any:

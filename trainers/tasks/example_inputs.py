@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_map_only
 Shape: TypeAlias = Any
 """Structure of an argument as JSON: {"tensor": name}, {"value" | "numpy": …} or {"list" | "tuple" | "dict": …}."""
 
-CALL, WHY_NOT = "ripieno.call", "ripieno.why_not"
+CALL, FAILURE_REASON = "ripieno.call", "ripieno.why_not"
 """Metadata keys of an example file: the structure of the arguments, or the reason why they are unknown."""
 
 
@@ -170,7 +170,7 @@ def save_call(call: Call | CallUnknown, file: Path) -> None:
         CallUnknown: An argument cannot be serialized.
     """
     if isinstance(call, CallUnknown):
-        save_file({}, file, {WHY_NOT: call.reason})
+        save_file({}, file, {FAILURE_REASON: call.reason})
         return
     passed = {key: describe_structure(key, value) for key, value in _iter_arguments(call)}
     metadata = json.dumps(
@@ -184,7 +184,7 @@ def load_call(file: Path) -> Call:
     with safe_open(file, "pt") as opened:
         metadata = opened.metadata() or {}
         if CALL not in metadata:
-            raise CallUnknown(metadata.get(WHY_NOT, "the model's example inputs were not recorded"))
+            raise CallUnknown(metadata.get(FAILURE_REASON, "the model's example inputs were not recorded"))
         tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118  # no mapping
     args, kwargs = json.loads(metadata[CALL])
     return Call(

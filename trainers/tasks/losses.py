@@ -34,7 +34,7 @@ def compute_loss(task: Task, module: nn.Module, batch: Any, samples: int = 1) ->
     are not ignored.
 
     Raises:
-        FiguresInvalid: The weight is negative or not finite.
+        MetricsInvalid: The weight is negative or not finite.
     Cost: 4 µs of overhead.
     """
     mean, weight = compute_raw_loss(task, module, batch, samples)
@@ -42,7 +42,7 @@ def compute_loss(task: Task, module: nn.Module, batch: Any, samples: int = 1) ->
 
 
 def compute_raw_loss(task: Task, module: nn.Module, batch: Any, samples: int) -> tuple[Any, float]:
-    """Return the task's loss, unchecked, and its weight. Raises FiguresInvalid."""
+    """Return the task's loss, unchecked, and its weight. Raises MetricsInvalid."""
     loss, weight = start_loss(task, module, batch, samples)
     return loss, check_weight("Task.loss", weight)
 

@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ripieno.trainers.errors import FiguresInvalid
+from ripieno.trainers.errors import MetricsInvalid
 from ripieno.trainers.tasks.metrics import Each, Total, Weighted, check_weight
 from ripieno.trainers.tasks.task import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
-SAMPLES, WEIGHT, LIKENESS = "samples", "weight.", "likeness."
+SAMPLES, WEIGHT, FINGERPRINT = "samples", "weight.", "likeness."
 """Reserved metric name and prefixes, which are reported along with the means."""
 
 LOST = WEIGHT
@@ -69,27 +69,27 @@ class MetricState:
                     whole.rows.setdefault(name, []).append(tensor)
         return whole
 
-    def add(self, figures: Any, samples: int) -> None:
-        """Add the result of `Task.metrics` for one batch. Raises FiguresInvalid."""
-        if not isinstance(figures, Mapping):
-            raise FiguresInvalid(METRICS, f"{_format_value(figures)}; it must return a mapping from names to metrics")
+    def add(self, metrics: Any, samples: int) -> None:
+        """Add the result of `Task.metrics` for one batch. Raises MetricsInvalid."""
+        if not isinstance(metrics, Mapping):
+            raise MetricsInvalid(METRICS, f"{_format_value(metrics)}; it must return a mapping from names to metrics")
         self.samples += samples
-        for key, figure in figures.items():
+        for key, metric in metrics.items():
             name = _check_name(METRICS, key)
-            if figure is None:  # no value for this batch
+            if metric is None:  # no value for this batch
                 self._mean(name, 0.0, 0.0)
-            elif isinstance(figure, Total):
-                self._add_to_total(name, _to_wide_tensor(name, figure.value))
-            elif isinstance(figure, Each):
-                self.rows.setdefault(name, []).append(_check_rows(name, figure.values))
-            elif isinstance(figure, Weighted):
-                weight = check_weight(f"{METRICS}, for {name!r},", figure.weight)
-                mean = _to_number(METRICS, name, figure.mean)
+            elif isinstance(metric, Total):
+                self._add_to_total(name, _to_wide_tensor(name, metric.value))
+            elif isinstance(metric, Each):
+                self.rows.setdefault(name, []).append(_check_rows(name, metric.values))
+            elif isinstance(metric, Weighted):
+                weight = check_weight(f"{METRICS}, for {name!r},", metric.weight)
+                mean = _to_number(METRICS, name, metric.mean)
                 self._mean(name, mean * weight if weight else 0.0, weight)
                 if not weight and isfinite(mean):
                     self.idle[name] = mean
             else:
-                self._mean(name, _to_number(METRICS, name, figure) * samples, float(samples))
+                self._mean(name, _to_number(METRICS, name, metric) * samples, float(samples))
 
     def count(self, name: str, samples: Tensor) -> None:
         """Add a built-in metric: the fraction of true values in `samples`, which are already counted."""
@@ -105,13 +105,13 @@ class MetricState:
         means = self.means()
         return {name: weight for name, weight in self.weights.items() if name in means and weight != self.samples}
 
-    def figures(self, task: Task, wanted: str | None = None) -> dict[str, float]:
+    def compute_metrics(self, task: Task, wanted: str | None = None) -> dict[str, float]:
         """Return the means plus the result of `Task.summary`.
 
         If the summary fails on non-finite inputs, it is omitted and the metric `wanted` is NaN.
 
         Raises:
-            FiguresInvalid: The summary is not a mapping of numbers. Its errors on finite inputs pass through.
+            MetricsInvalid: The summary is not a mapping of numbers. Its errors on finite inputs pass through.
         """
         means = self.means()
         undefined = {wanted: nan, **means} if wanted else means
@@ -126,11 +126,11 @@ class MetricState:
         except OverflowError:
             return undefined
         except (ValueError, ArithmeticError, RuntimeError):
-            if all(bool(torch.as_tensor(figure).isfinite().all()) for figure in given.values()):
+            if all(bool(torch.as_tensor(metric).isfinite().all()) for metric in given.values()):
                 raise
             return undefined
         if not isinstance(extra, Mapping):
-            raise FiguresInvalid(SUMMARY, f"{_format_value(extra)}; it must return a mapping from names to numbers")
+            raise MetricsInvalid(SUMMARY, f"{_format_value(extra)}; it must return a mapping from names to numbers")
         return {
             **means,
             **{_check_name(SUMMARY, key): _to_number(SUMMARY, str(key), value) for key, value in extra.items()},
@@ -148,14 +148,14 @@ class MetricState:
         return {**sums, **idle, **totals, **rows, **({"lost": torch.ones(())} if self.lost else {})}
 
     def require_summary(self, task: Task) -> None:
-        """Raise FiguresInvalid if there is a `Total` or an `Each` but no `Task.summary`."""
+        """Raise MetricsInvalid if there is a `Total` or an `Each` but no `Task.summary`."""
         names = [*self.totals, *self.rows]
         if names and not has_summary(task):
             problem = (
                 f"{names[0]!r} as a ripieno.Total or ripieno.Each, which holds raw values; define Task.summary to "
                 "compute a metric from them"
             )
-            raise FiguresInvalid(METRICS, problem)
+            raise MetricsInvalid(METRICS, problem)
 
     def _mean(self, name: str, total: float, weight: float) -> None:
         self.sums[name] = self.sums.get(name, 0.0) + total
@@ -165,7 +165,7 @@ class MetricState:
         before = self.totals.get(name)
         if before is not None and before.shape != tensor.shape:
             shapes = f"{list(before.shape)} and {list(tensor.shape)}"
-            raise FiguresInvalid(METRICS, f"{name!r} as totals of shapes {shapes}, which cannot be added up")
+            raise MetricsInvalid(METRICS, f"{name!r} as totals of shapes {shapes}, which cannot be added up")
         self.totals[name] = tensor if before is None else before + tensor
 
 
@@ -176,23 +176,23 @@ def has_summary(task: Task) -> bool:
 
 def _check_name(where: str, key: object) -> str:
     name = str(key)
-    if name == SAMPLES or name.startswith((WEIGHT, LIKENESS)):
-        raise FiguresInvalid(where, f"a metric with the reserved name {name!r}; rename the metric")
+    if name == SAMPLES or name.startswith((WEIGHT, FINGERPRINT)):
+        raise MetricsInvalid(where, f"a metric with the reserved name {name!r}; rename the metric")
     if not (name and name.isprintable() and len(name) <= MAX_NAME_LENGTH):
-        raise FiguresInvalid(
+        raise MetricsInvalid(
             where,
             f"a metric named {name[:MAX_VALUE_LENGTH]!r}; a name needs 1 to {MAX_NAME_LENGTH} printable characters",
         )
     return name
 
 
-def _to_number(where: str, name: str, figure: Any) -> float:
+def _to_number(where: str, name: str, metric: Any) -> float:
     try:
-        if not isinstance(figure, str | bytes):
-            return float(figure)
+        if not isinstance(metric, str | bytes):
+            return float(metric)
     except (TypeError, ValueError, RuntimeError, OverflowError):
         pass
-    raise FiguresInvalid(where, f"{_format_value(figure)} as {name!r}, which is not a number")
+    raise MetricsInvalid(where, f"{_format_value(metric)} as {name!r}, which is not a number")
 
 
 def _to_wide_tensor(name: str, value: Any) -> Tensor:
@@ -200,13 +200,13 @@ def _to_wide_tensor(name: str, value: Any) -> Tensor:
     try:
         tensor = torch.as_tensor(value).detach().cpu()
     except (TypeError, ValueError, RuntimeError) as error:
-        raise FiguresInvalid(METRICS, f"{_format_value(value)} as {name!r}, which is not a tensor") from error
+        raise MetricsInvalid(METRICS, f"{_format_value(value)} as {name!r}, which is not a tensor") from error
     return tensor.double() if tensor.is_floating_point() else tensor.long()
 
 
 def _check_rows(name: str, values: Any) -> Tensor:
     if not isinstance(values, Tensor) or not values.dim():
-        raise FiguresInvalid(
+        raise MetricsInvalid(
             METRICS, f"Each({_format_value(values)}) for {name!r}, but Each needs a tensor of shape [n, …]"
         )
     return values.detach().cpu()
@@ -214,7 +214,7 @@ def _check_rows(name: str, values: Any) -> Tensor:
 
 def _concatenate_rows(name: str, parts: Sequence[Tensor]) -> Tensor:
     if any(part.shape[1:] != parts[0].shape[1:] or part.dtype != parts[0].dtype for part in parts):
-        raise FiguresInvalid(
+        raise MetricsInvalid(
             METRICS,
             f"Each(…) values for {name!r} whose shapes or dtypes differ between batches, so they cannot be "
             "concatenated",

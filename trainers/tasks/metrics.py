@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from ripieno.trainers.errors import FiguresInvalid
+from ripieno.trainers.errors import MetricsInvalid
 
 INTEGER_DTYPES = frozenset((torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64))
 
@@ -70,10 +70,10 @@ MetricValue: TypeAlias = float | Tensor | Weighted | Total | Each | None
 
 
 def check_weight(where: str, weight: Tensor | float) -> float:
-    """Convert a weight to float. Raises FiguresInvalid, naming `where`, if it is negative or not finite."""
+    """Convert a weight to float. Raises MetricsInvalid, naming `where`, if it is negative or not finite."""
     number = float(weight)
     if not 0 <= number < inf:
-        raise FiguresInvalid(
+        raise MetricsInvalid(
             where,
             f"a weight of {number:g} for the batch; a batch's weight in the average must be finite and at least 0",
         )

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset
 
-from ripieno.trainers.errors import FiguresInvalid
+from ripieno.trainers.errors import MetricsInvalid
 from ripieno.trainers.tasks.metrics import INTEGER_DTYPES
 
 
@@ -26,7 +26,7 @@ class Targets(NamedTuple):
     placeholder: Tensor | None = None
 
     @classmethod
-    def of(cls, dataset: object) -> Targets:
+    def from_dataset(cls, dataset: object) -> Targets:
         """Read them from an `ArrowData`, or the `classes` of a dataset like torchvision's."""
         while isinstance(dataset, Subset):
             dataset = dataset.dataset
@@ -39,7 +39,7 @@ class Targets(NamedTuple):
         if self.placeholder is None:
             return batch
         if not isinstance(batch, tuple | list):
-            raise FiguresInvalid(
+            raise MetricsInvalid(
                 "Task.collate or the dataset's transform",
                 f"a {type(batch).__name__}, but files without labels need (inputs, targets). Define Task.load_files",
             )

@@ -21,8 +21,8 @@ def compute_pinball_loss(outputs: Tensor, targets: Tensor, levels: Sequence[floa
     Source: Koenker, Bassett 1978.
     """
     errors = _check_targets(outputs, targets, levels) - outputs
-    wanted = torch.as_tensor(levels, dtype=outputs.dtype, device=outputs.device)
-    return torch.maximum(wanted * errors, (wanted - 1) * errors).mean()
+    quantiles = torch.as_tensor(levels, dtype=outputs.dtype, device=outputs.device)
+    return torch.maximum(quantiles * errors, (quantiles - 1) * errors).mean()
 
 
 def compute_coverage(outputs: Tensor, targets: Tensor, levels: Sequence[float]) -> float:
@@ -30,8 +30,8 @@ def compute_coverage(outputs: Tensor, targets: Tensor, levels: Sequence[float]) 
 
     For a calibrated model this is the last level minus the first. The arguments are those of `compute_pinball_loss`.
     """
-    truth = _check_targets(outputs, targets, levels)[:, 0]
-    return float(((outputs[:, 0] <= truth) & (truth <= outputs[:, -1])).double().mean())
+    observed = _check_targets(outputs, targets, levels)[:, 0]
+    return float(((outputs[:, 0] <= observed) & (observed <= outputs[:, -1])).double().mean())
 
 
 def _check_targets(outputs: Tensor, targets: Tensor, levels: Sequence[float]) -> Tensor:

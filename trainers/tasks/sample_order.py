@@ -42,9 +42,9 @@ def compute_custom_order(task: Task, dataset: Dataset[Any], samples: Tensor, see
     given = torch.zeros(int(samples.max()) + 1, dtype=torch.bool).index_fill_(0, samples, True)
     known = (order >= 0) & (order < len(given)) & given[order.clamp(0, len(given) - 1)]
     if not bool(known.all()):
-        strange = int(order[~known][0])
+        unknown = int(order[~known][0])
         raise OrderInvalid(
-            f"index {strange:,}, which is not in `samples`. Return elements of `samples`, for example "
+            f"index {unknown:,}, which is not in `samples`. Return elements of `samples`, for example "
             "`samples[positions]` instead of `positions`"
         )
     return order.long()

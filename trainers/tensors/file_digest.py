@@ -36,16 +36,16 @@ def read_file_identity(stream: IO[bytes]) -> FileIdentity:
 
 
 class FileDigest:
-    """A partially computed digest of one file. `was` is the file's identity at the start."""
+    """A partially computed digest of one file. `identity` is the file's identity at the start."""
 
     def __init__(self, file: Path) -> None:
         self._file, self._digest, self._read = file, hashlib.sha256(), 0
         with file.open("rb") as stream:
-            self.was = read_file_identity(stream)
+            self.identity = read_file_identity(stream)
 
     def hash_more(self, size_bytes: int = PART_BYTES) -> int:
         """Hash up to `size_bytes` more, a multiple of PART_BYTES. Return the bytes hashed, 0 at the end."""
-        size = min(size_bytes, self.was.size - self._read)
+        size = min(size_bytes, self.identity.size - self._read)
         if size:
             with (
                 self._file.open("rb") as stream,
@@ -58,18 +58,18 @@ class FileDigest:
     def finish(self) -> str | None:
         """Return the hex digest; None if the file has changed since the start."""
         with self._file.open("rb") as stream:
-            return self._digest.hexdigest() if read_file_identity(stream) == self.was else None
+            return self._digest.hexdigest() if read_file_identity(stream) == self.identity else None
 
 
-_begun: dict[Path, FileDigest] = {}
-_over = Event()
+_started: dict[Path, FileDigest] = {}
+_stopped = Event()
 _thread: Thread | None = None
 
 
 def start_background_digest(named: Iterable[str]) -> None:
     """Hash the given .safetensors files and folders in a background thread, until `get_file_digest` is called."""
     global _thread  # process-wide: nothing that could own it is imported yet
-    _over.clear()
+    _stopped.clear()
     _thread = Thread(target=_digest, args=([*named],), daemon=True)
     _thread.start()
 
@@ -77,10 +77,10 @@ def start_background_digest(named: Iterable[str]) -> None:
 def get_file_digest(file: Path) -> FileDigest:
     """Return the digest started in the background if the file is unchanged, otherwise a new one."""
     if _thread is not None:
-        _over.set()
+        _stopped.set()
         _thread.join()
-    started, now = _begun.pop(file, None), FileDigest(file)
-    return started if started is not None and started.was == now.was else now
+    started, now = _started.pop(file, None), FileDigest(file)
+    return started if started is not None and started.identity == now.identity else now
 
 
 def _digest(named: Iterable[str]) -> None:
@@ -88,6 +88,6 @@ def _digest(named: Iterable[str]) -> None:
         for path in map(Path, named):
             for file in sorted(path.glob("*.safetensors")) if path.is_dir() else [path]:
                 if file.suffix == ".safetensors" and file.is_file():
-                    started = _begun.setdefault(file, FileDigest(file))
-                    while not _over.is_set() and started.hash_more(BACKGROUND_BYTES):
+                    started = _started.setdefault(file, FileDigest(file))
+                    while not _stopped.is_set() and started.hash_more(BACKGROUND_BYTES):
                         pass

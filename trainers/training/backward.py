@@ -70,7 +70,7 @@ def accumulate_gradient(
 
     Raises:
         Interrupted: The work item was canceled; checked before each micro-batch.
-        FiguresInvalid: The loss weight is invalid.
+        MetricsInvalid: The loss weight is invalid.
     Exact: One micro-batch in float32 equals `loss.backward()` bit for bit.
     Cost: One wait for the device. With micro-batches whose loss weight is on the device, one more for each.
     """
@@ -78,7 +78,7 @@ def accumulate_gradient(
     losses: list[tuple[Scalar, float]] = []  # each with its share
     weight = 0.0
     whole = 1.0  # sum of the shares
-    usual = 0.0  # weight per sample in the first micro-batch; normalizing by it keeps the factors near 1
+    normalizer = 0.0  # weight per sample in the first micro-batch; normalizing by it keeps the factors near 1
     early: BackwardResult | None = None
     for number, part in enumerate(parts):
         if context.interrupted():
@@ -94,9 +94,9 @@ def accumulate_gradient(
         if not (count := check_weight("Task.loss", count)):
             continue
         weight += count
-        usual = usual or count / len(part)
-        share = len(part) / len(indices) * (count / len(part) / usual)
-        factor, whole = share * scale, weight / usual / len(indices)
+        normalizer = normalizer or count / len(part)
+        share = len(part) / len(indices) * (count / len(part) / normalizer)
+        factor, whole = share * scale, weight / normalizer / len(indices)
         losses.append((mean, share))
         if before_last is not None and number == len(parts) - 1:
             before_last(early := _read_result(losses, whole, weight, {}), scale * whole)

@@ -51,18 +51,20 @@ def compute_epsilon(
 
 
 def find_noise_multiplier(
-    part: float, times: int, most: float, delta: float, before: tuple[PrivacyEvent, ...] = ()
+    part: float, times: int, max_epsilon: float, delta: float, before: tuple[PrivacyEvent, ...] = ()
 ) -> float:
-    """Return the smallest noise multiplier, in steps of 0.01, that keeps ε <= `most`.
+    """Return the smallest noise multiplier, in steps of 0.01, that keeps ε <= `max_epsilon`.
 
-    `most` must exceed the ε already spent by `before`. Raises AccountantMissing.
+    `max_epsilon` must exceed the ε already spent by `before`. Raises AccountantMissing.
     """
-    least, enough = 0, 100
-    while compute_epsilon(part, times, enough / 100, delta, before) > most:
-        least, enough = enough, 2 * enough
-    while enough - least > 1:
-        middle = (least + enough) // 2
-        least, enough = (
-            (middle, enough) if compute_epsilon(part, times, middle / 100, delta, before) > most else (least, middle)
+    too_low, enough = 0, 100
+    while compute_epsilon(part, times, enough / 100, delta, before) > max_epsilon:
+        too_low, enough = enough, 2 * enough
+    while enough - too_low > 1:
+        middle = (too_low + enough) // 2
+        too_low, enough = (
+            (middle, enough)
+            if compute_epsilon(part, times, middle / 100, delta, before) > max_epsilon
+            else (too_low, middle)
         )
     return enough / 100

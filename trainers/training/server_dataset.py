@@ -41,14 +41,14 @@ class Proxy:
     Attributes:
         arguments: The arguments of `Task.model`.
         samples: The size of the subset.
-        standing: Entries for frozen parameters, used if the weights passed in have none.
+        fixed_tensors: Entries for frozen parameters, used if the weights passed in have none.
     """
 
     context: Context
     arguments: Mapping[str, Any]
     split: Split
     samples: int
-    standing: Tensors = field(default_factory=dict)
+    fixed_tensors: Tensors = field(default_factory=dict)
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
         """Return the loss and the flat gradient [P], in eval mode so that buffers do not change."""
@@ -62,7 +62,7 @@ class Proxy:
         """Evaluate the weights on all samples."""
         task, model = self.context.task, self._load_model(weights)
         model.module.eval()
-        with self.context.judging():
+        with self.context.evaluation_mode():
             loss = compute_mean_loss(task, model.module, self.context.batches(self.split, self._indices))
             collected = MetricState()
             for size, batch in self.context.batches(self.split, self._indices):
@@ -90,5 +90,5 @@ class Proxy:
 
     def _load_model(self, weights: Tensors) -> FlatModel:
         model = self.context.model(self.arguments)
-        model.load({**self.standing, **weights})
+        model.load({**self.fixed_tensors, **weights})
         return model

@@ -50,7 +50,7 @@ class StepsResult(NamedTuple):
 
 
 def take_steps(
-    model: FlatModel, optimizer: Mapping[str, Any], options: StepOptions, course: BatchSequence, context: Context
+    model: FlatModel, optimizer: Mapping[str, Any], options: StepOptions, sequence: BatchSequence, context: Context
 ) -> StepsResult:
     """Train the loaded weights on a sequence of batches, stopping at a non-finite loss.
 
@@ -64,7 +64,7 @@ def take_steps(
     trainable = list(model.trained.values())
     live = model.optimizer(optimizer)
     taken, loss = 0, float("nan")
-    for indices in course.indices(context):
+    for indices in sequence.indices(context):
         live.zero_grad()
         batch = context.batch(Split.TRAIN, indices)
         loss = run_batch_backward(context.task, model.module, batch, len(indices)).mean.item()
@@ -74,4 +74,4 @@ def take_steps(
         step_once(live)
         taken += 1
     live.zero_grad()
-    return StepsResult(taken, loss, taken == course.steps)
+    return StepsResult(taken, loss, taken == sequence.steps)

@@ -13,7 +13,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
 from ripieno.trainers.data.batches import CPU, map_batch
-from ripieno.trainers.errors import NotTogether
+from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX, INTEGER_DTYPES, Weighted, check_weight
@@ -43,17 +43,17 @@ class StackedPasses:
     """
 
     def __init__(self, task: Task, model: FlatModel) -> None:
-        """Raise NotTogether if the model has a BatchNorm layer in train mode."""
+        """Raise NotVectorizable if the model has a BatchNorm layer in train mode."""
         for name, layer in model.module.named_modules():
             if isinstance(layer, _BatchNorm) and layer.training:
-                raise NotTogether(
+                raise NotVectorizable(
                     f"layer {name!r} is a BatchNorm, which depends on the whole batch; GroupNorm is supported"
                 )
         self._model = model
         self._names = [f"module.{piece.name}" for piece in model.layout.pieces]
         self._buffers = {name: buffer.clone() for name, buffer in model.buffers()}
-        self._judged = vmap(self._judge, in_dims=(0, 0, None), randomness="different")
-        self._judge_one = _LossModule(task, model.module)
+        self._vmapped_loss = vmap(self._compute_loss, in_dims=(0, 0, None), randomness="different")
+        self._loss_module = _LossModule(task, model.module)
 
     def gradients(
         self, parameters: Sequence[Tensor], batches: Any, samples: int
@@ -65,26 +65,26 @@ class StackedPasses:
             batches: The result of `stack_batches`.
             samples: The batch size.
         Raises:
-            NotTogether: The pass cannot be vectorized.
-            FiguresInvalid: A loss weight is invalid.
+            NotVectorizable: The pass cannot be vectorized.
+            MetricsInvalid: A loss weight is invalid.
         """
         try:
-            means, weights = self._judged(list(parameters), batches, samples)
+            means, weights = self._vmapped_loss(list(parameters), batches, samples)
             gradients = torch.autograd.grad(means.sum(), list(parameters), allow_unused=True)
         except (MemoryError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # anything that torch or the user's code raises about batched tensors
-            raise NotTogether(f"{type(error).__name__}: {error}".partition("\n")[0]) from error
+            raise NotVectorizable(f"{type(error).__name__}: {error}".partition("\n")[0]) from error
         totals = torch.stack([means.detach().double(), weights.detach()], dim=1).tolist()
         return gradients, [(mean, check_weight("Task.loss", weight)) for mean, weight in totals]
 
     def require_constant_buffers(self) -> None:
-        """Raise NotTogether if a buffer has changed since construction."""
+        """Raise NotVectorizable if a buffer has changed since construction."""
         require_constant_buffers(self._model, self._buffers)
 
-    def _judge(self, parameters: Sequence[Tensor], batch: Any, samples: int) -> tuple[Tensor, Tensor]:
+    def _compute_loss(self, parameters: Sequence[Tensor], batch: Any, samples: int) -> tuple[Tensor, Tensor]:
         given = dict(zip(self._names, parameters, strict=True))
-        result: tuple[Tensor, Tensor] = functional_call(self._judge_one, given, (batch, samples))
+        result: tuple[Tensor, Tensor] = functional_call(self._loss_module, given, (batch, samples))
         return result
 
 
@@ -113,30 +113,30 @@ def should_vmap(model: FlatModel, context: Context) -> bool:
 
 
 def require_constant_buffers(model: FlatModel, buffers: Tensors) -> None:
-    """Raise NotTogether if the model's buffers, which all clients share, differ from `buffers`."""
+    """Raise NotVectorizable if the model's buffers, which all clients share, differ from `buffers`."""
     for name, buffer in model.buffers():
         if not same_bits(buffer, buffers[name]):
-            raise NotTogether(
+            raise NotVectorizable(
                 f"the forward pass modifies the buffer {name.removeprefix(BUFFER)}, which the clients would share"
             )
 
 
 def check_vmap(context: Context, model: FlatModel, split: Split, samples: Tensor) -> None:
-    """Run a trial pass for two clients, which also triggers 0.4 s of torch imports. Raises NotTogether."""
+    """Run a trial pass for two clients, which also triggers 0.4 s of torch imports. Raises NotVectorizable."""
     parameters = [one.detach().expand(2, *one.shape).clone().requires_grad_() for one in model.trained.values()]
-    passes, few = StackedPasses(context.task, model), samples[: len(samples) // 2]
+    passes, half = StackedPasses(context.task, model), samples[: len(samples) // 2]
     with context.randomness():
         passes.gradients(parameters, stack_batches(context, split, [samples, samples]), len(samples))
     passes.require_constant_buffers()
-    if len(few) and can_pad(context, split, few):
+    if len(half) and can_pad(context, split, half):
         model.module.eval()  # without dropout
         (_, ((single, weight), _)), (_, ((filled, _), _)) = (
-            passes.gradients(parameters, stack_batches(context, split, [few, others]), len(others))
-            for others in (few, samples)
+            passes.gradients(parameters, stack_batches(context, split, [half, others]), len(others))
+            for others in (half, samples)
         )
         model.module.train()
         if weight and not isclose(single, filled, rel_tol=LOSS_TOLERANCE):
-            raise NotTogether("the model's output for a sample depends on the other samples in the batch")
+            raise NotVectorizable("the model's output for a sample depends on the other samples in the batch")
 
 
 def can_pad(context: Context, split: Split, samples: Tensor) -> bool:
@@ -153,15 +153,15 @@ def stack_batches(context: Context, split: Split, samples: Sequence[Tensor]) -> 
     """Stack the clients' batches into tensors [clients, samples, …], padding the smaller ones.
 
     Raises:
-        NotTogether: The batches contain non-tensors or differ in shape.
+        NotVectorizable: The batches contain non-tensors or differ in shape.
     """
-    sizes = [len(some) for some in samples]
-    most = max(sizes)
-    if min(sizes) == most:
+    sizes = [len(indices) for indices in samples]
+    largest = max(sizes)
+    if min(sizes) == largest:
         return _stack_equal_batches(context, split, samples)
-    filled = [torch.cat([some, some[:1].expand(most - len(some))]) for some in samples]
+    filled = [torch.cat([indices, indices[:1].expand(largest - len(indices))]) for indices in samples]
     inputs, targets = _stack_equal_batches(context, split, filled)
-    more = torch.arange(most) >= torch.tensor(sizes)[:, None]
+    more = torch.arange(largest) >= torch.tensor(sizes)[:, None]
     ignored = more.to(targets.device).view(*more.shape, *[1] * (targets.dim() - 2))
     return inputs, targets.long().masked_fill(ignored, IGNORE_INDEX)
 
@@ -170,18 +170,18 @@ def _stack_equal_batches(context: Context, split: Split, samples: Sequence[Tenso
     if context.collate is default_collate:
         whole = context.batch(split, torch.cat(list(samples)))
         return map_batch(whole, lambda part: _require_tensor(part).unflatten(0, (len(samples), -1)))
-    batches = [context.batch(split, some) for some in samples]
+    batches = [context.batch(split, indices) for indices in samples]
     parts: list[list[Tensor]] = []
     for batch in batches:
         parts.append([])
         map_batch(batch, lambda part: parts[-1].append(_require_tensor(part)))
-    if len({tuple(part.shape for part in of_one) for of_one in parts}) > 1:
-        raise NotTogether("the clients' batches differ in shape; pad all samples to one length in Task.collate")
+    if len({tuple(part.shape for part in client_parts) for client_parts in parts}) > 1:
+        raise NotVectorizable("the clients' batches differ in shape; pad all samples to one length in Task.collate")
     stacked = map(torch.stack, zip(*parts, strict=True))
     return map_batch(batches[0], lambda part: next(stacked))
 
 
 def _require_tensor(part: Any) -> Tensor:
     if not isinstance(part, Tensor):
-        raise NotTogether(f"the clients' batches contain a {type(part).__name__}, but only tensors can be stacked")
+        raise NotVectorizable(f"the clients' batches contain a {type(part).__name__}, but only tensors can be stacked")
     return part

@@ -25,7 +25,7 @@ def train_stacked(
     `context.randomness()`.
 
     Raises:
-        NotTogether, FiguresInvalid, OptimizerInvalid.
+        NotVectorizable, MetricsInvalid, OptimizerInvalid.
     Exact: Equals sequential training up to rounding and dropout masks. Clients do not affect each other.
     Cost: One pass per step of the longest training. Without padding (`can_pad`), one per distinct batch size in a
         step.
@@ -33,7 +33,7 @@ def train_stacked(
     longest_first = sorted(range(len(clients)), key=lambda client: -clients[client].batches)
     stack, passes = _Stack(model, longest_first, plan), StackedPasses(context.task, model)
     orders = [chain.from_iterable(map(client.parts, range(plan.epochs))) for client in clients]
-    told: list[list[tuple[float, float]]] = [[] for _ in clients]
+    losses_and_weights: list[list[tuple[float, float]]] = [[] for _ in clients]
     split = clients[0].split
     fill = can_pad(context, split, clients[0].indices)
     while stack.clients:
@@ -45,16 +45,16 @@ def train_stacked(
                 batches = stack_batches(context, split, samples)
                 gradients, losses = passes.gradients(stack.select_parameters(rows), batches, len(samples[0]))
                 for row, (mean, weight) in zip(rows, losses, strict=True):
-                    told[stack.clients[row]].append((mean if weight else 0.0, weight))
+                    losses_and_weights[stack.clients[row]].append((mean if weight else 0.0, weight))
                 waiting += found.add(gradients, rows, [bool(weight) for _, weight in losses])
-        going = sorted(found.places)
-        if len(going) < len(stack.clients):
+        active = sorted(found.places)
+        if len(active) < len(stack.clients):
             stack.take_out([row for row in range(len(stack.clients)) if row not in found.places], into)
-            stack.keep(going)
-        if going:
-            stack.step(found.of(going))
+            stack.keep(active)
+        if active:
+            stack.step(found.gather(active))
     passes.require_constant_buffers()
-    return [_make_result(losses, client.batches) for losses, client in zip(told, clients, strict=True)]
+    return [_make_result(losses, client.batches) for losses, client in zip(losses_and_weights, clients, strict=True)]
 
 
 class _Stack:
@@ -119,8 +119,8 @@ def _group_by_size(
     for row, samples in drawn:
         if samples is not None:
             by_size.setdefault(0 if fill else len(samples), []).append((row, samples))
-    for ones in by_size.values():
-        yield [row for row, _ in ones], [samples for _, samples in ones]
+    for group in by_size.values():
+        yield [row for row, _ in group], [samples for _, samples in group]
 
 
 class _StepGradients:
@@ -138,7 +138,7 @@ class _StepGradients:
         self._passed += len(rows)
         return [row for row, count in zip(rows, counts, strict=True) if not count]
 
-    def of(self, rows: Sequence[int]) -> Gradients:
+    def gather(self, rows: Sequence[int]) -> Gradients:
         """Return the gradients of these rows, without copying if one pass produced exactly them."""
         if len(self._parts) == 1 and len(rows) == self._passed:
             return self._parts[0]

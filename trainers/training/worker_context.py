@@ -33,7 +33,7 @@ from ripieno.trainers.optimizing.lr_schedules import Schedule, Scheduled
 from ripieno.trainers.randomness import derive_seed, seed_rngs
 from ripieno.trainers.secure import Party
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.metric_accumulation import LIKENESS
+from ripieno.trainers.tasks.metric_accumulation import FINGERPRINT
 from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom_order
 from ripieno.trainers.tasks.task import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -91,7 +91,7 @@ class Context:
 
     Attributes:
         task: The user's task.
-        seed: The run's seed in [0, 2^63), or the one passed to `drawing`.
+        seed: The run's seed in [0, 2^63), or the one passed to `with_seed`.
         device: The device on which models run. Values, and sums and optimizer steps on them, stay on the CPU.
         work_id: The id of the current work item.
         interrupted: Returns whether the work item has been canceled.
@@ -127,7 +127,7 @@ class Context:
     _proxies: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
     _drawn: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
     _prepared: SingleItemCache[Mapping[str, float]] = field(default_factory=SingleItemCache)
-    _likenesses: dict[Split, Mapping[str, float]] = field(default_factory=dict)
+    _fingerprints: dict[Split, Mapping[str, float]] = field(default_factory=dict)
 
     def for_work(self, work_id: int) -> Context:
         """Return the context for the work item with this id."""
@@ -139,7 +139,7 @@ class Context:
             return self
         return replace(self, device=device, _models=SingleItemCache(), _steppers=SingleItemCache())
 
-    def drawing(self, seed: int) -> Context:
+    def with_seed(self, seed: int) -> Context:
         """Return a context with another seed. Datasets and frozen parameters still use the run's seed."""
         return replace(self, seed=seed, _run_seed=self.run_seed)
 
@@ -198,9 +198,9 @@ class Context:
         schedule = self._schedules.get(key, lambda: Schedule(scheduled.schedule, optimizer))
         return schedule.at(scheduled.count)
 
-    def prepared(self, what: Hashable, prepare: Callable[[], Mapping[str, float]]) -> Mapping[str, float]:
-        """Return the metrics of `prepare`, which is skipped if `what` equals the previous key."""
-        return self._prepared.get(what, prepare)
+    def prepare_once(self, key: Hashable, prepare: Callable[[], Mapping[str, float]]) -> Mapping[str, float]:
+        """Return the metrics of `prepare`, which is skipped if `key` equals the previous key."""
+        return self._prepared.get(key, prepare)
 
     def samples(self, split: Split) -> int:
         """Return the number of samples in a split."""
@@ -212,20 +212,20 @@ class Context:
             raise SamplesMissing(split, start + count, available)
         return range(start, start + count)
 
-    def likeness(self, split: Split) -> Mapping[str, float]:
+    def fingerprint_split(self, split: Split) -> Mapping[str, float]:
         """Return a cached fingerprint of a few samples as the metric "likeness.<split>".
 
         The result is empty if the samples cannot be read or differ between reads.
         """
-        if split not in self._likenesses:
+        if split not in self._fingerprints:
             found = None
             with suppress(Exception):  # from the user's code, which will raise it again during the real work
                 read = partial(load_batch, self.dataset(split), collate=self._get_collate(split))
                 found = fingerprint_dataset(
                     read, self.samples(split), self.run_seed, count_random_access(self.dataset(split))
                 )
-            self._likenesses[split] = {} if found is None else {f"{LIKENESS}{split}": found}
-        return self._likenesses[split]
+            self._fingerprints[split] = {} if found is None else {f"{FINGERPRINT}{split}": found}
+        return self._fingerprints[split]
 
     def order(self, epoch: int) -> Tensor:
         """Return the read-only order of the training samples in an epoch, int64 [samples]. Raises OrderInvalid."""
@@ -256,26 +256,26 @@ class Context:
     def balanced(self, split: Split, samples: int) -> Tensor:
         """Return the indices of a seeded subset of a split, class-balanced if the split has labels."""
 
-        def drawn() -> Tensor:
+        def draw() -> Tensor:
             try:
                 labels = self.labels(split)
             except LabelsMissing:
                 labels = torch.zeros(self.samples(split), dtype=torch.int64)
             return sample_balanced(labels, samples, self.seed)
 
-        return self._proxies.get((split, samples), drawn)
+        return self._proxies.get((split, samples), draw)
 
-    def drawn(self, split: Split, samples: int) -> Tensor:
+    def sample_subset(self, split: Split, samples: int) -> Tensor:
         """Return the sorted indices of a seeded random subset. Smaller subsets are contained in larger ones.
 
         The last result is cached.
         """
 
-        def drawn() -> Tensor:
+        def draw() -> Tensor:
             generator = torch.Generator().manual_seed(derive_seed(self.run_seed, "drawn", 0))
             return torch.randperm(self.samples(split), generator=generator)[:samples].sort().values
 
-        return self._drawn.get((split, samples), drawn)
+        return self._drawn.get((split, samples), draw)
 
     def batch(self, split: Split, indices: Tensor) -> Any:
         """Return these samples, collated and on the device.
@@ -349,7 +349,7 @@ class Context:
         return seed_rngs(derive_seed(self.seed, "work", self.work_id), self.device)
 
     @contextmanager
-    def judging(self) -> Iterator[None]:
+    def evaluation_mode(self) -> Iterator[None]:
         """Enter evaluation: seeded RNGs, no gradients, and the evaluation precision."""
         self._steps.profiler.finish()  # the run may have no further step
         with self.randomness(), torch.no_grad(), autocast(self.evaluation_precision, self.device):

@@ -51,7 +51,7 @@ class FactoredTensor:
     residual: Tensor | None = None
 
     @classmethod
-    def of(cls, tensor: Tensor) -> FactoredTensor:
+    def from_tensor(cls, tensor: Tensor) -> FactoredTensor:
         """Wrap an uncompressed tensor."""
         return cls(tuple(tensor.shape), tensor.dtype, (Factor(tensor),))
 

@@ -40,7 +40,7 @@ class ParameterSlice:
     strides: tuple[int, ...]
 
     @classmethod
-    def of(cls, name: str, tensor: Tensor) -> ParameterSlice:
+    def from_tensor(cls, name: str, tensor: Tensor) -> ParameterSlice:
         meta = torch.empty_like(tensor, device="meta")  # the strides that autograd gives a gradient
         return cls(name, tuple(tensor.shape), tensor.numel(), meta.stride())
 
@@ -74,7 +74,7 @@ class Layout:
     known_hash: Tensors | None = None
 
     @classmethod
-    def of(cls, module: nn.Module, *, values: bool = True) -> Layout:
+    def from_module(cls, module: nn.Module, *, values: bool = True) -> Layout:
         """Compute the layout of a module. Without `values`, parameters may be meta tensors, and `frozen` holds such.
 
         Raises:
@@ -107,7 +107,7 @@ class Layout:
         require_no_overlap({**trained, **frozen, **buffers}, trained.keys())
         device = "cpu" if values else "meta"
         return cls(
-            pieces=tuple(ParameterSlice.of(name, tensor) for name, tensor in trained.items()),
+            pieces=tuple(ParameterSlice.from_tensor(name, tensor) for name, tensor in trained.items()),
             dtype=_require_single_dtype(trained),
             frozen={name: tensor.detach().to(device, copy=True).contiguous() for name, tensor in frozen.items()},
             buffers=tuple(buffers),
@@ -220,28 +220,28 @@ class Layout:
         }
         return {**self.frozen_hash, **others}
 
-    def require_fits(self, what: str, value: Tensors) -> None:
-        """Raise WeightsMismatch, naming `what`, unless `value` has this layout's parameters and buffers.
+    def require_fits(self, description: str, value: Tensors) -> None:
+        """Raise WeightsMismatch, naming `description`, unless `value` has this layout's parameters and buffers.
 
         Entries for frozen parameters are optional, but must match the model.
         """
         expected = {PARAMETERS, *(BUFFER + name for name in self.buffers)}
         given = {name for name in value if name != UNUSED and name.partition(".")[0] != FROZEN}
         if given != expected:
-            raise WeightsMismatch(what, ", ".join(sorted(expected)), ", ".join(sorted(value)) or "nothing")
+            raise WeightsMismatch(description, ", ".join(sorted(expected)), ", ".join(sorted(value)) or "nothing")
         flat = value[PARAMETERS]
         if flat.shape != (self.size,) or flat.dtype != self.dtype:
             raise WeightsMismatch(
-                what, f"{self.size:,} parameters of {self.dtype}", f"{flat.numel():,} parameters of {flat.dtype}"
+                description, f"{self.size:,} parameters of {self.dtype}", f"{flat.numel():,} parameters of {flat.dtype}"
             )
         if FROZEN in value and not (self.frozen and same_bits(value[FROZEN], self.frozen_hash[FROZEN])):
             raise WeightsMismatch(
-                what, "other values from Task.model on this machine", "the hash of one set of frozen parameters"
+                description, "other values from Task.model on this machine", "the hash of one set of frozen parameters"
             )
         for name, tensor in value.items():
-            _, of_frozen, owner = name.partition(f"{FROZEN}.")
-            if of_frozen and (owner not in self.frozen or tensor.shape != self.frozen[owner].shape):
-                raise WeightsMismatch(what, "no such frozen parameter", name)
+            _, separator, owner = name.partition(f"{FROZEN}.")
+            if separator and (owner not in self.frozen or tensor.shape != self.frozen[owner].shape):
+                raise WeightsMismatch(description, "no such frozen parameter", name)
 
 
 def hash_frozen(frozen: Tensors) -> Tensors:

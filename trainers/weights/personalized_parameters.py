@@ -43,6 +43,6 @@ def split_holdout(samples: Tensor, seed: int) -> tuple[Tensor, Tensor]:
     With fewer than ten samples none is held out. `seed` is the run's seed.
     """
     generator = torch.Generator().manual_seed(derive_seed(seed, "samples held back of", len(samples)))
-    judging = torch.zeros(len(samples), dtype=torch.bool)
-    judging[torch.randperm(len(samples), generator=generator)[: len(samples) // HOLDOUT_EVERY]] = True
-    return samples[~judging], samples[judging]
+    is_held_out = torch.zeros(len(samples), dtype=torch.bool)
+    is_held_out[torch.randperm(len(samples), generator=generator)[: len(samples) // HOLDOUT_EVERY]] = True
+    return samples[~is_held_out], samples[is_held_out]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:  # reading a journal must not import torch
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
-NAME, LACKED = "elsewhere", "lacked."
+NAME, MISSING_PREFIX = "elsewhere", "lacked."
 
 
 def make_remote_ref() -> Tensors:
@@ -24,5 +24,5 @@ def is_remote_ref(value: Tensors) -> bool:
 
 def split_local_inputs(inputs: Mapping[str, Tensors]) -> tuple[dict[str, Tensors], dict[str, float]]:
     """Return the inputs that are not placeholders, and a metric `lacked.<input>` for each one that is."""
-    missing = {LACKED + name: 1.0 for name, value in inputs.items() if is_remote_ref(value)}
-    return {name: value for name, value in inputs.items() if LACKED + name not in missing}, missing
+    missing = {MISSING_PREFIX + name: 1.0 for name, value in inputs.items() if is_remote_ref(value)}
+    return {name: value for name, value in inputs.items() if MISSING_PREFIX + name not in missing}, missing

@@ -192,12 +192,12 @@ def _count_samples(dataset: Dataset[Any]) -> int:
 def _check_client_ids(train: Dataset[Any], clients: int) -> Iterator[Violation]:
     from ripieno.trainers.data.client_ids import read_client_ids
     from ripieno.trainers.dry_run import describe_user_error
-    from ripieno.trainers.errors import OwnersMissing
+    from ripieno.trainers.errors import ClientIdsMissing
 
     keys: Keys = ("federate", "partition")
     try:
         found = int(read_client_ids(train).max()) + 1
-    except OwnersMissing as error:
+    except ClientIdsMissing as error:
         yield reject(
             keys, f"is natural, but the dataset does not assign samples to clients: {error.problem}.", ("task",)
         )
@@ -250,7 +250,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         stepping["server_optimizer"] = (federate.server_optimizer, ("federate", "server_optimizer"))
     plan = DryRunPlan(
         model=federate.built,
-        learnt=(
+        trained_splits=(
             *(() if federate.real else (Split.TRAIN,)),
             *((Split.VALIDATION,) if federate.aggregation.rule.uses_proxy else ()),
         ),

@@ -33,7 +33,7 @@ def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
 def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
     """Check that the dataset assigns training samples to sources, if a method needs each source's own data."""
     from ripieno.trainers.data.client_partition import Natural
-    from ripieno.trainers.errors import OwnersMissing
+    from ripieno.trainers.errors import ClientIdsMissing
 
     named = [(name, options.get("data", "")) for recipe in merge.method for name, options in recipe.items()]
     asking = [name for name, data in named if name == "regmean_plusplus" or "own" in (data or "")]  # type: ignore[operator]
@@ -41,7 +41,7 @@ def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
         return
     try:
         context.clients(Natural(merge.most_sources))
-    except OwnersMissing as error:
+    except ClientIdsMissing as error:
         why = (
             f"is {asking[0]}, which needs the training data of each model to merge, but the dataset does not say "
             "which samples belong to which model"
@@ -62,7 +62,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     parents = merge.parents
     plan = DryRunPlan(
         model=merge.built if parents is not None else get_common_arguments(merge, find_merge_inputs(spec).all),
-        learnt=(Split.TRAIN,) if parents is not None or named & DATA_DEPENDENT_METHODS else (),
+        trained_splits=(Split.TRAIN,) if parents is not None or named & DATA_DEPENDENT_METHODS else (),
         batch_size=64 if parents is None else parents.batch_size,
         optimizers={} if parents is None else {"optimizer": parents.optimizer.settings},
         predicts="ensemble" in named,

@@ -108,8 +108,8 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     search = spec.search
     first = DryRunPlan(
         model={**search.pick_example_model(), **search.built},
-        learnt=(Split.TRAIN,),
-        judged=(*([Split.TRAIN] if search.folds else []), Split.VALIDATION, Split.TEST),
+        trained_splits=(Split.TRAIN,),
+        evaluated_splits=(*([Split.TRAIN] if search.folds else []), Split.VALIDATION, Split.TEST),
         batch_size=search.batch_size,
         offloaded=0 if search.trainer is None else search.trainer.offloaded,
         trainer=get_distributed_trainer(spec),
@@ -124,7 +124,9 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
             continue  # already reported, or excluded by a constraint
         params: Mapping[str, Any] = get_trial_defaults(search).of(config)
         optimizers = {"optimizer": params["optimizer"]}
-        plan = replace(first, model=params["model"], batch_size=params["batch_size"], optimizers=optimizers, judged=())
+        plan = replace(
+            first, model=params["model"], batch_size=params["batch_size"], optimizers=optimizers, evaluated_splits=()
+        )
         if (key := _make_config_key(plan)) not in seen:
             seen.add(key)
             name = categories[number].name

@@ -144,10 +144,10 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     metrics = tuple((keys, chosen) for keys, chosen in best.items() if chosen is not None)
     plan = DryRunPlan(
         model=train.built,
-        learnt=(Split.TRAIN,),
+        trained_splits=(Split.TRAIN,),
         batch_size=train.micro_batch_size or train.batch_size,
         precision=train.precision,
-        parted=not train.steps_itself,
+        separate_aggregator=not train.steps_itself,
         offloaded=0 if train.trainer is None else train.trainer.offloaded,
         on_disk=spec.compute.shards_weights and bool(os.environ.get(SHARED_ROOT_VARIABLE)),
         trainer=get_distributed_trainer(spec),

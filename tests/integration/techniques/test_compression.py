@@ -164,7 +164,7 @@ def test_blast_fits_a_block_structured_matrix_better_than_an_svd_with_more_eleme
     model = compress_digits({})
     u, s, v = torch.randn(4, 16, 6), torch.randn(4, 4, 6), torch.randn(4, 16, 6)
     weight = torch.cat([torch.cat([u[i] * s[i, j] @ v[j].T for j in range(4)], 1) for i in range(4)])
-    model.tensors[FIRST], model.matrices = FactoredTensor.of(weight), [FIRST]
+    model.tensors[FIRST], model.matrices = FactoredTensor.from_tensor(weight), [FIRST]
     blast.function(model, blocks=4, rank=8, steps=50)
     assert sum(factor.values.numel() for factor in model.tensors[FIRST].factors) <= 9 * 128
     assert (get_dense(model) - weight).norm() < 0.3 * torch.linalg.svdvals(weight)[9:].norm()

@@ -126,7 +126,7 @@ def test_a_member_that_keeps_dying_is_started_again_ever_later_and_then_no_more(
 
 
 def test_a_member_may_be_started_again_as_often_as_it_dies_and_never_waits_for_long() -> None:
-    restarts = RestartPolicy(most=inf)
+    restarts = RestartPolicy(limit=inf)
     pauses_s = [restarts.pause_s(lived_s=1.0) for _ in range(10 * RESTARTS)]
     assert pauses_s[RESTARTS - 1 :] == [max(filter(None, pauses_s))] * (9 * RESTARTS + 1)
 

@@ -61,7 +61,7 @@ def accuracy(outcome: Outcome) -> float:
     """Of its model file on test data, by plain PyTorch."""
     assert outcome.model_file is not None
     module = build_model(Digits(), read_model_arguments(outcome.model_file))
-    weights = Layout.of(module).flatten_state(load_file(outcome.model_file))
+    weights = Layout.from_module(module).flatten_state(load_file(outcome.model_file))
     features, targets = zip(*Digits().data(Split.TEST), strict=True)  # type: ignore[call-overload]
     outputs = unflatten(module, weights).eval()(torch.stack(features))
     return float((outputs.argmax(1) == torch.stack(targets)).double().mean())

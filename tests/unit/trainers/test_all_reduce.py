@@ -35,7 +35,7 @@ def make_layout(dtype=torch.float32):
     module.register_buffer("mask", torch.tensor([-torch.inf, 1e-9, 1e9]))
     module.register_buffer("mean", torch.zeros(2))
     module.register_buffer("count", torch.tensor(0))
-    layout = Layout.of(module)
+    layout = Layout.from_module(module)
     return layout, layout.flatten_state(module.state_dict())
 
 

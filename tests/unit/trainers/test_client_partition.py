@@ -29,7 +29,7 @@ from ripieno.trainers.data.client_partition import (
     partition_dataset,
 )
 from ripieno.trainers.data.labels import read_labels
-from ripieno.trainers.errors import LabelsMissing, OwnersMissing, PartitionImpossible
+from ripieno.trainers.errors import ClientIdsMissing, LabelsMissing, PartitionImpossible
 from ripieno.trainers.training.worker_context import sample_balanced
 
 
@@ -184,13 +184,13 @@ def test_a_natural_partition_gives_everybody_their_own_in_order_of_their_names()
 
 
 def test_data_that_name_nobody_or_others_cannot_be_parted_naturally() -> None:
-    with pytest.raises(OwnersMissing, match=r"`clients`.*`client_of`"):
+    with pytest.raises(ClientIdsMissing, match=r"`clients`.*`client_of`"):
         partition(Natural(2), Listed([1, 2]))
-    with pytest.raises(OwnersMissing, match=r"3 clients.* 20"):
+    with pytest.raises(ClientIdsMissing, match=r"3 clients.* 20"):
         partition(Natural(20), Owned([0, 1, 2]))
     dataset = Owned([0, 1, 2])
     dataset.clients = ["ada"]  # type: ignore[attr-defined]
-    with pytest.raises(OwnersMissing, match=r"shape \[1\] for 3 samples"):
+    with pytest.raises(ClientIdsMissing, match=r"shape \[1\] for 3 samples"):
         partition(Natural(1), dataset)
 
 

@@ -26,7 +26,7 @@ def test_every_dtype_and_shape_decodes_to_the_same_bits(entropy):
     tensors = {name: (draw(40, 30) * 9).relu().to(dtype) for name, dtype in DTYPES.items()}
     tensors |= {"scalar": torch.tensor(7), "empty": torch.ones(0, 3), "zeros": torch.zeros(99), "special": special}
     tensors["transposed"] = draw(3, 5).T
-    packed = pack_model({name: FactoredTensor.of(one) for name, one in tensors.items()}, entropy=entropy)
+    packed = pack_model({name: FactoredTensor.from_tensor(one) for name, one in tensors.items()}, entropy=entropy)
     decoded = CompressedModel(packed, "file").decode_all()
     assert [name for name, one in tensors.items() if not same_bits(one, decoded[name])] == []
 
@@ -57,7 +57,7 @@ def test_stored_ans_streams_keep_their_meaning_in_other_versions_of_the_coder():
 
 
 def test_any_changed_or_missing_byte_is_detected():
-    packed = pack_model({"w": FactoredTensor.of(draw(4, 4))}, entropy=True)
+    packed = pack_model({"w": FactoredTensor.from_tensor(draw(4, 4))}, entropy=True)
     for index in range(len(packed)):
         changed = packed.clone()
         changed[index] ^= 1
@@ -71,7 +71,7 @@ def test_any_changed_or_missing_byte_is_detected():
     "change", [{"shape": (5, 5)}, {"shape": (-1, 4)}, {"dtype": "nn"}, {"factors": []}, {"equation": "i,j"}, None]
 )
 def test_inconsistent_contents_and_newer_formats_are_rejected(change):
-    tensor = CompressedModel(pack_model({"w": FactoredTensor.of(draw(4, 4))}, entropy=False), "").packed["w"]
+    tensor = CompressedModel(pack_model({"w": FactoredTensor.from_tensor(draw(4, 4))}, entropy=False), "").packed["w"]
     tensors = msgspec.msgpack.encode({"w": msgspec.structs.replace(tensor, **change or {})})
     body = msgspec.msgpack.encode(PackedModel(1 if change else 2, msgspec.Raw(tensors)))
     with pytest.raises(DataInvalid):

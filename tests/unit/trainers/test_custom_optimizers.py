@@ -142,7 +142,7 @@ def train_plainly(model: nn.Module, settings: Mapping[str, Any], schedule: Calla
 
 def train_by_stepper(model: nn.Module, settings: Mapping[str, Any], schedule: Schedule | None = None) -> Tensor:
     """Train as the aggregator and replicas do, with a new stepper halfway."""
-    flat, layout = nn.utils.parameters_to_vector(model.parameters()).detach(), Layout.of(model)
+    flat, layout = nn.utils.parameters_to_vector(model.parameters()).detach(), Layout.from_module(model)
     stepper = Stepper(layout, settings)
     state = stepper.first_state()
     for step in range(STEPS):
@@ -201,7 +201,7 @@ def test_a_schedule_sets_the_learning_rate_and_leaves_the_rest_of_the_group() ->
 
 def test_options_come_from_the_settings_and_not_from_the_stored_state() -> None:
     """A plateau or PBT changes the settings between steps, and a learning rate rule scales a single step."""
-    layout, flat = Layout.of(nn.Linear(1, 1, bias=False)), torch.zeros(1)
+    layout, flat = Layout.from_module(nn.Linear(1, 1, bias=False)), torch.zeros(1)
     state, moves = dict[str, Tensor](), []
     for lr, options in ((6.0, {"lr": 3.0}), (6.0, {"lr": 6.0}), (12.0, {})):
         state = Stepper(layout, {"name": COUNTING, "lr": lr}).step(flat.zero_(), -torch.ones(1), state, None, options)
@@ -211,12 +211,12 @@ def test_options_come_from_the_settings_and_not_from_the_stored_state() -> None:
 
 def test_state_that_a_release_stored_as_plain_tensors_is_resumed() -> None:
     flat, state = torch.zeros(1), {"state.0.momentum": -torch.ones(1, 1)}
-    Stepper(Layout.of(nn.Linear(1, 1, bias=False)), {"name": LION, "lr": 0.5}).step(flat, torch.ones(1), state)
+    Stepper(Layout.from_module(nn.Linear(1, 1, bias=False)), {"name": LION, "lr": 0.5}).step(flat, torch.ones(1), state)
     assert flat.item() == 0.5
 
 
 def test_state_of_another_optimizer_or_with_a_foreign_class_is_rejected() -> None:
-    layout, flat, settings = Layout.of(nn.Linear(1, 1)), torch.zeros(2), {"name": name_of(Hoarder), "lr": 0.1}
+    layout, flat, settings = Layout.from_module(nn.Linear(1, 1)), torch.zeros(2), {"name": name_of(Hoarder), "lr": 0.1}
     state = dict(Stepper(layout, settings).step(flat, torch.ones(2), {}))
     for other in (LION, "sgd"):
         with pytest.raises(WeightsMismatch):

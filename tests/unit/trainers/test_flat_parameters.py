@@ -55,7 +55,7 @@ def test_a_state_dict_and_its_flat_value_are_each_others_inverse() -> None:
 
 
 def test_a_state_dict_of_another_model_is_refused_with_the_tensors_name() -> None:
-    layout = Layout.of(nn.Linear(3, 2))
+    layout = Layout.from_module(nn.Linear(3, 2))
     with pytest.raises(WeightsMismatch, match=r"state_dict.* extra.* bias"):
         layout.flatten_state({"weight": torch.zeros(2, 3), "extra": torch.zeros(1)})
     with pytest.raises(WeightsMismatch, match=r"weight .*\[3, 2\] of torch.float32"):
@@ -137,18 +137,18 @@ def test_weights_that_are_not_contiguous_keep_their_values() -> None:
 def test_mixed_dtypes_are_refused_by_name() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).half())
     with pytest.raises(ModelUnsupported, match=r"0\.weight is torch\.float32 and 1\.weight is torch\.float16"):
-        Layout.of(model)
+        Layout.from_module(model)
 
 
 def test_parameters_that_are_no_floating_point_numbers_are_refused_by_name() -> None:
     model = nn.ParameterDict({"waves": nn.Parameter(torch.ones(2, dtype=torch.complex64))})
     with pytest.raises(ModelUnsupported, match=r"waves .*torch\.complex64"):
-        Layout.of(model)
+        Layout.from_module(model)
 
 
 def test_a_model_without_parameters_is_refused() -> None:
     with pytest.raises(ModelUnsupported, match="no parameters"):
-        Layout.of(nn.ReLU())
+        Layout.from_module(nn.ReLU())
 
 
 def test_a_sparse_gradient_is_refused_by_name() -> None:

@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.trainers import Context, Split, Task, Tensors, Weighted, run_kind
-from ripieno.trainers.errors import ClientTooSmall, FiguresInvalid
+from ripieno.trainers.errors import ClientTooSmall, MetricsInvalid
 from ripieno.trainers.models.flat_parameters import PARAMETERS
 from ripieno.trainers.operations import Outputs
 
@@ -221,5 +221,5 @@ class Unweighable(Tagger):
 
 def test_a_weight_that_is_none_is_refused_in_a_sentence() -> None:
     task = Unweighable()
-    with pytest.raises(FiguresInvalid, match=r"Task\.loss returned a weight of nan"):
+    with pytest.raises(MetricsInvalid, match=r"Task\.loss returned a weight of nan"):
         run(task, "gradient", {"weights": first(task)["weights"]}, epoch=0, block=0, batch_size=4)

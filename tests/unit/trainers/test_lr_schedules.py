@@ -170,7 +170,7 @@ def test_what_an_optimizer_does_to_a_steady_gradient_is_its_effective_learning_r
     settings: dict[str, Any], expected: float
 ) -> None:
     """On a loss that is linear the weights move by it times the gradient, step after step."""
-    layout = Layout.of(nn.Linear(4, 1))
+    layout = Layout.from_module(nn.Linear(4, 1))
     stepper, gradient = Stepper(layout, settings), torch.full((5,), 0.3)
     weights, state = torch.zeros(5), stepper.first_state()
     for _ in range(5):

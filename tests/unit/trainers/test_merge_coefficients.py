@@ -35,10 +35,10 @@ def curved_loss(weights: Tensor, batch: Tensor) -> Tensor:
 
 @dataclass
 class Curved:
-    """Learning to lower `curved_loss`; counts what was judged."""
+    """Learning to lower `curved_loss`; counts what was scored."""
 
     batch: Tensor
-    judgements: list[float] = field(default_factory=list)
+    scores: list[float] = field(default_factory=list)
 
     def loss_and_gradient(self, weights: Tensor, batch: Tensor) -> tuple[float, Tensor]:
         leaf = weights.clone().requires_grad_()
@@ -46,9 +46,9 @@ class Curved:
         (gradient,) = torch.autograd.grad(loss, leaf)
         return loss.item(), gradient
 
-    def judge(self, weights: Tensor) -> float:
-        self.judgements.append(curved_loss(weights, self.batch).item())
-        return self.judgements[-1]
+    def score(self, weights: Tensor) -> float:
+        self.scores.append(curved_loss(weights, self.batch).item())
+        return self.scores[-1]
 
 
 samples_of = st.lists(st.integers(1, 1000).map(float), min_size=1, max_size=9)
@@ -65,7 +65,7 @@ def test_the_closed_form_is_the_gradient_that_autograd_finds(seed: int, samples:
     (expected,) = torch.autograd.grad(curved_loss(combined, batch), leaf)
     torch.testing.assert_close(shares.combine(scalars), combined.detach(), rtol=1e-12, atol=1e-12)
     _, gradient = Curved(batch).loss_and_gradient(shares.combine(scalars), batch)
-    torch.testing.assert_close(shares.pull_back(scalars, gradient), expected, rtol=1e-12, atol=1e-12)
+    torch.testing.assert_close(shares.backpropagate(scalars, gradient), expected, rtol=1e-12, atol=1e-12)
 
 
 @given(st.integers(0, 10**6), samples_of, st.sampled_from([torch.float32, torch.float64]))
@@ -97,23 +97,23 @@ def test_what_is_kept_is_never_worse_than_the_start(
     batch = normal(seed + 1, SIZE)
     shares, objective = FedLawCombination(models(seed, len(samples)), samples), Curved(batch)
     learnt = learn_coefficients(
-        shares, objective, repeat(batch, steps), CoefficientSettings(lr=lr, keep=keep, judge_every=2)
+        shares, objective, repeat(batch, steps), CoefficientSettings(lr=lr, keep=keep, evaluate_every=2)
     )
     assert learnt.steps == steps
-    assert learnt.before == objective.judgements[0]
+    assert learnt.before == objective.scores[0]
     assert learnt.after <= learnt.before
     assert learnt.better == (learnt.after < learnt.before)
-    assert objective.judge(shares.combine(learnt.scalars)) == learnt.after
+    assert objective.score(shares.combine(learnt.scalars)) == learnt.after
     if not learnt.better:
         assert torch.equal(learnt.scalars, shares.start())
     if keep is Keep.BEST:
-        assert learnt.after == min(objective.judgements)
+        assert learnt.after == min(objective.scores)
 
 
 @pytest.mark.parametrize("which", get_args(Learn))
 def test_what_is_not_learnt_stays_as_it_started(which: Learn) -> None:
     batch, samples = normal(1, SIZE), [3.0, 1.0, 2.0]
-    shares = FedLawCombination(models(0, 3), samples, which=which)
+    shares = FedLawCombination(models(0, 3), samples, learn=which)
     learnt = learn_coefficients(shares, Curved(batch), repeat(batch, 5), CoefficientSettings())
     assert learnt.better
     assert (shares.scale(learnt.scalars) == 1.0) == (which == "lambda")
@@ -127,13 +127,13 @@ def test_a_model_that_only_harms_loses_its_share() -> None:
     @dataclass
     class Nearest:
         def loss_and_gradient(self, weights: Tensor, batch: None) -> tuple[float, Tensor]:
-            return self.judge(weights), 2 * (weights - target)
+            return self.score(weights), 2 * (weights - target)
 
-        def judge(self, weights: Tensor) -> float:
+        def score(self, weights: Tensor) -> float:
             return (weights - target).square().sum().item()
 
     near = [target + 0.1 * normal(seed, SIZE) for seed in range(3)]
-    shares = FedLawCombination([*near, -target], [1.0] * 4, which="lambda")
+    shares = FedLawCombination([*near, -target], [1.0] * 4, learn="lambda")
     learnt = learn_coefficients(shares, Nearest(), repeat(None, 300), CoefficientSettings())
     assert shares.shares(learnt.scalars)[3] < 0.05
 
@@ -158,16 +158,16 @@ def test_learning_ends_at_the_first_number_that_is_not_finite(bad: float) -> Non
     assert torch.equal(learnt.scalars, shares.start())
 
 
-def test_weights_that_cannot_be_judged_are_not_kept() -> None:
+def test_weights_that_cannot_be_scored_are_not_kept() -> None:
     batch = normal(1, SIZE)
 
     @dataclass
-    class Unjudged(Curved):
-        def judge(self, weights: Tensor) -> float:
-            return super().judge(weights) if not self.judgements else float("nan")
+    class Unscored(Curved):
+        def score(self, weights: Tensor) -> float:
+            return super().score(weights) if not self.scores else float("nan")
 
     learnt = learn_coefficients(
-        FedLawCombination(models(0, 2), [1.0, 1.0]), Unjudged(batch), repeat(batch, 4), CoefficientSettings()
+        FedLawCombination(models(0, 2), [1.0, 1.0]), Unscored(batch), repeat(batch, 4), CoefficientSettings()
     )
     assert not learnt.better
     assert learnt.after == learnt.before

@@ -26,7 +26,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.trainers import Context, Each, Split, Task, Tensors, Total, Weighted, run_kind
-from ripieno.trainers.errors import FiguresInvalid
+from ripieno.trainers.errors import MetricsInvalid
 from tests.support.invalid_tasks import NeverSummed
 
 SAMPLES, CLASSES = 61, 3
@@ -200,7 +200,7 @@ class Returning(Screening):
 def test_what_cannot_be_counted_is_refused(what: Any, pattern: str) -> None:
     task = Returning()
     task.what, task.made = what, {}
-    with pytest.raises(FiguresInvalid, match=pattern):
+    with pytest.raises(MetricsInvalid, match=pattern):
         evaluated(task, 10, 1)
 
 
@@ -208,7 +208,7 @@ def test_what_cannot_be_counted_is_refused(what: Any, pattern: str) -> None:
 def test_a_summary_that_is_no_figures_is_refused(made: Any) -> None:
     task = Returning()
     task.what, task.made = {"loss": 1.0}, made
-    with pytest.raises(FiguresInvalid, match=r"Task\.summary returned"):
+    with pytest.raises(MetricsInvalid, match=r"Task\.summary returned"):
         evaluated(task, 10, 1)
 
 
@@ -217,7 +217,7 @@ class WithoutSummary(Screening):
 
 
 def test_a_total_of_which_nobody_makes_a_figure_is_refused() -> None:
-    with pytest.raises(FiguresInvalid, match=r"'confusion'.*Task\.summary"):
+    with pytest.raises(MetricsInvalid, match=r"'confusion'.*Task\.summary"):
         run_kind(
             "evaluate",
             {"weights": weights()},

@@ -45,8 +45,8 @@ def test_init_counts_parameters_and_samples() -> None:
 def test_an_evaluation_of_drawn_samples_is_of_a_fair_part_of_the_split() -> None:
     training = Training("mlp")
     context = Context(Digits(), seed=1)
-    drawn = context.drawn(Split.TEST, 100)
-    assert set(context.drawn(Split.TEST, 30).tolist()) < set(drawn.tolist())
+    drawn = context.sample_subset(Split.TEST, 100)
+    assert set(context.sample_subset(Split.TEST, 30).tolist()) < set(drawn.tolist())
     assert len(drawn.unique()) == 100
     assert drawn.tolist() == sorted(drawn.tolist())
     assert abs(float(drawn.double().mean()) - 148) < 20
@@ -251,7 +251,7 @@ def test_metrics_may_be_called_by_numbers_and_are_named_by_them() -> None:
     weights = run_kind("init", {}, {"model": {}, "optimizer": SGD}, context)[0]["weights"]
     params = {"split": "test", "start": 0, "count": 10, "model": {}}
     figures = run_kind("evaluate", {"weights": weights}, params, context)[1]
-    assert figures == {"0": 0.25, "1": 0.5, "samples": 10.0, **context.likeness(Split.TEST)}
+    assert figures == {"0": 0.25, "1": 0.5, "samples": 10.0, **context.fingerprint_split(Split.TEST)}
 
 
 class Numbered(Digits):

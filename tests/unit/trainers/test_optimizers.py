@@ -112,7 +112,7 @@ def test_a_parameter_without_a_gradient_is_left_alone_as_the_live_optimizer_leav
     optimizer_class: Any = OPTIMIZERS[name]
     optimizer = optimizer_class(live.parameters(), **options)
     parameters = list(live.parameters())
-    layout = Layout.of(live)
+    layout = Layout.from_module(live)
     flat = torch.cat([parameter.detach().reshape(-1) for parameter in parameters])
     numbers = st.sets(st.integers(0, len(parameters) - 1))
     with pytest.MonkeyPatch.context() as patched:
@@ -290,7 +290,7 @@ def test_what_cannot_work_is_refused_before_anything_starts(given_settings: dict
 
 
 def test_a_step_that_raised_leaves_nothing_to_the_next() -> None:
-    layout = Layout.of(nn.Linear(3, 2))
+    layout = Layout.from_module(nn.Linear(3, 2))
     settings = {"name": "adam", "lr": 0.1}
     gradient = torch.arange(8.0)
     stepped, fresh = torch.ones(8), torch.ones(8)
@@ -315,7 +315,7 @@ def test_gate_and_workers_import_nothing_slow_that_only_few_runs_need() -> None:
         "optimizer = {'name': 'sgd', 'lr': 0.1}\n"
         "check({'task': 'tests.support.digits_task:Digits', 'train': {**train, 'optimizer': optimizer}})\n"
         "for name in OPTIMIZERS.keys() - REFUSED.keys(): check_optimizer({'name': name, 'lr': 0.1})\n"
-        "Stepper(Layout.of(nn.Linear(3, 2)), optimizer).step(torch.zeros(8), torch.ones(8), {})\n"
+        "Stepper(Layout.from_module(nn.Linear(3, 2)), optimizer).step(torch.zeros(8), torch.ones(8), {})\n"
         "slow = {'torch._dynamo', 'torch._inductor', 'sympy', 'scipy', 'pandas'}\n"
         "sys.exit(' '.join(slow & sys.modules.keys()) or None)"
     )

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from ripieno.trainers.errors import SumRefused
+from ripieno.trainers.errors import SecureSumRefused
 from ripieno.trainers.secure import Party, combine_shares, split_secret, unmask_sum
 
 SITES = [f"site-{number}" for number in range(7)]
@@ -21,10 +21,10 @@ def hidden(sites: list[str], staying: list[str]) -> tuple[Mapping[str, Party], M
     """The parties, their numbers, and these under their masks. staying: who hands out shares."""
     parties = {site: Party(site) for site in sites}
     keys = {site: party.keys for site, party in parties.items()}
-    sealed = {site: parties[site].sealed(keys, THRESHOLD) for site in staying}
+    sealed = {site: parties[site].share_secrets(keys, THRESHOLD) for site in staying}
     numbers = {site: torch.randint(-(2**60), 2**60, (50,)) for site in staying}
     masked = {
-        site: parties[site].masked(numbers[site].clone(), {by: sealed[by][site] for by in staying if by != site})
+        site: parties[site].mask(numbers[site].clone(), {by: sealed[by][site] for by in staying if by != site})
         for site in staying
     }
     return parties, numbers, masked
@@ -39,7 +39,7 @@ def test_the_sum_is_that_of_all_who_answered(away: set[str], data: st.DataObject
     there = data.draw(st.sets(st.sampled_from(staying), min_size=THRESHOLD))
     openers = data.draw(st.sets(st.sampled_from(sorted(there)), min_size=THRESHOLD))
     gone = frozenset(staying) - there
-    opened = {site: parties[site].opened(frozenset(there), gone) for site in openers}
+    opened = {site: parties[site].reveal_shares(frozenset(there), gone) for site in openers}
     keys = {site: parties[site].keys for site in SITES}
     total = unmask_sum({site: masked[site] for site in sorted(there)}, keys, sorted(gone), opened)
     assert torch.equal(total, torch.stack([numbers[site] for site in there]).sum(0))
@@ -49,9 +49,9 @@ def test_what_a_site_sends_is_another_each_time_and_like_chance() -> None:
     zeros = torch.zeros(100_000, dtype=torch.int64)
     parties = {site: Party(site) for site in SITES}
     keys = {site: party.keys for site, party in parties.items()}
-    sealed = {site: party.sealed(keys, THRESHOLD) for site, party in parties.items()}
+    sealed = {site: party.share_secrets(keys, THRESHOLD) for site, party in parties.items()}
     one, other = (
-        parties[site].masked(zeros.clone(), {by: sealed[by][site] for by in SITES if by != site}) for site in SITES[:2]
+        parties[site].mask(zeros.clone(), {by: sealed[by][site] for by in SITES if by != site}) for site in SITES[:2]
     )
     assert not (one == other).any()
     for masked in (one, other):
@@ -62,31 +62,33 @@ def test_what_a_site_sends_is_another_each_time_and_like_chance() -> None:
 def test_a_sum_is_opened_once_and_for_more_than_half_only() -> None:
     parties, _, _ = hidden(SITES, SITES)
     everybody = frozenset(SITES)
-    with pytest.raises(SumRefused, match=r"at least 4 .*got 3"):
-        parties["site-0"].opened(frozenset(SITES[:3]), frozenset(SITES[3:]))
-    first = parties["site-0"].opened(everybody, frozenset())
-    assert parties["site-0"].opened(everybody, frozenset()) == first, "the server asks again what it has not heard"
-    with pytest.raises(SumRefused, match="already revealed"):
-        parties["site-0"].opened(everybody - {"site-6"}, frozenset({"site-6"}))
-    with pytest.raises(SumRefused, match=r"threshold is 3, .* 7 sites"):
-        Party("site-0").sealed({site: Party(site).keys for site in SITES}, 3)
+    with pytest.raises(SecureSumRefused, match=r"at least 4 .*got 3"):
+        parties["site-0"].reveal_shares(frozenset(SITES[:3]), frozenset(SITES[3:]))
+    first = parties["site-0"].reveal_shares(everybody, frozenset())
+    assert parties["site-0"].reveal_shares(everybody, frozenset()) == first, (
+        "the server asks again what it has not heard"
+    )
+    with pytest.raises(SecureSumRefused, match="already revealed"):
+        parties["site-0"].reveal_shares(everybody - {"site-6"}, frozenset({"site-6"}))
+    with pytest.raises(SecureSumRefused, match=r"threshold is 3, .* 7 sites"):
+        Party("site-0").share_secrets({site: Party(site).keys for site in SITES}, 3)
 
 
 def test_a_site_that_is_asked_again_says_the_same_and_hides_nothing_else() -> None:
     """A server that was started anew asks again. Two answers under one key or mask would tell their difference."""
     parties = {site: Party(site) for site in SITES}
     keys = {site: party.keys for site, party in parties.items()}
-    sealed = {site: party.sealed(keys, THRESHOLD) for site, party in parties.items()}
+    sealed = {site: party.share_secrets(keys, THRESHOLD) for site, party in parties.items()}
     one, numbers = parties["site-0"], torch.arange(50)
-    assert one.sealed(keys, THRESHOLD) == sealed["site-0"]
-    with pytest.raises(SumRefused, match="already shared"):
-        one.sealed(keys, THRESHOLD + 1)
+    assert one.share_secrets(keys, THRESHOLD) == sealed["site-0"]
+    with pytest.raises(SecureSumRefused, match="already shared"):
+        one.share_secrets(keys, THRESHOLD + 1)
     others = {by: sealed[by]["site-0"] for by in SITES[1:]}
-    first = one.masked(numbers.clone(), others)
-    assert torch.equal(one.masked(numbers.clone(), others), first)
+    first = one.mask(numbers.clone(), others)
+    assert torch.equal(one.mask(numbers.clone(), others), first)
     for told, by in ((numbers + 1, others), (numbers, {site: others[site] for site in SITES[1:5]})):
-        with pytest.raises(SumRefused, match="masks were already used"):
-            one.masked(told.clone(), by)
+        with pytest.raises(SecureSumRefused, match="masks were already used"):
+            one.mask(told.clone(), by)
 
 
 @given(st.binary(min_size=32, max_size=32), st.integers(1, 9), st.data())

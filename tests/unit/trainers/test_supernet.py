@@ -83,7 +83,7 @@ def by_name(shared: Tensors) -> Tensors:
 
 
 def with_shared(model: FlatModel, shared: Tensors) -> FlatModel:
-    model.load({**model.weights(), PARAMETERS: extract_subnet(shared, SubnetMapping.of(model))})
+    model.load({**model.weights(), PARAMETERS: extract_subnet(shared, SubnetMapping.from_model(model))})
     return model
 
 
@@ -102,7 +102,7 @@ def trained(model: FlatModel, optimizer: torch.optim.Optimizer | None = None) ->
 def test_the_largest_architecture_gets_the_shared_weights_themselves() -> None:
     models = [flat_model(number, **arguments) for number, arguments in enumerate(EVERY)]
     shared = shared_of(models)
-    assert torch.equal(extract_subnet(shared, SubnetMapping.of(models[-1])), models[-1].weights()[PARAMETERS])
+    assert torch.equal(extract_subnet(shared, SubnetMapping.from_model(models[-1])), models[-1].weights()[PARAMETERS])
     state = models[-1].module.state_dict()
     assert {name: tensor.shape for name, tensor in by_name(shared).items()} == {
         name: t.shape for name, t in state.items()
@@ -159,11 +159,11 @@ def test_whoever_comes_later_finds_what_is_known_and_brings_the_rest(order: list
     shared = reduce(grow_supernet, models, {})
     firsts = {name: torch.full(tensor.shape, torch.nan) for name, tensor in shared.items()}
     for model in models[::-1]:
-        for name, region in SubnetMapping.of(model).regions({n: t.shape for n, t in shared.items()}).items():
+        for name, region in SubnetMapping.from_model(model).regions({n: t.shape for n, t in shared.items()}).items():
             firsts[name][region] = by_name(model.module.state_dict())[name.partition(" ")[0]]
     for name, tensor in shared.items():
         assert torch.equal(tensor.nan_to_num(9e9), firsts[name].nan_to_num(9e9))
-    assert extract_subnet(shared, SubnetMapping.of(models[-1])).isfinite().all()
+    assert extract_subnet(shared, SubnetMapping.from_model(models[-1])).isfinite().all()
 
 
 # -- what comes back ------------------------------------------------------------------------------------------------
@@ -176,8 +176,8 @@ def test_what_no_architecture_has_stays_bit_for_bit_under_momentum_and_decay(cho
     for arguments in chosen:
         model = with_shared(flat_model(**arguments), shared)
         optimizer = torch.optim.AdamW(model.module.parameters(), lr=0.1, weight_decay=0.5)
-        parts.append((SubnetMapping.of(model), trained(model, optimizer)))
-        for name, region in SubnetMapping.of(model).regions({n: t.shape for n, t in shared.items()}).items():
+        parts.append((SubnetMapping.from_model(model), trained(model, optimizer)))
+        for name, region in SubnetMapping.from_model(model).regions({n: t.shape for n, t in shared.items()}).items():
             used[name][region] = True
     after = scatter_subnets(shared, parts)
     for name, tensor in shared.items():
@@ -190,7 +190,7 @@ def test_each_number_is_the_mean_over_those_that_have_it() -> None:
     shared = drawn()
     models = [flat_model(width=w, depth=1, kernel=3) for w in (2, 3, 5)]
     parts = [
-        (SubnetMapping.of(model), torch.full((model.layout.size,), value))
+        (SubnetMapping.from_model(model), torch.full((model.layout.size,), value))
         for model, value in zip(models, (1.0, 2.0, 6.0), strict=True)
     ]
     after = by_name(scatter_subnets(shared, parts))
@@ -201,7 +201,7 @@ def test_each_number_is_the_mean_over_those_that_have_it() -> None:
 @given(architectures)
 def test_an_architectures_own_part_comes_back_bit_for_bit(arguments: dict[str, int]) -> None:
     shared = drawn()
-    outline = SubnetMapping.of(flat_model(**arguments))
+    outline = SubnetMapping.from_model(flat_model(**arguments))
     assert fingerprint(scatter_subnets(shared, [(outline, extract_subnet(shared, outline))])) == fingerprint(shared)
     assert fingerprint(scatter_subnets(shared, [])) == fingerprint(shared)
 
@@ -211,7 +211,7 @@ def test_gradients_are_zero_outside_of_what_was_used() -> None:
     zeros = {name: torch.zeros_like(tensor) for name, tensor in shared.items()}
     model = with_shared(flat_model(width=2, depth=1, kernel=3), shared)
     model.module(torch.rand(2, 1, 8, 8)).sum().backward()
-    gradient = by_name(scatter_subnets(zeros, [(SubnetMapping.of(model), model.take_gradient()[PARAMETERS])]))
+    gradient = by_name(scatter_subnets(zeros, [(SubnetMapping.from_model(model), model.take_gradient()[PARAMETERS])]))
     assert gradient["stem.weight"][:2, :, 1:4, 1:4].abs().sum() > 0
     gradient["stem.weight"][:2, :, 1:4, 1:4] = 0
     assert not gradient["stem.weight"].any()
@@ -235,7 +235,9 @@ def test_layers_of_one_name_that_are_not_alike_have_weights_of_their_own(one: nn
     shared = shared_of(models)
     for model in models:
         weight = slice(model.layout.pieces[0].size)
-        assert torch.equal(extract_subnet(shared, SubnetMapping.of(model))[weight], model.weights()[PARAMETERS][weight])
+        assert torch.equal(
+            extract_subnet(shared, SubnetMapping.from_model(model))[weight], model.weights()[PARAMETERS][weight]
+        )
 
 
 # -- layers of one module -------------------------------------------------------------------------------------------
@@ -374,7 +376,7 @@ def test_one_step_of_sgd_is_one_along_the_mean_gradient_of_those_that_use_a_numb
         model = with_shared(context.new_model(arguments), made)
         indices = context.order(0)[:32]
         context.task.loss(model.module, context.batch(Split.TRAIN, indices)).backward()
-        parts.append((SubnetMapping.of(model), model.take_gradient()[PARAMETERS]))
+        parts.append((SubnetMapping.from_model(model), model.take_gradient()[PARAMETERS]))
     gradient = scatter_subnets({name: torch.zeros_like(tensor) for name, tensor in made.items()}, parts)
     for name, tensor in made.items():
         torch.testing.assert_close(stepped[name], tensor - 0.1 * gradient[name], rtol=1e-6, atol=1e-7)

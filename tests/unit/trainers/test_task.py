@@ -103,7 +103,7 @@ def test_the_example_falls_back_to_mnist1d_where_there_are_no_files(activation: 
     task = WithoutFiles()
     signals, _ = load_batch(task.data(Split.VALIDATION), torch.arange(4), torch.device("cpu"))
     assert task.model(width=6, activation=activation)(signals).shape == (4, 10)
-    assert Layout.of(task.model()).size == 196_618
+    assert Layout.from_module(task.model()).size == 196_618
 
 
 def test_the_example_on_fashion_mnist_has_at_most_half_a_million_parameters(tmp_path: Path) -> None:
@@ -111,5 +111,5 @@ def test_the_example_on_fashion_mnist_has_at_most_half_a_million_parameters(tmp_
         folder = tmp_path
 
     model = WithFiles().model()
-    assert Layout.of(model).size == 422_346
+    assert Layout.from_module(model).size == 422_346
     assert model(torch.zeros(2, 1, 28, 28)).shape == (2, 10)

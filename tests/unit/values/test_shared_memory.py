@@ -240,7 +240,7 @@ def test_a_dead_owners_values_can_be_inherited(path: Path) -> None:
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
     assert subprocess.run([sys.executable, "-c", program, str(path)]).returncode == -signal.SIGKILL
-    assert reap(path.parent, "ripieno-", but=path) == []
+    assert reap(path.parent, "ripieno-", keep=path) == []
     with closing(SharedFolder(path, create=True, inherit=True)) as heir:
         assert heir.names() == ["value"]
         assert bytes(heir.read("value")) == b"bytes"

@@ -38,7 +38,7 @@ class Bytes:
     width: int
 
     @classmethod
-    def of(cls, contents: Sequence[Array], file: Array, base: Array, width: int) -> Bytes:
+    def from_files(cls, contents: Sequence[Array], file: Array, base: Array, width: int) -> Bytes:
         windows = tuple(
             np.ndarray((max(0, content.size - width + 1),), f"V{width}", content, strides=(1,)) for content in contents
         )
@@ -53,8 +53,8 @@ class Bytes:
         gathered = np.empty(len(at), f"V{self.width}")
         files = self.file[chunk]
         for number in np.unique(files):
-            of_file = files == number
-            gathered[of_file] = self.windows[number][at[of_file]]
+            in_file = files == number
+            gathered[in_file] = self.windows[number][at[in_file]]
         return gathered.view(np.uint8)
 
 
@@ -88,7 +88,7 @@ class BooleanColumn:
 
 @dataclass(frozen=True, slots=True)
 class VariableLengthColumn:
-    """A variable-length column. `value` converts each row's bytes, and `together` combines the B results.
+    """A variable-length column. `value` converts each row's bytes, and `combine` combines the B results.
 
     `ends` holds each row's start and end offset, in units of `unit` bytes from `base`, int64 [chunks].
     """
@@ -100,7 +100,7 @@ class VariableLengthColumn:
     base: Array
     unit: int
     value: Callable[[Array], Any]
-    together: Callable[[list[Any]], Any] = list
+    combine: Callable[[list[Any]], Any] = list
 
     def take(self, chunk: Array, row: Array) -> Any:
         first, last = (ends.take(chunk, row).view(self.offset_type) for ends in self.ends)
@@ -110,7 +110,7 @@ class VariableLengthColumn:
             (self.base[chunk] + last * self.unit).tolist(),
             strict=True,
         )
-        return self.together([self.value(self.contents[file][begin:end]) for file, begin, end in pieces])
+        return self.combine([self.value(self.contents[file][begin:end]) for file, begin, end in pieces])
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,11 +145,16 @@ def make_column(name: str, layout: Layout, contents: tuple[Array, ...], file: Ar
     if layout.offsets is None:
         assert layout.dtype is not None
         if layout.dtype == np.bool_:
-            return BooleanColumn(Bytes.of(contents, file, layout.values >> 3, 1), layout.values & 7, layout.shape)
+            return BooleanColumn(
+                Bytes.from_files(contents, file, layout.values >> 3, 1), layout.values & 7, layout.shape
+            )
         width = layout.dtype.itemsize * prod(layout.shape)
-        return NumericColumn(Bytes.of(contents, file, layout.values, width), layout.dtype, layout.shape)
+        return NumericColumn(Bytes.from_files(contents, file, layout.values, width), layout.dtype, layout.shape)
     size = layout.offset_type.itemsize
-    ends = Bytes.of(contents, file, layout.offsets, size), Bytes.of(contents, file, layout.offsets + size, size)
+    ends = (
+        Bytes.from_files(contents, file, layout.offsets, size),
+        Bytes.from_files(contents, file, layout.offsets + size, size),
+    )
     unit = layout.dtype.itemsize * prod(layout.shape) if layout.dtype is not None else 1
     combine = stack_images if layout.kind == "image" else list
     return VariableLengthColumn(

@@ -30,7 +30,7 @@ def calibrate_quantiles(weigh: Callable[[MemberPredictions], Tensor], predicted:
     chosen, kept = weigh(predicted.drop_fold(0, 2)), predicted.drop_fold(1, 2)
     levels = predicted.quantiles
     weights = chosen[:-1] if chosen.dim() == 2 else chosen[:, None].expand(-1, len(levels))
-    errors = kept.truth - torch.einsum("msl,ml->sl", kept.members, weights)
+    errors = kept.targets - torch.einsum("msl,ml->sl", kept.members, weights)
     constants = [_compute_offset(error, level) for error, level in zip(errors.T, levels, strict=True)]
     return torch.cat((weights, torch.stack(constants)[None]))
 
@@ -39,8 +39,8 @@ def require_calibration_samples(samples: int, levels: Sequence[float]) -> None:
     """Raise PredictionsInvalid if half of a cross-validation training fold is too small for these levels."""
     for level in levels:
         kept = ceil(max(level, 1 - level) / min(level, 1 - level) - ROUNDING)
-        if samples < (fewest := ceil(kept * 2 * FOLDS / (FOLDS - 1))):
-            problem = f"calibrating the quantile {level:g} needs at least {fewest} validation samples"
+        if samples < (minimum := ceil(kept * 2 * FOLDS / (FOLDS - 1))):
+            problem = f"calibrating the quantile {level:g} needs at least {minimum} validation samples"
             raise PredictionsInvalid(f"{problem}, but there are {samples}")
 
 
@@ -56,7 +56,7 @@ def minimize_pinball_loss(predicted: MemberPredictions) -> Tensor:
     levels = np.tile(predicted.quantiles, samples)
     constraints = np.column_stack((predicted.members.flatten(1).numpy(), -np.ones(count)))
     bounds = np.vstack((np.column_stack((levels - 1, levels)), (-np.inf, np.inf)))
-    objective = np.append(-predicted.truth.flatten().numpy(), 1.0)
+    objective = np.append(-predicted.targets.flatten().numpy(), 1.0)
     found = linprog(objective, A_ub=constraints, b_ub=np.zeros(count), bounds=bounds)
     weights = torch.from_numpy(-found.ineqlin.marginals).clamp_min(0)
     return weights / weights.sum()

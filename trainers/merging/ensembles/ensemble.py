@@ -19,21 +19,21 @@ class Ensemble(nn.Module):
 
     Args:
         members: Classifiers with outputs [B, classes, …].
-        of_values: The members are regression models; return Σᵢ wᵢ·memberᵢ(x).
+        is_regression: The members are regression models; return Σᵢ wᵢ·memberᵢ(x).
     """
 
     weights: Tensor
 
-    def __init__(self, members: Sequence[nn.Module], *, of_values: bool = False) -> None:
+    def __init__(self, members: Sequence[nn.Module], *, is_regression: bool = False) -> None:
         super().__init__()
-        self.of_values = of_values
+        self.is_regression = is_regression
         self.members = nn.ModuleList(members)
         self.register_buffer("weights", torch.full((len(members),), 1 / len(members)))
 
-    def forward(self, inputs: Any, *further: Any, **named: Any) -> Tensor:
+    def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Call every member with these arguments and combine the outputs."""
-        parts = [member(inputs, *further, **named) for member in self.members]
-        if self.of_values:
+        parts = [member(inputs, *args, **kwargs) for member in self.members]
+        if self.is_regression:
             return torch.stack(parts, dim=-1) @ self.weights
         parts = [part.log_softmax(dim=1) for part in parts]
         stacked = torch.stack(parts, dim=-1) + self.weights.log()
@@ -47,29 +47,29 @@ class Stacked(nn.Module):
 
     Args:
         members: Models with outputs [B, classes], or [B, …] with `outputs` elements per sample.
-        of_values: The members are regression models; return Σᵢ wᵢ·memberᵢ(x) + b.
+        is_regression: The members are regression models; return Σᵢ wᵢ·memberᵢ(x) + b.
     """
 
     weights: Tensor
 
-    def __init__(self, members: Sequence[nn.Module], outputs: int, *, of_values: bool = False) -> None:
+    def __init__(self, members: Sequence[nn.Module], outputs: int, *, is_regression: bool = False) -> None:
         super().__init__()
-        self.of_values = of_values
+        self.is_regression = is_regression
         self.members = nn.ModuleList(members)
         weights = torch.full((len(members) + 1, outputs), 1 / len(members))
         weights[-1] = 0
         self.register_buffer("weights", weights)
 
-    def forward(self, inputs: Any, *further: Any, **named: Any) -> Tensor:
+    def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Call every member with these arguments and combine the outputs."""
-        parts = [member(inputs, *further, **named) for member in self.members]
+        parts = [member(inputs, *args, **kwargs) for member in self.members]
         shape = parts[0].shape
-        if not self.of_values:
+        if not self.is_regression:
             parts = [part.log_softmax(dim=1).clamp_min(log(MIN_PROBABILITY)) for part in parts]
         *weights, constant = self.weights
         outputs = [weight * part.reshape(part.shape[0], -1) for weight, part in zip(weights, parts, strict=True)]
         total = torch.stack([*outputs, constant.expand_as(outputs[0])]).sum(dim=0)
-        return total.reshape(shape) if self.of_values else total.log_softmax(dim=1)
+        return total.reshape(shape) if self.is_regression else total.log_softmax(dim=1)
 
 
 class Quantiles(Stacked):
@@ -79,10 +79,10 @@ class Quantiles(Stacked):
     """
 
     def __init__(self, members: Sequence[nn.Module], levels: Sequence[float]) -> None:
-        super().__init__(members, len(levels), of_values=True)
+        super().__init__(members, len(levels), is_regression=True)
         self.below = sum(level < 0.5 for level in levels)
 
-    def forward(self, inputs: Any, *further: Any, **named: Any) -> Tensor:
-        quantiles = super().forward(inputs, *further, **named)
+    def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
+        quantiles = super().forward(inputs, *args, **kwargs)
         downwards = quantiles.flip(1).cummin(dim=1).values.flip(1)
         return torch.cat((downwards[:, : self.below], quantiles.cummax(dim=1).values[:, self.below :]), dim=1)

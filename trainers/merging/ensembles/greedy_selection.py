@@ -36,15 +36,15 @@ def fit_greedy_weights(predicted: MemberPredictions) -> Tensor:
         members, so that an ensemble of two still has a choice.
     """
     loss: Loss
-    if predicted.of_values:
-        parts = predicted.truth - predicted.members
+    if predicted.is_regression:
+        parts = predicted.targets - predicted.members
         loss = (
             partial(_pinball, torch.tensor(predicted.quantiles).double())
             if predicted.quantiles
             else _compute_squared_error
         )
     else:  # cross-entropy needs only the probability of the true class
-        parts, loss = torch.einsum("msc,sc->ms", predicted.members, predicted.truth), _cross_entropy
+        parts, loss = torch.einsum("msc,sc->ms", predicted.members, predicted.targets), _cross_entropy
     marks = [crc32(member.numpy().tobytes()) for member in predicted.members]
     weights = torch.zeros(len(marks), dtype=torch.float64)
     for bag in range(BAGS):
@@ -63,14 +63,14 @@ def select(parts: Tensor, loss: Loss, rounds: int = ROUNDS) -> Tensor:
     Cost: `rounds` evaluations of the loss for all members.
     """
     counts, total = torch.zeros(len(parts), dtype=torch.float64), torch.zeros_like(parts[0])
-    best, least = counts, inf
+    best, best_loss = counts, inf
     for size in range(1, rounds + 1):
         losses: Sequence[float] = loss((parts + total) / size).tolist()
         taken = losses.index(min(losses))
         counts[taken] += 1
         total += parts[taken]
-        if losses[taken] < least:
-            best, least = counts / size, losses[taken]
+        if losses[taken] < best_loss:
+            best, best_loss = counts / size, losses[taken]
     return best
 
 

@@ -24,18 +24,20 @@ class MemberPredictions:
 
     Attributes:
         members: Finite float64 [members, samples, outputs]: class probabilities or regression values.
-        truth: Float64 [samples, outputs]: one-hot labels or regression targets.
-        of_values: The task is regression.
+        targets: Float64 [samples, outputs]: one-hot labels or regression targets.
+        is_regression: The task is regression.
         quantiles: Quantile levels, if the outputs are quantiles of one target; see `Task.quantiles`.
     """
 
     members: Tensor
-    truth: Tensor
-    of_values: bool
+    targets: Tensor
+    is_regression: bool
     quantiles: tuple[float, ...] = ()
 
     @classmethod
-    def of(cls, predictions: Sequence[Tensor], targets: Tensor, quantiles: Sequence[float] = ()) -> MemberPredictions:
+    def from_predictions(
+        cls, predictions: Sequence[Tensor], targets: Tensor, quantiles: Sequence[float] = ()
+    ) -> MemberPredictions:
         """Validate and stack predictions.
 
         Args:
@@ -44,11 +46,11 @@ class MemberPredictions:
         Raises:
             PredictionsInvalid: Shapes do not match, or a prediction is not finite.
         """
-        shape, of_values = predictions[0].shape, targets.is_floating_point()
+        shape, is_regression = predictions[0].shape, targets.is_floating_point()
         if len(shape) != 2 or any(prediction.shape != shape for prediction in predictions):
             shapes = ", ".join(str(list(prediction.shape)) for prediction in predictions)
             raise PredictionsInvalid(f"all predictions must have the same shape [samples, classes], but have {shapes}")
-        if of_values:
+        if is_regression:
             if quantiles and targets.shape == (shape[0], 1) and shape[1] == len(quantiles):
                 targets = targets.expand(shape)
             if targets.shape != shape:
@@ -65,10 +67,13 @@ class MemberPredictions:
         if not bool(members.isfinite().all()):
             raise PredictionsInvalid("predictions contain NaN or Inf")
         return cls(
-            members, (targets if of_values else one_hot(targets, shape[1])).double(), of_values, tuple(quantiles)
+            members,
+            (targets if is_regression else one_hot(targets, shape[1])).double(),
+            is_regression,
+            tuple(quantiles),
         )
 
     def drop_fold(self, fold: int, folds: int) -> MemberPredictions:
         """Return a copy without every `folds`-th sample, starting at `fold`."""
-        kept = torch.arange(len(self.truth)) % folds != fold
-        return replace(self, members=self.members[:, kept], truth=self.truth[kept])
+        kept = torch.arange(len(self.targets)) % folds != fold
+        return replace(self, members=self.members[:, kept], targets=self.targets[kept])

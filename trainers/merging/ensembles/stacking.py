@@ -27,7 +27,7 @@ def fit_stacked_weights(predicted: MemberPredictions) -> Tensor:
     """
     if predicted.quantiles:
         return _fit_quantiles(predicted)
-    return _fit_regression(predicted) if predicted.of_values else _fit_classification(predicted)
+    return _fit_regression(predicted) if predicted.is_regression else _fit_classification(predicted)
 
 
 def _fit_classification(predicted: MemberPredictions) -> Tensor:
@@ -43,16 +43,20 @@ def _fit_classification(predicted: MemberPredictions) -> Tensor:
         weights = torch.from_numpy(flat).view(count + 1, classes)
         log_probabilities = torch.einsum("msc,mc->sc", parts, weights).log_softmax(dim=1)
         moved = weights - held_to
-        loss = PRIOR_STRENGTH * moved.square().sum() - (log_probabilities * predicted.truth).sum()
+        loss = PRIOR_STRENGTH * moved.square().sum() - (log_probabilities * predicted.targets).sum()
         slopes = 2 * PRIOR_STRENGTH * moved + torch.einsum(
-            "msc,sc->mc", parts, log_probabilities.exp() - predicted.truth
+            "msc,sc->mc", parts, log_probabilities.exp() - predicted.targets
         )
         return float(loss) / samples, (slopes / samples).flatten().numpy()
 
-    least = np.zeros((count + 1, classes))
-    least[-1] = -np.inf
+    lower_bounds = np.zeros((count + 1, classes))
+    lower_bounds[-1] = -np.inf
     found = minimize(
-        loss_and_slopes, held_to.flatten().numpy(), jac=True, method="L-BFGS-B", bounds=Bounds(least.flatten(), np.inf)
+        loss_and_slopes,
+        held_to.flatten().numpy(),
+        jac=True,
+        method="L-BFGS-B",
+        bounds=Bounds(lower_bounds.flatten(), np.inf),
     )
     return torch.from_numpy(found.x).view(count + 1, classes)
 
@@ -61,24 +65,27 @@ def _fit_regression(predicted: MemberPredictions) -> Tensor:
     """Fit Σᵢ wᵢ·yᵢ + b by least squares, with the prior scaled by the uniform ensemble's error."""
     from scipy.optimize import nnls
 
-    means, truth = predicted.members.mean(dim=1), predicted.truth.mean(dim=0)
-    members, outputs = (predicted.members - means[:, None]).numpy(), (predicted.truth - truth).numpy()
+    means, target_means = predicted.members.mean(dim=1), predicted.targets.mean(dim=0)
+    members, outputs = (predicted.members - means[:, None]).numpy(), (predicted.targets - target_means).numpy()
     count = len(members)
-    weights = torch.empty(count + 1, len(truth), dtype=torch.float64)
-    for output, wanted in enumerate(outputs.T):
+    weights = torch.empty(count + 1, len(target_means), dtype=torch.float64)
+    for output, target in enumerate(outputs.T):
         own = members[:, :, output].T  # [samples, members]
-        firmness = np.sqrt(PRIOR_STRENGTH) * np.std(own.mean(axis=1) - wanted)
-        system = np.vstack((own, firmness * np.eye(count)))
-        found, _ = nnls(system, np.append(wanted, np.full(count, firmness / count)))
+        penalty = np.sqrt(PRIOR_STRENGTH) * np.std(own.mean(axis=1) - target)
+        system = np.vstack((own, penalty * np.eye(count)))
+        found, _ = nnls(system, np.append(target, np.full(count, penalty / count)))
         weights[:-1, output] = torch.from_numpy(found)
-    weights[-1] = truth - (weights[:-1] * means).sum(dim=0)
+    weights[-1] = target_means - (weights[:-1] * means).sum(dim=0)
     return weights
 
 
 def _fit_quantiles(predicted: MemberPredictions) -> Tensor:
     levels = [
         replace(
-            predicted, members=predicted.members[..., [place]], truth=predicted.truth[:, [place]], quantiles=(level,)
+            predicted,
+            members=predicted.members[..., [place]],
+            targets=predicted.targets[:, [place]],
+            quantiles=(level,),
         )
         for place, level in enumerate(predicted.quantiles)
     ]

@@ -28,8 +28,8 @@ def fit_exact_weights(predicted: MemberPredictions) -> Tensor:
     """
     if predicted.quantiles:
         return minimize_pinball_loss(predicted)
-    members, truth = predicted.members.flatten(1), predicted.truth.flatten()
-    return minimize_on_simplex(members @ members.T, members @ truth)
+    members, targets = predicted.members.flatten(1), predicted.targets.flatten()
+    return minimize_on_simplex(members @ members.T, members @ targets)
 
 
 def make_uniform_weights(predicted: MemberPredictions) -> Tensor:
@@ -38,14 +38,18 @@ def make_uniform_weights(predicted: MemberPredictions) -> Tensor:
     return torch.full((count,), 1 / count, dtype=torch.float64)
 
 
-def fit_ensemble_weights(way: str, predicted: MemberPredictions) -> Tensor:
+def fit_ensemble_weights(weighting: str, predicted: MemberPredictions) -> Tensor:
     """Fit the `weights` buffer of the ensemble module: [members], or [members + 1, outputs] if set per output."""
-    return calibrate_quantiles(WEIGHTINGS[way], predicted) if predicted.quantiles else WEIGHTINGS[way](predicted)
+    return (
+        calibrate_quantiles(WEIGHTINGS[weighting], predicted)
+        if predicted.quantiles
+        else WEIGHTINGS[weighting](predicted)
+    )
 
 
-def is_fitted(way: str, predicted: MemberPredictions) -> bool:
+def is_fitted(weighting: str, predicted: MemberPredictions) -> bool:
     """Return whether the weights depend on the targets, which makes scores on the same samples optimistic."""
-    return way != "equal" or bool(predicted.quantiles)
+    return weighting != "equal" or bool(predicted.quantiles)
 
 
 WEIGHTINGS: Mapping[str, Callable[[MemberPredictions], Tensor]] = {

@@ -16,19 +16,19 @@ class Digests:
     """Incremental, thread-safe hashes of several files. `source` names the model in errors. Cost: 0.6 s per GB."""
 
     def __init__(self, source: str, files: Sequence[Path]) -> None:
-        self._lock, self._made = Lock(), dict[Path, str]()
-        self._parts, self._owed = self._hash_chunks(source, files), 0
+        self._lock, self._hashes = Lock(), dict[Path, str]()
+        self._parts, self._pending_bytes = self._hash_chunks(source, files), 0
 
     def hash_more(self, size_bytes: int) -> None:
         """Hash about `size_bytes` more bytes, which the caller is reading too. Raises SourceInvalid.
 
         If another thread is hashing, the bytes are left to that thread or to the next call.
         """
-        self._owed += size_bytes  # a race here only affects pacing; `finish` hashes whatever remains
+        self._pending_bytes += size_bytes  # a race here only affects pacing; `finish` hashes whatever remains
         if self._lock.acquire(blocking=False):
             try:
-                while self._owed > 0 and (part := next(self._parts, 0)):
-                    self._owed -= part
+                while self._pending_bytes > 0 and (part := next(self._parts, 0)):
+                    self._pending_bytes -= part
             finally:
                 self._lock.release()
 
@@ -37,7 +37,7 @@ class Digests:
         with self._lock:
             for _ in self._parts:
                 pass
-            return self._made
+            return self._hashes
 
     def _hash_chunks(self, source: str, files: Sequence[Path]) -> Iterator[int]:
         """Hash the files chunk by chunk, yielding each chunk's size."""
@@ -45,7 +45,7 @@ class Digests:
             digest = get_file_digest(file)
             while size := digest.hash_more():
                 yield size
-            made = digest.finish()
-            if made is None:
+            sha256 = digest.finish()
+            if sha256 is None:
                 raise SourceInvalid(source, f"{file} {CHANGED}")
-            self._made[file] = made
+            self._hashes[file] = sha256

@@ -48,21 +48,25 @@ def download_model(source: str, name: str) -> Path:
     except ImportError:
         raise SourceInvalid(source, "needs the package huggingface_hub: pip install huggingface_hub") from None
 
-    class Patient(tqdm):
+    class DelayedProgressBar(tqdm):
         """A progress bar that appears only after one second."""
 
         def __init__(self, *given: Any, **named: Any) -> None:
             super().__init__(*given, **{"delay": 1, **named})  # type: ignore[no-untyped-call]
 
-    about: dict[str, Any] = {"revision": found["revision"], "ignore_patterns": SUBFOLDERS, "tqdm_class": Patient}
+    options: dict[str, Any] = {
+        "revision": found["revision"],
+        "ignore_patterns": SUBFOLDERS,
+        "tqdm_class": DelayedProgressBar,
+    }
     try:
         for weights in WEIGHTS:
-            wanted = [*CONFIG_PATTERNS, weights]
-            folder = Path(str(snapshot_download(found["repository"], allow_patterns=wanted, **about)))
+            patterns = [*CONFIG_PATTERNS, weights]
+            folder = Path(str(snapshot_download(found["repository"], allow_patterns=patterns, **options)))
             if any(folder.glob(weights)):
                 break
     except Exception as error:  # network, Hub and disk errors
-        why = getattr(error, "server_message", None) or str(error)
-        told = f"cannot be downloaded from the Hugging Face Hub: {why.strip().splitlines()[0]}"
-        raise SourceInvalid(source, told) from error
+        reason = getattr(error, "server_message", None) or str(error)
+        problem = f"cannot be downloaded from the Hugging Face Hub: {reason.strip().splitlines()[0]}"
+        raise SourceInvalid(source, problem) from error
     return folder

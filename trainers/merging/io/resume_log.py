@@ -53,7 +53,7 @@ class ShardLog:
 
 def _hash_plan(plan: Plan) -> str:
     """Hash the method, options and file identities of a merge. Return "" if a source is in memory."""
-    files = [[(str(file), *FileDigest(file).was) for file in model.files] for model in plan.models]
+    files = [[(str(file), *FileDigest(file).identity) for file in model.files] for model in plan.models]
     own = {name: dict(options) for name, options in plan.own.items()}
     identity = json.dumps([plan.method.name, dict(plan.options), own, files, [*plan.result]], default=str)
     return sha256(identity.encode()).hexdigest() if all(files) else ""

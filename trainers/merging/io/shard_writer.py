@@ -60,12 +60,12 @@ class ShardWriter:
     ) -> None:
         self._metadata = {"format": "pt", **metadata}
         self._folder, self._ledger, self._limit, self._seen = folder, ledger, shard_bytes, seen
-        self._bytes = self._largest = self._put = 0
+        self._bytes = self._largest = self._written_bytes = 0
         self._starts: dict[str, tuple[str, bytes]] = {}  # first tensor of a shard -> its file and header
         self._ends: set[str] = set()
         self._index: dict[str, str] = {}
         self._file: HashingFile | None = None
-        self._how: dict[str, TensorOrigin] = {}  # origins of the tensors in the open shard
+        self._origins: dict[str, TensorOrigin] = {}  # origins of the tensors in the open shard
         self.whole: dict[str, CompletedShard] = {}
 
     def order(self, result: Mapping[str, Header]) -> list[str]:
@@ -73,7 +73,7 @@ class ShardWriter:
         groups = _group_into_shards(result, self._limit)
         sizes = [entry.like().nbytes for entry in result.values()]
         self._bytes, self._largest = sum(sizes), max(sizes, default=0)
-        wanted: list[str] = []
+        order: list[str] = []
         for number, group in enumerate(groups, start=1):
             file = SINGLE if len(groups) == 1 else f"model-{number:05}-of-{len(groups):05}.safetensors"
             start, names = make_safetensors_header({name: result[name].like() for name in group}, self._metadata)
@@ -81,31 +81,31 @@ class ShardWriter:
             finished = self._ledger.whole.get(file)
             if finished is not None and finished.tensors.keys() == set(names):
                 self.whole[file] = finished
-                self._put += sum(result[name].like().nbytes for name in names)
+                self._written_bytes += sum(result[name].like().nbytes for name in names)
                 continue
             self._starts[names[0]] = file, start
             self._ends.add(names[-1])
-            wanted.extend(names)
-        return wanted
+            order.extend(names)
+        return order
 
-    def put(self, made: MergedTensor) -> None:
+    def put(self, merged: MergedTensor) -> None:
         """Write the next tensor. Raises ResultNonFinite."""
-        name, tensor, origin = made
+        name, tensor, origin = merged
         if origin is TensorOrigin.MERGED and not is_finite(tensor):
             raise ResultNonFinite(name, str(tensor.dtype))
         if name in self._starts:
             file, start = self._starts[name]
-            self._file, self._how = HashingFile(self._folder / file, self._largest), {}
+            self._file, self._origins = HashingFile(self._folder / file, self._largest), {}
             self._file.write(start)
         assert self._file is not None, f"{name} comes before the first tensor of its shard"
         self._file.write(view_bytes(tensor))
-        self._how[name] = origin
+        self._origins[name] = origin
         if name in self._ends:
             file = self._index[name]
-            self.whole[file] = CompletedShard(self._file.finish(), self._how)
+            self.whole[file] = CompletedShard(self._file.finish(), self._origins)
             self._ledger.add(file, self.whole[file])
-        self._put += tensor.nbytes
-        self._seen(self._put / max(1, self._bytes))
+        self._written_bytes += tensor.nbytes
+        self._seen(self._written_bytes / max(1, self._bytes))
 
     def write_index(self) -> None:
         """Write the index if there is more than one shard."""
@@ -118,30 +118,30 @@ class HashingFile:
     """An output file that is hashed with SHA-256 in a background thread while it is written.
 
     Written pages are flushed and dropped from the page cache in the background, so that they do not evict the sources.
-    Reusing pages is also much cheaper on virtual machines. `room_bytes` limits the data waiting to be hashed.
+    Reusing pages is also much cheaper on virtual machines. `max_pending_bytes` limits the data waiting to be hashed.
     """
 
-    def __init__(self, path: Path, room_bytes: int) -> None:
+    def __init__(self, path: Path, max_pending_bytes: int) -> None:
         self._stream, self._digest = path.open("wb"), hashlib.sha256()
-        self._aside, self._to_disk = ThreadPoolExecutor(1, "digest"), ThreadPoolExecutor(1, "to disk")
-        self._undigested, self._room = deque[tuple[int, Future[None]]](), room_bytes
+        self._hash_pool, self._sync_pool = ThreadPoolExecutor(1, "digest"), ThreadPoolExecutor(1, "to disk")
+        self._undigested, self._free_bytes = deque[tuple[int, Future[None]]](), max_pending_bytes
 
     def write(self, part: bytes | memoryview) -> None:
         """Append data, which the caller must not modify afterward."""
         self._stream.write(part)
-        self._to_disk.submit(os.posix_fadvise, self._stream.fileno(), 0, self._stream.tell(), os.POSIX_FADV_DONTNEED)
-        while self._undigested and len(part) > self._room:
+        self._sync_pool.submit(os.posix_fadvise, self._stream.fileno(), 0, self._stream.tell(), os.POSIX_FADV_DONTNEED)
+        while self._undigested and len(part) > self._free_bytes:
             size, digested = self._undigested.popleft()
             digested.result()
-            self._room += size
-        self._undigested.append((len(part), self._aside.submit(self._digest.update, part)))
-        self._room -= len(part)
+            self._free_bytes += size
+        self._undigested.append((len(part), self._hash_pool.submit(self._digest.update, part)))
+        self._free_bytes -= len(part)
 
     def finish(self) -> str:
         """Close the file and return its hex digest."""
-        self._to_disk.shutdown(cancel_futures=True)
+        self._sync_pool.shutdown(cancel_futures=True)
         self._stream.close()
-        self._aside.shutdown()
+        self._hash_pool.shutdown()
         return self._digest.hexdigest()
 
 
@@ -199,14 +199,14 @@ def _write_staged(staging: Path, sink: ShardWriter, plan: Plan, folder: Path) ->
     watched = replace(plan, sources=sources, base=base)
     merge(watched, sink)
     sink.write_index()
-    made = {name: origin for shard in sink.whole.values() for name, origin in shard.tensors.items()}
+    origins = {name: origin for shard in sink.whole.values() for name, origin in shard.tensors.items()}
     files = [
         {"path": str(folder / name), "bytes": (staging / name).stat().st_size, "sha256": digest}
         for name, (digest, _) in sorted(sink.whole.items())
     ]
     write_configs = plan.write_configs or partial(copy_config_files, [*plan.sources, *plan.models])
     manifest = {
-        **describe(watched, made),
+        **describe(watched, origins),
         "files": files,
         "taken_along": write_configs(staging),
     }
@@ -214,12 +214,12 @@ def _write_staged(staging: Path, sink: ShardWriter, plan: Plan, folder: Path) ->
     return manifest
 
 
-def describe(plan: Plan, made: Mapping[str, TensorOrigin]) -> dict[str, Any]:
+def describe(plan: Plan, origins: Mapping[str, TensorOrigin]) -> dict[str, Any]:
     """Describe a merge as its manifest does.
 
     Args:
         plan: The merge's method, options and sources.
-        made: The origin of each tensor.
+        origins: The origin of each tensor.
     Returns:
         Plain data, with the size and SHA-256 of each source's files.
     Raises:
@@ -231,7 +231,7 @@ def describe(plan: Plan, made: Mapping[str, TensorOrigin]) -> dict[str, Any]:
         "options": dict(plan.options),
         "base": None if plan.base is None else _describe_source(plan.base),
         "sources": [_describe_source(source) for source in plan.sources],
-        "tensors": {name: str(origin) for name, origin in made.items()},
+        "tensors": {name: str(origin) for name, origin in origins.items()},
     }
 
 

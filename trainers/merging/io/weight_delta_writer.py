@@ -115,9 +115,9 @@ def write_residual(
         raise SourceInvalid(model.name, f"the model is identical to its base {base.name!r}")
     sizes = {name: form.like().nbytes for name, form in model.headers.items()}
     limit = _Budget(share, sum(sizes.values()), metadata)
-    fits = not share or sum(sizes[name] for name in changed) <= limit.most_bytes
+    fits = not share or sum(sizes[name] for name in changed) <= limit.max_bytes
     stored, kept = _pack_lossless(model, base, changed) if fits else {}, 1.0
-    if not fits or (share and limit.bytes_of(stored) > limit.most_bytes):
+    if not fits or (share and limit.count_bytes(stored) > limit.max_bytes):
         stored, kept = _pack_low_rank(model, base, changed, limit)
     settings = Settings(_locate_base(base, folder), {name: crc32(view_bytes(base.tensor(name))) for name in changed})
     start, names = make_safetensors_header(stored, metadata)
@@ -127,7 +127,7 @@ def write_residual(
         copy_config_files([model, base], folder)
         (folder / SETTINGS).write_text(json.dumps(to_builtins(settings), indent=1), encoding="utf-8")
     return ResidualSummary(
-        limit.bytes_of(stored), limit.model_bytes, kept, all(name.endswith(EXACT) for name in stored)
+        limit.count_bytes(stored), limit.model_bytes, kept, all(name.endswith(EXACT) for name in stored)
     )
 
 
@@ -136,26 +136,26 @@ class _Budget(NamedTuple):
 
     share: float
     model_bytes: int
-    about: Mapping[str, str] | None
+    metadata: Mapping[str, str] | None
 
     @property
-    def most_bytes(self) -> int:
+    def max_bytes(self) -> int:
         return int(self.share * self.model_bytes)
 
-    def bytes_of(self, stored: Tensors) -> int:
-        return len(make_safetensors_header(stored, self.about)[0]) + sum(tensor.nbytes for tensor in stored.values())
+    def count_bytes(self, stored: Tensors) -> int:
+        return len(make_safetensors_header(stored, self.metadata)[0]) + sum(tensor.nbytes for tensor in stored.values())
 
-    def room(self, exact: Tensors, factors: Tensors) -> int:
+    def count_free_bytes(self, exact: Tensors, factors: Tensors) -> int:
         """Return the bytes left for factors after the header and lossless tensors. Raises OptionInvalid if none."""
-        fixed = self.bytes_of({**exact, **factors}) - sum(tensor.nbytes for tensor in factors.values())
-        if fixed > self.most_bytes:
+        fixed = self.count_bytes({**exact, **factors}) - sum(tensor.nbytes for tensor in factors.values())
+        if fixed > self.max_bytes:
             needed = ceil(1000 * fixed / self.model_bytes) / 1000
-            why = (
+            problem = (
                 f"{self.share:g} times the model's size is too small a limit for the tensors that must be "
                 f"stored without loss; use at least {needed:g}"
             )
-            raise OptionInvalid(RESIDUAL.name, "share", why)
-        return self.most_bytes - fixed
+            raise OptionInvalid(RESIDUAL.name, "share", problem)
+        return self.max_bytes - fixed
 
 
 def _pack_lossless(model: Source, base: Source, names: Sequence[str]) -> dict[str, Tensor]:
@@ -177,7 +177,7 @@ def _pack_low_rank(
             length2 += float(change.square().sum())
             factored[name] = _factorize(change)
     stored = _pack_lossless(model, base, [name for name in names if name not in factored])
-    budget = limit.room(
+    budget = limit.count_free_bytes(
         stored, {part: tensor for name, factors in factored.items() for part, tensor in factors.parts(name).items()}
     )
     kept = 0.0
@@ -206,10 +206,10 @@ def _factorize(change: Tensor) -> LowRankFactors:
     return LowRankFactors(rounded_[0], sizes * scales[0] * scales[1], rounded_[1], sizes.square())
 
 
-def _allocate_ranks(factored: Sequence[LowRankFactors], room: int) -> Sequence[int]:
-    """Choose each matrix's rank, taking the components with the most gain per byte that fit in `room` bytes."""
+def _allocate_ranks(factored: Sequence[LowRankFactors], free_bytes: int) -> Sequence[int]:
+    """Choose each matrix's rank, taking the components with the most gain per byte that fit in `free_bytes`."""
     owners = torch.cat([torch.full((len(factors.gains),), number) for number, factors in enumerate(factored)])
     costs = torch.tensor([factors.cost_bytes for factors in factored])[owners]
     order = (torch.cat([factors.gains for factors in factored]) / costs).argsort(descending=True, stable=True)
-    taken = order[costs[order].cumsum(dim=0) <= room]
+    taken = order[costs[order].cumsum(dim=0) <= free_bytes]
     return torch.bincount(owners[taken], minlength=len(factored)).tolist()

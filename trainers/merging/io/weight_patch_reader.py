@@ -25,11 +25,11 @@ class SignatureSource:
     def __init__(self, base: Source, signature: Source) -> None:
         self.base, self._signature = base, signature
         for name, header in signature.headers.items():
-            there = base.headers.get(name)
-            if there is None or there.shape != header.shape:
-                problem = "is missing" if there is None else f"has shape {list(there.shape)}"
-                why = f"tensor {name!r} of shape {list(header.shape)} {problem} in {base.name!r}"
-                raise SourceInvalid(signature.name, f"the signature is for a different architecture: {why}")
+            base_header = base.headers.get(name)
+            if base_header is None or base_header.shape != header.shape:
+                problem = "is missing" if base_header is None else f"has shape {list(base_header.shape)}"
+                message = f"tensor {name!r} of shape {list(header.shape)} {problem} in {base.name!r}"
+                raise SourceInvalid(signature.name, f"the signature is for a different architecture: {message}")
 
     @property
     def name(self) -> str:

@@ -84,9 +84,9 @@ def _select_tensors(model: Source, layers: Sequence[str]) -> Sequence[str]:
         return [name for name in names if any(fnmatchcase(name, pattern) for pattern in layers)]
     numbers = {name: int(found[0]) for name in names if (found := NUMBER.search(name))}
     if not numbers:
-        why = (
+        problem = (
             "cannot find the first layer because no tensor name contains a layer number; set `layers` to some of "
             f"{', '.join(names)}"
         )
-        raise OptionInvalid(SIGNATURE.name, "layers", why)
+        raise OptionInvalid(SIGNATURE.name, "layers", problem)
     return [name for name, number in numbers.items() if number == min(numbers.values())]

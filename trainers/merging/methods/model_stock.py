@@ -13,8 +13,8 @@ from ripieno.trainers.merging.task_vectors import (
     CHUNK,
     MAX_CHUNK_ELEMENTS,
     add_to_base,
+    compute_mean_cosine,
     iter_delta_chunks,
-    mean_cosine,
     sum_rows,
 )
 
@@ -33,7 +33,7 @@ def model_stock(base: Tensor, sources: Sequence[Tensor], *, by_row: bool = False
     """
     if by_row and base.dim() > 1:
         return add_to_base(base, _iter_row_steps(base.flatten(1), [source.flatten(1) for source in sources]))
-    ratio = float(_compute_ratio(torch.tensor(mean_cosine(base, sources), dtype=torch.float64), len(sources)))
+    ratio = float(_compute_ratio(torch.tensor(compute_mean_cosine(base, sources), dtype=torch.float64), len(sources)))
     return add_to_base(base, map(sum_rows, iter_delta_chunks(base, sources)), ratio / len(sources))
 
 

@@ -30,17 +30,17 @@ def wudi(base: Tensor, sources: Sequence[Tensor], *, alpha: Strength = 1.0) -> T
     if base.dim() != 2:
         return sum_deltas(base, sources).mul_(alpha / len(sources)).add_(base)
     inputs = torch.zeros(base.shape[1], base.shape[1], dtype=torch.float64)
-    wanted = torch.zeros(base.shape, dtype=torch.float64)
+    target = torch.zeros(base.shape, dtype=torch.float64)
     for delta in compute_deltas(base, sources):
         size = float(delta.square().sum())
         if size:
             own = (delta.T @ delta).div_(size)
             inputs += own
-            wanted += delta @ own
+            target += delta @ own
     pull = RIDGE * float(inputs.trace()) / max(1, len(inputs))
     if not pull:
         return base.clone()
     inputs.diagonal().add_(pull)
-    wanted.add_(sum_deltas(base, sources), alpha=pull)
-    step: Tensor = torch.linalg.solve(inputs, wanted.T).T
+    target.add_(sum_deltas(base, sources), alpha=pull)
+    step: Tensor = torch.linalg.solve(inputs, target.T).T
     return step.mul(alpha).add_(base)

@@ -55,7 +55,7 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     Metrics: <name>.<client> for each metric of `local_update`, also for diverged clients.
 
     Raises:
-        NotTogether, PartitionImpossible, LabelsMissing.
+        NotVectorizable, PartitionImpossible, LabelsMissing.
     Exact: Equals one work item per client up to rounding and dropout masks, and bit for bit if the model is not
         vectorized and has no convolutions.
     """
@@ -88,7 +88,7 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
 def _train_vectorized(
     model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], plan: TrainingPlan, context: Context
 ) -> Iterator[tuple[TrainingResult, Tensor]]:
-    """Train the clients with vmap. Return each one's result and final parameters. Raises NotTogether."""
+    """Train the clients with vmap. Return each one's result and final parameters. Raises NotVectorizable."""
     rows = weights[PARAMETERS].new_empty((len(clients), len(weights[PARAMETERS])))
     with context.randomness():
         trained = train_stacked(model, context, clients, plan, rows)

@@ -39,7 +39,7 @@ def evaluate_client(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
 
     Raises:
         ClientTooSmall: The client has no held-out samples.
-        WeightsMismatch, FiguresInvalid.
+        WeightsMismatch, MetricsInvalid.
     """
     request = msgspec.convert(params, ClientEvaluationParams)
     if request.simulated is None:
@@ -56,7 +56,7 @@ def evaluate_client(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     collected = collect_metrics(model, split, samples, context)
     try:
         with context.randomness():
-            found = collected.figures(context.task)
+            found = collected.compute_metrics(context.task)
     except (ValueError, ArithmeticError):  # such as the AUC of a client that has only one class
         found = collected.means()
     names = [name for name, value in found.items() if abs(value) <= MAX_VALUE][:MAX_METRICS]

@@ -127,11 +127,11 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
 
 
 def check_client_metrics(
-    asked: LocalUpdateParams, trained: TrainingResult, samples: int, norm2: float
+    request: LocalUpdateParams, trained: TrainingResult, samples: int, norm2: float
 ) -> dict[str, float]:
     """Return the client's metrics, given `norm2` = ‖y - w‖². Raises ClientDiverged."""
-    _require_finite(asked, trained, norm2)
-    return compute_client_metrics(asked.optimizer, trained, samples, norm2)
+    _require_finite(request, trained, norm2)
+    return compute_client_metrics(request.optimizer, trained, samples, norm2)
 
 
 def compute_client_metrics(
@@ -155,30 +155,30 @@ def _select_control(weights: Tensors) -> Tensors:
     return {PARAMETERS: weights[PARAMETERS]}
 
 
-def get_client_samples(asked: LocalUpdateParams, context: Context) -> Tensor:
+def get_client_samples(request: LocalUpdateParams, context: Context) -> Tensor:
     """Return the client's sample indices, int64 [N]. Raises ClientTooSmall if there are none."""
-    if asked.simulated is None:
+    if request.simulated is None:
         samples = torch.arange(context.samples(Split.TRAIN))
     else:
-        samples = context.clients(asked.simulated.partition)[asked.simulated.number]
+        samples = context.clients(request.simulated.partition)[request.simulated.number]
     if not len(samples):
-        raise ClientTooSmall(asked.client, "it has no training samples")
+        raise ClientTooSmall(request.client, "it has no training samples")
     return samples
 
 
-def make_client_loader(asked: LocalUpdateParams, context: Context) -> SubsetLoader:
+def make_client_loader(request: LocalUpdateParams, context: Context) -> SubsetLoader:
     """Return the client's training loader. Raises ClientTooSmall."""
-    samples = get_client_samples(asked, context)
-    if asked.personal or asked.holdout:
+    samples = get_client_samples(request, context)
+    if request.personal or request.holdout:
         samples, _ = split_holdout(samples, context.run_seed)
-    return SubsetLoader(context, Split.TRAIN, samples, asked.batch_size, asked.drop_last)
+    return SubsetLoader(context, Split.TRAIN, samples, request.batch_size, request.drop_last)
 
 
-def require_positive_weight(asked: LocalUpdateParams, trained: TrainingResult) -> None:
+def require_positive_weight(request: LocalUpdateParams, trained: TrainingResult) -> None:
     """Raise ClientTooSmall if all of the client's batches had weight 0."""
     if not trained.weight:
         raise ClientTooSmall(
-            asked.client,
+            request.client,
             "Task.loss gives all of the client's samples a loss weight of 0, so there is nothing to train on",
         )
 

@@ -37,7 +37,7 @@ def with_personal_parameters(kind: Kind) -> Kind:
     Source: Arivazhagan et al. 2019, FedPer, arXiv:1912.00818.
     """
 
-    def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         if not params.get("personal"):
             return kind(inputs, params, context)
         request = msgspec.convert(params, LocalUpdateParams)
@@ -56,7 +56,7 @@ def with_personal_parameters(kind: Kind) -> Kind:
         own = {PARAMETERS: gather_spans(update[PARAMETERS], spans)}
         return {**outputs, "update": {**update, PARAMETERS: sent}, OWN: own}, metrics
 
-    return do
+    return run
 
 
 def _evaluate_personal_model(model: FlatModel, request: LocalUpdateParams, context: Context) -> dict[str, float]:

@@ -11,7 +11,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ripieno.trainers.errors import ClientTooSmall, SumRefused
+from ripieno.trainers.errors import ClientTooSmall, SecureSumRefused
 from ripieno.trainers.operations.federate.local_update import get_update_schema, run_local_update
 from ripieno.trainers.operations.operation_type import Json, Outputs, ResultSchema
 from ripieno.trainers.secure import Party, unmask_sum
@@ -25,7 +25,7 @@ from ripieno.trainers.weights.flat_layout import select_mutable
 SCALE = 2.0**24
 """Fixed-point scale: a value is sent as the integer nearest to the value times this."""
 
-NUMBERS, TOLD = "numbers", "bytes"
+NUMBERS, BYTES = "numbers", "bytes"
 """Tensor keys for masked values and for raw bytes."""
 
 
@@ -56,11 +56,11 @@ def share_secrets(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     """Output "sealed": encrypted shares of this site's secrets, uint8 [sites, ENCRYPTED_SHARES_BYTES], with zeros for
     itself.
 
-    The inputs are "keys.<number>" of all `sites`. Raises SumRefused.
+    The inputs are "keys.<number>" of all `sites`. Raises SecureSumRefused.
     """
     request = msgspec.convert(params, SecureParams)
     keys = _read_site_bytes(inputs, "keys", request.sites)
-    sealed = _get_party(request, context).sealed(keys, request.threshold)
+    sealed = _get_party(request, context).share_secrets(keys, request.threshold)
     return {"sealed": _as_tensor([sealed.get(site, bytes(ENCRYPTED_SHARES_BYTES)) for site in request.sites])}, {}
 
 
@@ -71,7 +71,7 @@ def run_masked_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     update_norm.
 
     Raises:
-        SumRefused, and the errors of `run_local_update`.
+        SecureSumRefused, and the errors of `run_local_update`.
     """
     request = msgspec.convert(params, SecureParams)
     outputs, metrics = run_local_update({"weights": inputs["weights"]}, params, context)
@@ -84,11 +84,11 @@ def run_masked_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
         )
     place = request.sites.index(request.client)
     sealed = {
-        site: bytes(inputs[f"sealed.{request.sites.index(site)}"][TOLD][place].numpy())
+        site: bytes(inputs[f"sealed.{request.sites.index(site)}"][BYTES][place].numpy())
         for site in request.there
         if site != request.client
     }
-    masked = _get_party(request, context).masked(numbers.long(), sealed)
+    masked = _get_party(request, context).mask(numbers.long(), sealed)
     return {"masked": {NUMBERS: masked}}, {name: value for name, value in metrics.items() if name != "update_norm"}
 
 
@@ -96,11 +96,11 @@ def reveal_shares(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     """Output "opened": one share per site, uint8 [sites, SHARE_BYTES], with zeros for sites that sent none.
 
     Raises:
-        SumRefused: The shares would reveal more than the sum over `present`.
+        SecureSumRefused: The shares would reveal more than the sum over `present`.
     """
     request = msgspec.convert(params, SecureParams)
     party, present = _get_party(request, context), frozenset(request.there)
-    opened = party.opened(present, party.known - present)
+    opened = party.reveal_shares(present, party.known_sites - present)
     return {"opened": _as_tensor([opened.get(site, bytes(SHARE_BYTES)) for site in request.sites])}, {}
 
 
@@ -151,26 +151,26 @@ def _quantize_update(update: Tensors, weights: Tensors, weight: float) -> Tensor
 
 
 def _get_party(request: SecureParams, context: Context) -> Party:
-    """Return the site's protocol state. Raises SumRefused if this process has none."""
+    """Return the site's protocol state. Raises SecureSumRefused if this process has none."""
     if request.client not in context.parties:
-        raise SumRefused(request.client, "the site restarted during this round and lost its keys")
+        raise SecureSumRefused(request.client, "the site restarted during this round and lost its keys")
     return context.parties[request.client]
 
 
 def _as_tensor(rows: Sequence[bytes]) -> Tensors:
-    return {TOLD: torch.frombuffer(bytearray(b"".join(rows)), dtype=torch.uint8).view(len(rows), -1)}
+    return {BYTES: torch.frombuffer(bytearray(b"".join(rows)), dtype=torch.uint8).view(len(rows), -1)}
 
 
 def _to_byte_rows(value: Tensors) -> Sequence[bytes]:
-    return [bytes(row.numpy()) for row in value[TOLD]]
+    return [bytes(row.numpy()) for row in value[BYTES]]
 
 
-def _read_site_bytes(inputs: Mapping[str, Tensors], what: str, sites: Sequence[str]) -> Mapping[str, bytes]:
-    return {site: _to_byte_rows(inputs[f"{what}.{number}"])[0] for number, site in enumerate(sites)}
+def _read_site_bytes(inputs: Mapping[str, Tensors], prefix: str, sites: Sequence[str]) -> Mapping[str, bytes]:
+    return {site: _to_byte_rows(inputs[f"{prefix}.{number}"])[0] for number, site in enumerate(sites)}
 
 
 def _describe_bytes(rows: int, size: int) -> Tensors:
-    return {TOLD: torch.empty(rows, size, dtype=torch.uint8, device="meta")}
+    return {BYTES: torch.empty(rows, size, dtype=torch.uint8, device="meta")}
 
 
 def _describe_masked(weights: Tensors) -> Tensors:
@@ -188,7 +188,9 @@ RESULT_SCHEMAS = {
         {"sealed": lambda _: _describe_bytes(_count_sites(params), ENCRYPTED_SHARES_BYTES)}, frozenset()
     ),
     "secure_update": lambda params: ResultSchema(
-        {"masked": _describe_masked}, get_update_schema(params).metrics - {"update_norm"}, get_update_schema(params).may
+        {"masked": _describe_masked},
+        get_update_schema(params).metrics - {"update_norm"},
+        get_update_schema(params).optional_metrics,
     ),
     "secure_opening": lambda params: ResultSchema(
         {"opened": lambda _: _describe_bytes(_count_sites(params), SHARE_BYTES)}, frozenset()

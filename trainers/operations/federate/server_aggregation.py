@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from ripieno.trainers.aggregation import Cohort, Combined, Rule, Update, make_rule
-from ripieno.trainers.aggregation.dp_fedavg import Privacy, private_mean
+from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
 from ripieno.trainers.aggregation.update_statistics import measure_updates
 from ripieno.trainers.hooks.step_hooks import HOOK, FlatStep, has_step_hooks, step_with_hooks
 from ripieno.trainers.operations.operation_type import Json, Outputs
@@ -103,7 +103,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     if not updates:
         combined = Combined(_clone_value(weights), _clone_value(server), {})
     elif request.privacy is not None:
-        combined = private_mean(weights, updates, request.privacy, _select_rule_state(server))
+        combined = compute_private_mean(weights, updates, request.privacy, _select_rule_state(server))
     else:
         proxy = Proxy(context, request.model, request.proxy.split, request.proxy.samples, select_frozen(weights))
         with context.randomness():  # also seeds random augmentation of the proxy samples
@@ -135,7 +135,7 @@ def _take_server_step(
     gradient = weights[PARAMETERS] - combined.weights[PARAMETERS]
     stepper = None if request.optimizer is None else context.stepper(request.model, request.optimizer)
 
-    def take(state: Tensors, room: Tensors | None) -> Tensors:
+    def take(state: Tensors, out: Tensors | None) -> Tensors:
         if stepper is not None:
             return stepper.step(new[PARAMETERS], gradient, state or stepper.first_state())
         new[PARAMETERS].copy_(combined.weights[PARAMETERS])

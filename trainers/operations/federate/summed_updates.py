@@ -24,7 +24,7 @@ UPDATE, UPDATES, SUM, MEAN = "update.", "updates.", "sum.", "mean."
 def with_stacked_updates(kind: Kind) -> Kind:
     """Wrap `combine` so that an input "updates.<id>" is split into "update.<id>", "update.<id + 1>" and so on."""
 
-    def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         split: dict[str, Tensors] = {}
         for name, value in inputs.items():
             if name.startswith(UPDATES):
@@ -35,13 +35,13 @@ def with_stacked_updates(kind: Kind) -> Kind:
                 split[name] = value
         return kind(split, params, context)
 
-    return do
+    return run
 
 
 def with_summed_updates(kind: Kind) -> Kind:
     """Wrap `combine` so that the inputs "sum.<id>" or "mean.<id>" become one update with the mean of all clients."""
 
-    def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         sums, means = (_select_groups(inputs, prefix) for prefix in (SUM, MEAN))
         if not sums and not means:
             return kind(inputs, params, context)
@@ -58,19 +58,19 @@ def with_summed_updates(kind: Kind) -> Kind:
             mean = average_models(list(means.values()), totals)
         norm = sqrt(squared_distance(mean[PARAMETERS], weights[PARAMETERS]))
         others = {name: value for name, value in inputs.items() if not name.startswith((SUM, MEAN))}
-        of_all = UpdateInfo(counted[0].id, "", sum(one.samples for one in counted), weight=whole, norm=norm)
+        total = UpdateInfo(counted[0].id, "", sum(one.samples for one in counted), weight=whole, norm=norm)
         outputs, metrics = kind(
-            {**others, f"{UPDATE}{of_all.id}": mean},
-            {**params, "updates": [msgspec.to_builtins(of_all)]},
+            {**others, f"{UPDATE}{total.id}": mean},
+            {**params, "updates": [msgspec.to_builtins(total)]},
             context,
         )
         norms = [one.norm or 0.0 for one in counted]
         coherence = _compute_coherence([count * own for count, own in zip(counts, norms, strict=True)], whole * norm)
         extra = {} if coherence is None else {"coherence": coherence}
-        of_each = {name: metrics[name] * len(counted) for name in ("counted", "dropped")}
-        return outputs, {**metrics, **of_each, "sum_norm2": sum(own**2 for own in norms), **extra}
+        client_counts = {name: metrics[name] * len(counted) for name in ("counted", "dropped")}
+        return outputs, {**metrics, **client_counts, "sum_norm2": sum(own**2 for own in norms), **extra}
 
-    return do
+    return run
 
 
 def _select_groups(inputs: Mapping[str, Tensors], prefix: str) -> dict[int, Tensors]:
@@ -79,7 +79,7 @@ def _select_groups(inputs: Mapping[str, Tensors], prefix: str) -> dict[int, Tens
     return {first_id: inputs[f"{prefix}{first_id}"] for first_id in ids}
 
 
-def _compute_coherence(lengths: Sequence[float], of_sum: float) -> float | None:
+def _compute_coherence(lengths: Sequence[float], sum_norm: float) -> float | None:
     """Return the norm-weighted mean pairwise cosine of vectors, from their norms aᵢ and the norm s of their sum.
 
     This is (s² - Σ aᵢ²) / ((Σ aᵢ)² - Σ aᵢ²), or None if fewer than two vectors are nonzero.
@@ -87,4 +87,4 @@ def _compute_coherence(lengths: Sequence[float], of_sum: float) -> float | None:
     squares = sum(length**2 for length in lengths)
     if sum(length > 0 for length in lengths) < 2:
         return None
-    return (of_sum**2 - squares) / (sum(lengths) ** 2 - squares)
+    return (sum_norm**2 - squares) / (sum(lengths) ** 2 - squares)

@@ -56,7 +56,7 @@ def run_atlas(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
         betas=(0.9, 0.999),
         weight_decay=options.weight_decay,
         keep=Keep.BEST,
-        judge_every=max(1, options.steps // EVALUATIONS),
+        evaluate_every=max(1, options.steps // EVALUATIONS),
     )
     with context.randomness():  # also seeds random augmentation of the samples
         learned = learn_coefficients(
@@ -88,21 +88,21 @@ class TrainingObjective:
             loss, _ = run_batch_backward(self.context.task, model.module, batch)
         return loss.item(), model.take_gradient()[PARAMETERS]
 
-    def judge(self, weights: Tensor) -> float:
+    def score(self, weights: Tensor) -> float:
         """Return the mean loss over the last samples of the first epoch."""
         model = self.context.model(self.arguments)
         model.load({**self.base, PARAMETERS: weights})
         model.module.eval()
         last = self.context.batches(Split.TRAIN, self.context.order(0)[-HOLDOUT_SAMPLES:])
-        with self.context.judging():
+        with self.context.evaluation_mode():
             return compute_mean_loss(self.context.task, model.module, last)
 
     def batches(self, steps: int, batch_size: int) -> Iterator[Any]:
         """Yield training batches, excluding the held-out samples if enough others remain."""
         samples = self.context.samples(Split.TRAIN)
-        learnt_from = samples - HOLDOUT_SAMPLES if samples > 2 * HOLDOUT_SAMPLES else samples
-        kept = self.context.order(0)[:learnt_from]
-        per_epoch = count_blocks(learnt_from, batch_size)
+        training_samples = samples - HOLDOUT_SAMPLES if samples > 2 * HOLDOUT_SAMPLES else samples
+        kept = self.context.order(0)[:training_samples]
+        per_epoch = count_blocks(training_samples, batch_size)
         for step in range(steps):
             yield self.context.batch(Split.TRAIN, get_block(kept, step % per_epoch, batch_size))
 
@@ -116,7 +116,7 @@ class Atlas:
     Args:
         layout: Positions of the tensors in the flat vector.
         base, models: Flat [P] tensors of the layout's dtype. Not modified.
-    Cost: one copy of all task vectors; `combine` and `pull_back` each make one pass over them.
+    Cost: one copy of all task vectors; `combine` and `backpropagate` each make one pass over them.
     Source: Zhang et al. 2024, arXiv:2407.02880. We add the closed-form gradient ∂/∂Λᵢₜ = gₜ·τᵢₜ.
     """
 
@@ -140,14 +140,14 @@ class Atlas:
                     part.add_(step, alpha=coefficient)
         return weights
 
-    def pull_back(self, scalars: Tensor, gradient: Tensor) -> Tensor:
+    def backpropagate(self, scalars: Tensor, gradient: Tensor) -> Tensor:
         slopes = [
             torch.stack([torch.dot(g, step) for g, step in zip(self._split(gradient), self._split(delta), strict=True)])
             for delta in self._deltas
         ]
         return torch.stack(slopes).double().reshape(-1)
 
-    def allowed(self, scalars: Tensor) -> Tensor:
+    def project(self, scalars: Tensor) -> Tensor:
         return scalars
 
     def _split(self, flat: Tensor) -> Sequence[Tensor]:

@@ -35,7 +35,7 @@ def select_calibration_samples(context: Context, sources: int, samples: int, dat
     """Return up to `samples` training indices per source: the same for "all", or each source's "own".
 
     Raises:
-        OwnersMissing: The dataset has no owners, or not one per source.
+        ClientIdsMissing: The dataset has no owners, or not one per source.
     """
     if data == "all":
         return [context.order(0)[:samples]] * sources

@@ -58,12 +58,12 @@ def build_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     numbers = range(len(request.members))
     predictions = [inputs[f"predictions.{number}"] for number in numbers]
     kind = "values" if "values" in predictions[0] else "probabilities"
-    predicted = MemberPredictions.of(
+    predicted = MemberPredictions.from_predictions(
         [prediction[kind] for prediction in predictions], predictions[0]["targets"], context.task.quantiles
     )
-    require_calibration_samples(len(predicted.truth), predicted.quantiles)
+    require_calibration_samples(len(predicted.targets), predicted.quantiles)
     weights = fit_ensemble_weights(delta, predicted)
-    arguments = {VALUES: 1} if predicted.of_values else {}
+    arguments = {VALUES: 1} if predicted.is_regression else {}
     arguments |= {OUTPUTS: weights.shape[1]} if weights.dim() == 2 else {}
     members = {
         f"members.{number}.{name}": tensor
@@ -72,7 +72,7 @@ def build_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     }
     whole = EnsembleMembers(context.model({MEMBERS: request.members, **arguments}), members)
     metrics = {f"weight.{number}": float(weights[number].mean()) for number in numbers} | arguments
-    if request.cross_fit and is_fitted(delta, predicted) and len(predicted.truth) > 1:
+    if request.cross_fit and is_fitted(delta, predicted) and len(predicted.targets) > 1:
         values = _cross_validate(whole, delta, predicted, context)
         metrics |= {f"cross_fitted.{name}": value for name, value in values.items()}
     return {"weights": whole.value(weights)}, metrics
@@ -92,12 +92,12 @@ class EnsembleMembers:
 
 
 def _cross_validate(
-    whole: EnsembleMembers, way: str, predicted: MemberPredictions, context: Context
+    whole: EnsembleMembers, weighting: str, predicted: MemberPredictions, context: Context
 ) -> dict[str, float]:
     """Return cross-validated metrics. Folds are interleaved, so that data sorted by class is split evenly."""
-    collected, samples = MetricState(), len(predicted.truth)
+    collected, samples = MetricState(), len(predicted.targets)
     folds = min(FOLDS, samples)
     for fold in range(folds):
-        whole.model.load(whole.value(fit_ensemble_weights(way, predicted.drop_fold(fold, folds))))
+        whole.model.load(whole.value(fit_ensemble_weights(weighting, predicted.drop_fold(fold, folds))))
         collect_metrics(whole.model, Split.VALIDATION, range(fold, samples, folds), context, collected)
-    return collected.figures(context.task)
+    return collected.compute_metrics(context.task)

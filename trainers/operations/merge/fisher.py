@@ -25,14 +25,14 @@ def run_fisher(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     """Merge the flat inputs "source.<n>" into the output "weights"; see `finalize_merge`.
 
     Raises:
-        OptionInvalid, OwnersMissing, WeightsMismatch.
+        OptionInvalid, ClientIdsMissing, WeightsMismatch.
     Cost: One forward and backward pass per sample, and twice the memory of the sources.
     """
     request = msgspec.convert(params, DataMergeParams)
-    how, model = FISHER.options(request.options), context.model(request.model)
+    settings, model = FISHER.options(request.options), context.model(request.model)
     names = [f"source.{number}" for number in range(request.sources)]
     sources = tuple(of_model(name, model.layout, inputs[name]) for name in names)
-    samples = select_calibration_samples(context, request.sources, how["samples"], how["data"])
+    samples = select_calibration_samples(context, request.sources, settings["samples"], settings["data"])
     information = [
         _estimate_fisher(context, model, inputs[name], own) for name, own in zip(names, samples, strict=True)
     ]

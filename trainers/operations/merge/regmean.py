@@ -26,18 +26,18 @@ def run_regmean(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
     layers.
 
     Raises:
-        OptionInvalid, OwnersMissing, WeightsMismatch.
+        OptionInvalid, ClientIdsMissing, WeightsMismatch.
     Cost: One forward pass over the samples per source, and in_features² floats per layer and source.
     """
     request = msgspec.convert(params, DataMergeParams)
-    how, model = REGMEAN.options(request.options), context.model(request.model)
+    settings, model = REGMEAN.options(request.options), context.model(request.model)
     sources, layers = _make_sources(request, model, inputs), _find_trainable_layers(model)
-    samples = select_calibration_samples(context, request.sources, how["samples"], how["data"])
+    samples = select_calibration_samples(context, request.sources, settings["samples"], settings["data"])
     grams = [
         _compute_input_grams(context, model, inputs[source.name], layers, own)
         for source, own in zip(sources, samples, strict=True)
     ]
-    options = {name: _make_layer_options(how, [own[name] for own in grams]) for name in grams[0]}
+    options = {name: _make_layer_options(settings, [own[name] for own in grams]) for name in grams[0]}
     kept = Kept()
     merge(Plan(regmean, regmean.options({}), tuple(sources), own=options), kept)
     return {"weights": finalize_merge(model, kept.tensors, sources, context)}, {"layers": float(len(options))}
@@ -50,9 +50,9 @@ def run_regmean_plusplus(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
     Source: Nguyen et al. 2025, arXiv:2508.03121, which proceeds by blocks of layers and uses RegMean within a block.
     """
     request = msgspec.convert(params, DataMergeParams)
-    how, model = REGMEAN_PLUSPLUS.options(request.options), context.model(request.model)
+    settings, model = REGMEAN_PLUSPLUS.options(request.options), context.model(request.model)
     sources, layers = _make_sources(request, model, inputs), _find_trainable_layers(model)
-    samples = select_calibration_samples(context, request.sources, how["samples"], "own")
+    samples = select_calibration_samples(context, request.sources, settings["samples"], "own")
     kept = Kept()
     # start from the mean, and replace its layers in call order
     merge(Plan(regmean, regmean.options({}), tuple(sources)), kept)
@@ -60,7 +60,7 @@ def run_regmean_plusplus(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
     for name in called:
         weights, layer = model.layout.flatten_state(kept.tensors), {name: layers[name]}
         options = _make_layer_options(
-            how, [_compute_input_grams(context, model, weights, layer, own)[name] for own in samples]
+            settings, [_compute_input_grams(context, model, weights, layer, own)[name] for own in samples]
         )
         kept.tensors[name], _ = merge_tensor(regmean, options, name, None, [one.tensor(name) for one in sources])
     return {"weights": finalize_merge(model, kept.tensors, sources, context)}, {"layers": float(len(called))}
@@ -84,7 +84,7 @@ def _compute_input_grams(
 ) -> Mapping[str, Tensor]:
     """Return XᵀX of each layer's inputs, divided by the sample count."""
     model.load(weights)
-    with context.judging(), record_input_grams(layers) as grams:
+    with context.evaluation_mode(), record_input_grams(layers) as grams:
         model.module.eval()
         for _, batch in context.batches(Split.TRAIN, samples):
             context.task.loss(model.module, batch)

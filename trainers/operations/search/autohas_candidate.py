@@ -68,7 +68,7 @@ def run_candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     seed = derive_seed(context.seed, "candidate", request.draw)
     sequence = BatchSequence(request.epoch, request.block, request.batch_size, request.steps, request.drop_last)
     model = context.model(request.model)
-    model.load(_make_initial_weights(request, inputs, context.drawing(seed)))
+    model.load(_make_initial_weights(request, inputs, context.with_seed(seed)))
     with seed_rngs(seed, context.device):
         taken = take_steps(model, request.optimizer, request, sequence, context)
         batches = (context.batch(Split.TRAIN, indices) for indices in sequence.indices(context))
@@ -94,7 +94,8 @@ def _make_initial_weights(request: CandidateParams, inputs: Mapping[str, Tensors
         return {
             **weights,
             PARAMETERS: extract_subnet(
-                grow_supernet(get_group_weights(inputs["shared"], request.group), model), SubnetMapping.of(model)
+                grow_supernet(get_group_weights(inputs["shared"], request.group), model),
+                SubnetMapping.from_model(model),
             ),
         }
     return weights

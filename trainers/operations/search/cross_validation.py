@@ -50,7 +50,7 @@ def run_trial_with_folds(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
     given: dict[str, Any] = dict(params)
     if not (folds := given.pop("folds", 0)):
         return run_trial(inputs, params, context)
-    least, costs = given.pop("least", None), given.pop("costs", ())
+    threshold, costs = given.pop("least", None), given.pop("costs", ())
     state: dict[str, Tensor] = {}
     reports: list[Mapping[str, float]] = []
     for fold in range(folds):
@@ -65,7 +65,11 @@ def run_trial_with_folds(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
     means = {name: fmean(report[name] for report in reports if name in report) for name in reports[0]}
     means["samples"] = sum(report["samples"] for report in reports)
     value = means.get(f"validation_{given.get('metric')}")
-    if least is not None and value is not None and (value < least if given["mode"] == "max" else value > least):
+    if (
+        threshold is not None
+        and value is not None
+        and (value < threshold if given["mode"] == "max" else value > threshold)
+    ):
         return {}, {**means, "beaten": 1.0}
     weights = _select(state, "0/weights/")
     rest = {name: tensor for name, tensor in state.items() if not name.startswith("0/weights/")}
@@ -84,10 +88,10 @@ def make_fold(context: Context, fold: int, folds: int) -> FoldContext:
 
     def assign_folds() -> Tensor:
         try:
-            dealt = order[torch.argsort(context.labels(Split.TRAIN)[order], stable=True)]
+            stratified = order[torch.argsort(context.labels(Split.TRAIN)[order], stable=True)]
         except LabelsMissing:
-            dealt = order
-        return torch.argsort(dealt) % folds
+            stratified = order
+        return torch.argsort(stratified) % folds
 
     held = context._drawn.get(("folds", folds), assign_folds) == fold
     shared = {field.name: getattr(context, field.name) for field in fields(Context)}

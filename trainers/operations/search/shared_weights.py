@@ -67,7 +67,7 @@ def train_shared_weights(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
         model = context.new_model(arguments)
         own = grow_supernet(get_group_weights(shared, group), model)
         shared = replace_group_weights(shared, group, own)
-        outline = SubnetMapping.of(model)
+        outline = SubnetMapping.from_model(model)
         model.load({**model.weights(), PARAMETERS: extract_subnet(own, outline)})
         with context.randomness():
             taken = take_steps(model, request.optimizer, request, sequence, context)
@@ -88,7 +88,7 @@ def train_shared_weights(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
 
 def _initialize_shared(request: SharedWeightsParams, context: Context) -> Tensors:
     """Initialize the shared weights from the largest architecture down. Among equal sizes the last one wins."""
-    drawn, shared = context.drawing(derive_seed(context.seed, "shared", request.draw)), dict[str, Tensor]()
+    drawn, shared = context.with_seed(derive_seed(context.seed, "shared", request.draw)), dict[str, Tensor]()
     for arguments in sorted(request.first_models, key=lambda one: drawn.new_model(one).layout.size)[::-1]:
         shared = dict(grow_supernet(shared, drawn.new_model(arguments)))
     return shared

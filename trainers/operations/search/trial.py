@@ -81,7 +81,7 @@ def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     Three outcomes are results without outputs, not failures:
         diverged: The loss, the weights or `metric` is not finite. The other metrics are samples and, if it is the
             cause, `metric`.
-        beaten: `metric` did not reach `least`. The other metrics are reported.
+        is_outperformed: `metric` did not reach `least`. The other metrics are reported.
         out_of_memory: The model does not fit. There are no other metrics.
     Raises:
         WeightsMismatch, OptimizerInvalid, ModelUnsupported, BlockMissing.
@@ -102,7 +102,7 @@ def count_steps(epochs: float, per_epoch: int) -> int:
 
 def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: Context) -> Outputs:
     samples = {split: context.samples(split) for split in (Split.TRAIN, Split.VALIDATION)}
-    own = context.drawing(derive_seed(context.seed, "trial", request.number))
+    own = context.with_seed(derive_seed(context.seed, "trial", request.number))
     model = own.model(request.model)
     model.load(inputs["weights"] if "weights" in inputs else make_initial_weights(request, context))
     parameters = model.trained
@@ -138,7 +138,7 @@ class SegmentTotals(NamedTuple):
 
 
 def compute_segment_metrics(
-    asked: TrialParams,
+    request: TrialParams,
     seen: SegmentTotals,
     norm2: float,
     validate: Callable[[int], Mapping[str, float]],
@@ -148,22 +148,22 @@ def compute_segment_metrics(
     metrics = {"diverged": 0.0, "samples": float(seen.samples)}
     if not (isfinite(seen.loss) and isfinite(norm2)):
         return {**metrics, "diverged": 1.0}
-    count = 0 if asked.validation is None else min(asked.validation or available, available)
+    count = 0 if request.validation is None else min(request.validation or available, available)
     values = validate(count) if count else {}
-    chosen_by = f"validation_{asked.metric}"
+    chosen_by = f"validation_{request.metric}"
     if not isfinite(value := values.get(chosen_by, 0.0)):
         return {**metrics, "diverged": 1.0, chosen_by: value}
-    if asked.least is not None and chosen_by in values:
-        beaten = value < asked.least if asked.mode == "max" else value > asked.least
-        metrics |= {"beaten": 1.0} if beaten else {}
+    if request.least is not None and chosen_by in values:
+        is_outperformed = value < request.least if request.mode == "max" else value > request.least
+        metrics |= {"beaten": 1.0} if is_outperformed else {}
     return {**metrics, **values, **({"train_loss": seen.loss / seen.weight} if seen.weight else {})}
 
 
-def make_initial_weights(asked: TrialParams, context: Context) -> Tensors:
-    seed = derive_seed(context.seed, "first weights", asked.first) if asked.first else context.seed
-    drawn = context.drawing(seed)
-    weights = initialize_weights(asked.model, drawn.new_model(asked.model).weights(), Split.TRAIN, drawn)
-    context.require_keepable(asked.model, weights)
+def make_initial_weights(request: TrialParams, context: Context) -> Tensors:
+    seed = derive_seed(context.seed, "first weights", request.first) if request.first else context.seed
+    drawn = context.with_seed(seed)
+    weights = initialize_weights(request.model, drawn.new_model(request.model).weights(), Split.TRAIN, drawn)
+    context.require_keepable(request.model, weights)
     return weights
 
 
@@ -191,16 +191,16 @@ def _count_epoch_steps(request: TrialParams, own: Context) -> int:
 
 
 def iter_segment_steps(
-    asked: TrialParams, own: Context, optimizer: torch.optim.Optimizer
+    request: TrialParams, own: Context, optimizer: torch.optim.Optimizer
 ) -> Iterator[tuple[int, Tensor]]:
     """Yield (step, sample indices) for the segment, after applying the schedule to the optimizer."""
-    size, drop_last = asked.batch_size, asked.drop_last
-    per_epoch = _count_epoch_steps(asked, own)
-    first, end = count_steps(asked.start, per_epoch), count_steps(asked.end, per_epoch)
-    if (schedule := asked.schedule) is not None:
+    size, drop_last = request.batch_size, request.drop_last
+    per_epoch = _count_epoch_steps(request, own)
+    first, end = count_steps(request.start, per_epoch), count_steps(request.end, per_epoch)
+    if (schedule := request.schedule) is not None:
         period = per_epoch if schedule.per == "epoch" else 1
         settings = resolve_percentages(schedule.settings, ceil(count_steps(schedule.epochs, per_epoch) / period))
     for step, indices in enumerate(BatchSequence(0, first, size, end - first, drop_last).indices(own), first):
         if schedule is not None:
-            set_options(optimizer, own.scheduled(Scheduled(settings, step // period), asked.optimizer))
+            set_options(optimizer, own.scheduled(Scheduled(settings, step // period), request.optimizer))
         yield step, indices

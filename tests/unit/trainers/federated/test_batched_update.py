@@ -16,7 +16,7 @@ from torch.utils.data import Dataset, TensorDataset
 from ripieno.trainers import Context, Split, Task, Tensors, run_kind
 from ripieno.trainers.data import digits
 from ripieno.trainers.data.client_partition import Partition
-from ripieno.trainers.errors import NotTogether
+from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX, Weighted
 from ripieno.trainers.tensors.deterministic_sums import add_to, weighted_sum
 from ripieno.trainers.training.vmap_passes import check_vmap
@@ -185,7 +185,7 @@ def test_clients_of_a_large_model_end_with_the_bits_that_each_would_have_alone(m
 
 def test_a_large_model_that_remembers_what_it_has_seen_is_refused_all_the_same() -> None:
     context = Context(Small(), seed=3)
-    with pytest.raises(NotTogether, match=r"buffer 1\.passes"):
+    with pytest.raises(NotVectorizable, match=r"buffer 1\.passes"):
         together(context, first(context, "large and counting"), settings("large and counting", SGD))
 
 
@@ -284,5 +284,5 @@ def test_a_client_that_diverges_leaves_the_others_alone() -> None:
 )
 def test_a_model_for_which_clients_or_samples_are_not_apart_is_refused(model: str, why: str) -> None:
     context = Context(Small(), seed=3)
-    with pytest.raises(NotTogether, match=why):
+    with pytest.raises(NotVectorizable, match=why):
         check_vmap(context, context.model({"name": model}), Split.TRAIN, torch.arange(8))

@@ -11,7 +11,7 @@ from dp_accounting.pld import PLDAccountant
 
 from ripieno.trainers import Tensors
 from ripieno.trainers.aggregation import Update
-from ripieno.trainers.aggregation.dp_fedavg import Privacy, private_mean
+from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, find_noise_multiplier
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 from ripieno.trainers.weights.privacy_record import PrivacyEvent
@@ -30,14 +30,16 @@ def sent(*lengths: float) -> list[Update]:
 
 
 def test_without_noise_it_is_the_sum_of_the_clipped_updates_by_those_expected() -> None:
-    combined = private_mean(BASE, sent(0.5, 1.0, 30.0), Privacy(clip_norm=1.0, noise_multiplier=0.0, expected=4))
+    combined = compute_private_mean(
+        BASE, sent(0.5, 1.0, 30.0), Privacy(clip_norm=1.0, noise_multiplier=0.0, expected=4)
+    )
     assert (combined.weights[PARAMETERS] - 1)[:4].tolist() == pytest.approx([0.125, 0.25, 0.25, 0.0])
     assert combined.metrics == {"clipped": pytest.approx(1 / 3)}
 
 
 def test_the_noise_has_the_deviation_that_was_asked_for_and_is_never_the_same() -> None:
     privacy = Privacy(clip_norm=1.5, noise_multiplier=1.1, expected=20)
-    one, other = (private_mean(BASE, sent(0.0), privacy).weights[PARAMETERS] - 1 for _ in range(2))
+    one, other = (compute_private_mean(BASE, sent(0.0), privacy).weights[PARAMETERS] - 1 for _ in range(2))
     assert float(one.std()) == pytest.approx(0.0825, rel=0.02)
     assert abs(float(one.mean())) < 0.001
     assert abs(float(torch.corrcoef(torch.stack([one, other]))[0, 1])) < 0.02
@@ -51,7 +53,7 @@ def test_the_bound_follows_the_quantile_of_the_norms() -> None:
     ]
     state: Tensors = {}
     for _ in range(400):
-        combined = private_mean({PARAMETERS: torch.zeros(1)}, updates, privacy, state)
+        combined = compute_private_mean({PARAMETERS: torch.zeros(1)}, updates, privacy, state)
         state = combined.state
     assert combined.metrics["clip_norm"] == pytest.approx(1.5, abs=0.02)
 

@@ -88,7 +88,7 @@ def test_a_real_site_trains_on_all_that_it_has_and_gives_what_is_declared(contro
     outputs, metrics = federation.run("local_update", {"weights": federation.weights}, params)
     declared = get_update_schema(params)
     assert outputs.keys() == declared.outputs.keys()
-    assert declared.metrics <= metrics.keys() <= declared.metrics | declared.may
+    assert declared.metrics <= metrics.keys() <= declared.metrics | declared.optional_metrics
     assert metrics["samples"] == 1300
     assert metrics["steps"] == 21
 

@@ -70,7 +70,7 @@ def test_its_gradient_is_autograds(seed: int) -> None:
     assert scalars.grad is not None
     assert weights.grad is not None
     torch.testing.assert_close(
-        combination.pull_back(scalars.detach(), weights.grad), scalars.grad, rtol=1e-4, atol=1e-5
+        combination.backpropagate(scalars.detach(), weights.grad), scalars.grad, rtol=1e-4, atol=1e-5
     )
 
 
@@ -79,6 +79,6 @@ def test_a_frozen_parameter_has_no_coefficient() -> None:
     next(module.parameters()).requires_grad_(False)
     layout, base = flat(1, module)
     combination = Atlas(layout, base, [base + 1])
-    slopes = combination.pull_back(combination.start(), torch.ones_like(base))
+    slopes = combination.backpropagate(combination.start(), torch.ones_like(base))
     assert len(slopes) == len(list(module.parameters())) - 1
     assert bool((slopes != 0).all())

@@ -65,7 +65,7 @@ def test_what_is_no_prediction_of_quantiles_is_refused(
 def test_from_the_least_pinball_loss_no_member_leads_further_down(seed: int, members: int) -> None:
     """Which is enough, for the loss is convex."""
     predictions, truth = quantiles(seed, members)
-    predicted = MemberPredictions.of(predictions, truth, LEVELS)
+    predicted = MemberPredictions.from_predictions(predictions, truth, LEVELS)
     weights = minimize_pinball_loss(predicted)
 
     def loss(weights: Tensor) -> float:
@@ -86,7 +86,7 @@ def test_of_new_samples_as_many_lie_below_each_quantile_as_its_rank_says(way: st
     for seed in range(draws):
         predictions, truth = quantiles(seed, 3, 1000)
         fitted = [prediction[:samples] for prediction in predictions]
-        weights = fit_ensemble_weights(way, MemberPredictions.of(fitted, truth[:samples], LEVELS))
+        weights = fit_ensemble_weights(way, MemberPredictions.from_predictions(fitted, truth[:samples], LEVELS))
         module = Quantiles([Constant(prediction[samples:]) for prediction in predictions], LEVELS)
         module.weights.copy_(weights)
         below += (truth[samples:] < module(torch.ones(1))).double().mean(dim=0).numpy() / draws
@@ -100,10 +100,10 @@ def test_the_constants_come_from_samples_that_chose_no_weights() -> None:
     seen: list[Tensor] = []
 
     def weigh_(predicted: MemberPredictions) -> Tensor:
-        seen.append(predicted.truth[:, 0])
+        seen.append(predicted.targets[:, 0])
         return make_uniform_weights(predicted)
 
-    weights = calibrate_quantiles(weigh_, MemberPredictions.of(predictions, truth, LEVELS))
+    weights = calibrate_quantiles(weigh_, MemberPredictions.from_predictions(predictions, truth, LEVELS))
     assert torch.equal(seen[0], truth[1::2, 0].double())
     errors = truth[::2] - torch.stack(predictions).mean(dim=0)[::2]
     for error, constant, rank in zip(errors.T, weights[-1], (3, 7, 25), strict=True):

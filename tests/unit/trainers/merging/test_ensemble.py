@@ -44,7 +44,7 @@ def problem(seed: int, members: int) -> tuple[list[Tensor], Tensor]:
 
 
 def ensemble_weights(predictions: list[Tensor], targets: Tensor) -> Tensor:
-    return fit_exact_weights(MemberPredictions.of(predictions, targets))
+    return fit_exact_weights(MemberPredictions.from_predictions(predictions, targets))
 
 
 def quadratic(predictions: list[Tensor], targets: Tensor) -> tuple[Tensor, Tensor]:
@@ -82,7 +82,7 @@ def test_numbers_are_weighed_by_least_squares(seed: int, members: int) -> None:
     weights = ensemble_weights(predictions, targets)
     stacked = torch.stack(predictions).double().flatten(1)
     require_optimal(stacked @ stacked.T, stacked @ targets.double().flatten(), weights)
-    constant = Ensemble([Constant(prediction) for prediction in predictions], of_values=True)
+    constant = Ensemble([Constant(prediction) for prediction in predictions], is_regression=True)
     constant.weights.copy_(weights)
     torch.testing.assert_close(constant(targets), (weights.float() @ stacked.float()).view(40, 2))
 

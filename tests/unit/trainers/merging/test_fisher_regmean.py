@@ -16,7 +16,7 @@ from torch.utils.data import Dataset
 
 from ripieno.testing.example_tasks import Digits, build_mlp
 from ripieno.trainers import Context, Split, Tensors, fingerprint, run_kind, unflatten
-from ripieno.trainers.errors import OwnersMissing
+from ripieno.trainers.errors import ClientIdsMissing
 from ripieno.trainers.merging.fisher import fisher
 from ripieno.trainers.merging.method_registry import RECIPES
 from ripieno.trainers.merging.regmean import regmean
@@ -182,7 +182,7 @@ def test_every_recipe_that_learns_gives_the_same_bits_again(recipe: str, archite
 
 def test_data_of_their_own_must_be_named_by_the_data_set() -> None:
     _, children = parents("mlp", 2)
-    with pytest.raises(OwnersMissing, match=r"`clients`.*`client_of`"):
+    with pytest.raises(ClientIdsMissing, match=r"`clients`.*`client_of`"):
         run("regmean_plusplus", children)
-    with pytest.raises(OwnersMissing, match=r"2 clients.* 3$"):
+    with pytest.raises(ClientIdsMissing, match=r"2 clients.* 3$"):
         run("fisher", [*children, children[0]], OWNED, data="own")

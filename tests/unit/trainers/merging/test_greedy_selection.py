@@ -21,13 +21,15 @@ def of_classes(seed: int, members: int, samples: int = 40) -> MemberPredictions:
     targets = torch.randint(0, 4, (samples,), generator=draw)
     skill = 3 * torch.rand(members, 1, 1, generator=draw)
     logits = torch.randn(members, samples, 4, generator=draw) + skill * one_hot(targets, 4)
-    return MemberPredictions.of(list(logits.softmax(dim=2)), targets)
+    return MemberPredictions.from_predictions(list(logits.softmax(dim=2)), targets)
 
 
 def of_numbers(seed: int, members: int) -> MemberPredictions:
     draw = torch.Generator().manual_seed(seed)
     targets = torch.randn(30, 2, generator=draw)
-    return MemberPredictions.of([targets + torch.randn(30, 2, generator=draw) for _ in range(members)], targets)
+    return MemberPredictions.from_predictions(
+        [targets + torch.randn(30, 2, generator=draw) for _ in range(members)], targets
+    )
 
 
 def squared(errors: Tensor) -> Tensor:
@@ -74,14 +76,14 @@ def test_the_order_of_the_members_changes_no_weight(predicted: object, seed: int
     weights = fit_greedy_weights(given_)
     assert float(weights.sum()) == pytest.approx(1)
     assert float(weights.min()) >= 0
-    turned = MemberPredictions(given_.members[order], given_.truth, given_.of_values)
+    turned = MemberPredictions(given_.members[order], given_.targets, given_.is_regression)
     torch.testing.assert_close(fit_greedy_weights(turned), weights[order])
 
 
 def test_a_member_that_is_always_right_has_all_the_weight_of_its_bags() -> None:
     predicted = of_classes(3, 4, samples=500)
     with_truth = MemberPredictions(
-        torch.cat([predicted.members, predicted.truth[None]]), predicted.truth, of_values=False
+        torch.cat([predicted.members, predicted.targets[None]]), predicted.targets, is_regression=False
     )
     weight = float(fit_greedy_weights(with_truth)[-1])
     assert weight * BAGS == pytest.approx(round(weight * BAGS))
@@ -92,4 +94,4 @@ def test_two_members_are_always_compared() -> None:
     """A bag of one would have nothing to choose."""
     draw = torch.Generator().manual_seed(1)
     truth = torch.randn(50, 1, generator=draw)
-    assert fit_greedy_weights(MemberPredictions.of([truth + 9, truth], truth)).tolist() == [0, 1]
+    assert fit_greedy_weights(MemberPredictions.from_predictions([truth + 9, truth], truth)).tolist() == [0, 1]

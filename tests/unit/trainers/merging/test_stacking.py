@@ -42,7 +42,7 @@ def module_of(logits: list[Tensor], weights: Tensor) -> Stacked:
 def test_of_classes_no_slope_leads_further_down(seed: int, members: int) -> None:
     """The slopes of what the module computes, by torch itself."""
     logits, targets = classifiers(seed, members)
-    weights = fit_stacked_weights(MemberPredictions.of([one.softmax(dim=1) for one in logits], targets))
+    weights = fit_stacked_weights(MemberPredictions.from_predictions([one.softmax(dim=1) for one in logits], targets))
     assert float(weights[:-1].min()) >= 0
     module = module_of(logits, weights).double()
     module.weights.copy_(weights).requires_grad_()
@@ -61,7 +61,7 @@ def test_of_numbers_it_is_the_ridge_regression_of_scikit_learn(seed: int, member
     truth = draw.normal(size=(60, 2))
     predictions = [truth * draw.uniform(0.5, 2) + draw.normal(size=(60, 2)) + 3 for _ in range(members)]
     weights = fit_stacked_weights(
-        MemberPredictions.of(list(map(torch.from_numpy, predictions)), torch.from_numpy(truth))
+        MemberPredictions.from_predictions(list(map(torch.from_numpy, predictions)), torch.from_numpy(truth))
     ).numpy()
     for output in (0, 1):
         own = np.stack([prediction[:, output] for prediction in predictions], axis=1)
@@ -74,7 +74,7 @@ def test_of_numbers_it_is_the_ridge_regression_of_scikit_learn(seed: int, member
 
 def test_the_module_of_numbers_adds_the_constant_to_any_shape() -> None:
     predictions = [torch.randn(7), torch.randn(7)]
-    module = Stacked([Constant(one) for one in predictions], 1, of_values=True)
+    module = Stacked([Constant(one) for one in predictions], 1, is_regression=True)
     module.weights.copy_(torch.tensor([[2.0], [0.5], [3.0]]))
     torch.testing.assert_close(module(torch.ones(1)), 2 * predictions[0] + predictions[1] / 2 + 3)
 
@@ -84,7 +84,7 @@ def test_members_that_know_different_classes_are_worth_more_than_by_one_weight_e
     targets = torch.arange(2000) % 4
     knows = torch.tensor([[4.0, 4, 0, 0], [0, 0, 4, 4]])
     logits = [torch.randn(2000, 4, generator=draw) + own * one_hot(targets, 4) for own in knows]
-    fitted = MemberPredictions.of([one[:1000].softmax(dim=1) for one in logits], targets[:1000])
+    fitted = MemberPredictions.from_predictions([one[:1000].softmax(dim=1) for one in logits], targets[:1000])
     others = [one[1000:] for one in logits]
     by_class = module_of(others, fit_stacked_weights(fitted))(torch.ones(1))
     by_one = torch.einsum("m,msc->sc", fit_exact_weights(fitted), torch.stack(others).softmax(dim=2).double()).log()
@@ -94,7 +94,7 @@ def test_members_that_know_different_classes_are_worth_more_than_by_one_weight_e
 @pytest.mark.parametrize("samples", [2, 5])
 def test_few_samples_leave_the_weights_nearly_equal(samples: int) -> None:
     logits, targets = classifiers(1, 3, samples)
-    predicted = MemberPredictions.of([one.softmax(dim=1) for one in logits], targets)
+    predicted = MemberPredictions.from_predictions([one.softmax(dim=1) for one in logits], targets)
     torch.testing.assert_close(
         fit_stacked_weights(predicted)[:-1], make_uniform_weights(predicted)[:, None].expand(3, 4), rtol=0, atol=0.2
     )
