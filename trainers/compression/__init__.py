@@ -13,9 +13,8 @@ import msgspec
 
 from ripieno.plugins import Registry
 from ripieno.trainers.compression.codec import Codec
-from ripieno.trainers.compression.int4 import Int4
-from ripieno.trainers.compression.int8 import Int8
 from ripieno.trainers.compression.low_rank import Subspace
+from ripieno.trainers.compression.quantization import Int4, Int8
 from ripieno.trainers.compression.top_k import TopK
 
 __all__ = ["CODECS", "Codec", "make_codec"]

@@ -14,7 +14,7 @@ class Backend(Protocol):
     """A model and its optimizer, distributed over all ranks. All methods are collective.
 
     Attributes:
-        model: The wrapped `Whole`, used for training passes.
+        model: The wrapped `LossModule`, used for training passes.
     """
 
     model: nn.Module

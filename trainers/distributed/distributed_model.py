@@ -14,9 +14,8 @@ from torch import Tensor, nn
 
 from ripieno.trainers.distributed.backend import Backend
 from ripieno.trainers.distributed.control_flow_check import Lockstep, require_shardable
-from ripieno.trainers.distributed.ddp import build_ddp_backend
+from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
 from ripieno.trainers.distributed.deepspeed_zero import deepspeed
-from ripieno.trainers.distributed.fsdp import build_fsdp_backend
 from ripieno.trainers.distributed.loss_module import LossModule
 from ripieno.trainers.distributed.parameter_loading import ParameterLoader
 from ripieno.trainers.distributed.rank_collectives import Ranks

@@ -6,16 +6,18 @@ that state therefore does the same for the memory.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from abc import ABCMeta
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import lru_cache
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Generic
 
 import torch
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import HookInvalid
-from ripieno.trainers.hooks.first_use import load_on_first_use
 from ripieno.trainers.hooks.sparse import DynamicSparsity, LocalSparsity
 from ripieno.trainers.hooks.task_hooks import (
     call_after_step,
@@ -40,6 +42,8 @@ from ripieno.trainers.weights.flat_layout import PARAMETERS
 HOOK = "hook."
 COUNT, TASK = "count", "task."
 """Within the memory: the number of steps so far, and the prefix of `Step.memory`. Other scalars stay on the CPU."""
+
+LOAD = "_ripieno_load"
 
 
 def has_step_hooks(task: Task) -> bool:
@@ -316,3 +320,40 @@ class _FlatHooks(_Hooks):
 def _place(tensor: Tensor, device: torch.device) -> Tensor:
     """Return the tensor, or a copy if it is not stored as a new tensor on the device would be."""
     return tensor if tensor.device.type == device.type and is_aligned(tensor) else copy_to_device(tensor, device)
+
+
+@contextmanager
+def load_on_first_use(module: nn.Module, load: Callable[[], None]) -> Iterator[None]:
+    """Call `load` before the first access to any attribute of the module inside the block.
+
+    A hook thus pays for the copy only if it uses the model. Until then the module has a subclass, as in
+    `torch.nn.utils.parametrize`.
+    """
+    kind: type = type(module)
+    if (waiting := _make_waiting_class(kind)) is None:
+        load()
+        yield
+        return
+    attributes = vars(module)
+    attributes[LOAD] = load
+    object.__setattr__(module, "__class__", waiting)
+    try:
+        yield
+    finally:
+        if attributes.pop(LOAD, None) is not None:
+            object.__setattr__(module, "__class__", kind)
+
+
+@lru_cache(maxsize=4)
+def _make_waiting_class(kind: type) -> type | None:
+    """Return the subclass, or None if making one would run the user's code."""
+    bases = set(kind.__mro__) - {object, Generic}
+    if type(kind) not in (type, ABCMeta) or any("__init_subclass__" in vars(base) for base in bases):
+        return None
+
+    def get_attribute(module: nn.Module, name: str) -> Any:
+        object.__setattr__(module, "__class__", kind)
+        vars(module).pop(LOAD)()
+        return getattr(module, name)
+
+    return type(kind.__name__, (kind,), {"__getattribute__": get_attribute, "__slots__": ()})

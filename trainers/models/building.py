@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from ripieno.trainers.errors import FreezePatternUnmatched
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Quantiles, Stacked
@@ -15,7 +16,6 @@ from ripieno.trainers.models.activation_checkpointing import enable_checkpointin
 from ripieno.trainers.models.reserved_arguments import COVERING, FROZEN, MEMBERS, OUTPUTS, VALUES, strip_freeze_patterns
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.tasks.task import Task
-from ripieno.trainers.weights.complex_parameters import store_complex_as_real
 from ripieno.trainers.weights.quantized import prepare_quantized
 
 
@@ -62,3 +62,34 @@ def _freeze(model: nn.Module, pattern: str) -> None:
         raise FreezePatternUnmatched(pattern, tuple(names))
     for parameter in matched:
         parameter.requires_grad_(False)
+
+
+def store_complex_as_real(model: nn.Module) -> None:
+    """Replace each complex parameter by real pairs under the same name. Its module's attribute is a complex view of it.
+
+    torch's optimizers treat a complex parameter as such a pair, so training is unchanged.
+    """
+    replaced: dict[nn.Parameter, nn.Parameter] = {}
+    for module in model.modules():
+        found = {name: one for name, one in module._parameters.items() if one is not None and one.is_complex()}
+        for name, parameter in found.items():
+            if parameter not in replaced:
+                pairs = torch.view_as_real(parameter.detach().resolve_conj()).contiguous()
+                replaced[parameter] = nn.Parameter(pairs, parameter.requires_grad)
+            module._parameters[name] = replaced[parameter]
+        if found:
+            module.__class__ = _add_complex_views(module.__class__, tuple(found))  # type: ignore[arg-type]
+
+
+@cache
+def _add_complex_views(base: type[nn.Module], names: tuple[str, ...]) -> type[nn.Module]:
+    def make_view(name: str) -> property:
+        def view(module: nn.Module) -> Tensor:
+            pairs = module._parameters[name]
+            assert pairs is not None
+            # a slice of the flat weights may start at an odd element, which has no complex view
+            return torch.view_as_complex(pairs.clone() if pairs.storage_offset() % 2 else pairs)
+
+        return property(view)
+
+    return type(base.__name__, (base,), {name: make_view(name) for name in names})

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from ripieno.trainers.errors import KindUnknown
 from ripieno.trainers.operations.all_reduce_replica import do_nothing, export_replica, load_replica, step_replica
 from ripieno.trainers.operations.compress_model import compress_model
-from ripieno.trainers.operations.evaluate import evaluate
+from ripieno.trainers.operations.evaluate import evaluate, summarize_split
 from ripieno.trainers.operations.federate.batched_update import run_local_updates
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
 from ripieno.trainers.operations.federate.local_update import run_local_update
@@ -34,7 +34,6 @@ from ripieno.trainers.operations.merge.ensemble import build_ensemble
 from ripieno.trainers.operations.merge.fisher import run_fisher
 from ripieno.trainers.operations.merge.git_re_basin import run_git_re_basin
 from ripieno.trainers.operations.merge.regmean import run_regmean, run_regmean_plusplus
-from ripieno.trainers.operations.merge_metrics import summarize_split
 from ripieno.trainers.operations.model_file import describe_model, record_example
 from ripieno.trainers.operations.operation_type import Json, Kind, Outputs
 from ripieno.trainers.operations.optimizer_step import aggregate

@@ -43,7 +43,7 @@ class EvaluateParams(msgspec.Struct, frozen=True):
 
 
 def evaluate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
-    """Evaluate the input "weights". If the task has a summary, output "collected" for `summarise`.
+    """Evaluate the input "weights". If the task has a summary, output "collected" for `summarize_split`.
 
     Metrics: the task's means; weight.<name> where the weight differs from the sample count; samples; the split's
     fingerprint; and the rate of `find_negative_flips` relative to the input "before", if given.
@@ -177,3 +177,28 @@ def find_negative_flips(
         predictions = compute_predictions(model, split, torch.as_tensor(samples), context, classes=True)
         right.append(predictions["probabilities"].argmax(dim=1) == predictions["targets"])
     return right[0] & ~right[1]
+
+
+class SummarizeParams(msgspec.Struct, frozen=True):
+    """The number of parts, and whether they cover the whole split. If not, errors of `Task.summary` are ignored."""
+
+    parts: int
+    whole: bool = True
+
+
+def summarize_split(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Merge the inputs "collected.<n>" from `evaluate`, in sample order. The metrics are the means and the summary.
+
+    Raises:
+        MetricsInvalid, and the errors of `Task.summary`.
+    Memory: The per-sample rows of the whole split.
+    """
+    request = msgspec.convert(params, SummarizeParams)
+    collected = MetricState.from_parts([inputs[f"collected.{number}"] for number in range(request.parts)])
+    with context.randomness():
+        try:
+            return {}, collected.compute_metrics(context.task)
+        except Exception:
+            if request.whole:
+                raise
+            return {}, collected.means()

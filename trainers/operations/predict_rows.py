@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import pyarrow as pa
 import torch
+from torch.utils.data import Dataset, Subset
 
 from ripieno.trainers.data.arrow.dataset import ArrowData, map_columns
-from ripieno.trainers.data.new_files import load_new_files
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.operations.initial_state import initialize
 from ripieno.trainers.operations.operation_type import Json, Outputs
 from ripieno.trainers.tables.encoding import encode_table
 from ripieno.trainers.tables.prediction_columns import INDEX, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.predictions import Targets, predicting
+from ripieno.trainers.tasks.task import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 
@@ -128,3 +131,24 @@ def try_prediction(params: Mapping[str, Json], context: Context) -> None:
     request = msgspec.convert(params, PredictRowsParams)
     source = _Source(request, context)
     source.predict(msgspec.structs.replace(request, count=min(TRIED_SAMPLES, source.samples)), context)
+
+
+def load_new_files(task: Task, files: Sequence[str]) -> Dataset[Any]:
+    """Return `Task.load_files`, or else read the files like the task's own data. Raises DataInvalid."""
+    if (dataset := task.load_files([*map(Path, files)])) is not None:
+        return dataset
+    if isinstance(task, HuggingFaceTask):
+        names = task.text
+        strings = () if task.head.endswith("ForTokenClassification") else names  # its texts are lists of words
+        return ArrowData(files, names, lambda *columns: dict(zip(names, columns, strict=True)), strings=strings)
+    own = task.data(Split.TEST)
+    while isinstance(own, Subset):
+        own = own.dataset
+    if type(own) is not ArrowData:
+        name = type(task).__name__
+        raise DataInvalid(
+            ", ".join(files),
+            f"{name}.data(test) is a {type(own).__name__} and not an ArrowData, so the format of its samples in a "
+            f"file is unknown. Define {name}.load_files(files)",
+        )
+    return own.with_files(files)

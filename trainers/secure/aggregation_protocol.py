@@ -19,13 +19,17 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from secrets import token_bytes
 
+import torch
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from torch import Tensor
 
 from ripieno.trainers.errors import SecureSumRefused
-from ripieno.trainers.secure.pairwise_masks import SECRET_BYTES, add_mask, derive_shared_secret
 from ripieno.trainers.secure.shamir import SHARE_BYTES, combine_shares, split_secret
 
 ENCRYPTED_SHARES_BYTES = 2 * SHARE_BYTES + 16
@@ -33,6 +37,11 @@ ENCRYPTED_SHARES_BYTES = 2 * SHARE_BYTES + 16
 
 NONCE = bytes(12)
 """A constant nonce, safe because each key encrypts one message."""
+
+SECRET_BYTES = 32
+"""Size of a key or seed, in bytes."""
+
+CHUNK = 1 << 20  # elements per chunk
 
 
 class Party:
@@ -192,3 +201,20 @@ def _recover_secret(site: str, points: Mapping[str, int], opened: Mapping[str, M
 def _get_mask_sign(site: str, other: str) -> int:
     """Return the sign of a site's pairwise mask with another site, which uses the opposite sign."""
     return 1 if site < other else -1
+
+
+def derive_shared_secret(own: X25519PrivateKey, other: bytes, purpose: str) -> bytes:
+    """Derive a shared secret for `purpose` from a private key and another site's public key."""
+    common = own.exchange(X25519PublicKey.from_public_bytes(other))
+    return HKDF(SHA256(), SECRET_BYTES, salt=None, info=f"ripieno {purpose}".encode()).derive(common)
+
+
+def add_mask(numbers: Tensor, seed: bytes, sign: int) -> None:
+    """Add `sign` (1 or -1) times the seed's mask to int64 [D] `numbers` in place, modulo 2^64.
+
+    Use each seed for one mask only. Cost: 10 ms per million elements.
+    """
+    stream = Cipher(ChaCha20(seed, bytes(16)), mode=None).encryptor()
+    for part in numbers.split(CHUNK):
+        mask = torch.frombuffer(bytearray(stream.update(bytes(8 * len(part)))), dtype=torch.int64)
+        part.add_(mask, alpha=sign)

@@ -18,13 +18,14 @@ from ripieno.trainers.tasks.metrics import (
     MetricValue,
     Weighted,
     compute_accuracy,
+    compute_coverage,
     compute_cross_entropy,
+    compute_pinball_loss,
     count_cross_entropy_targets,
     count_tokens,
     make_mean,
 )
 from ripieno.trainers.tasks.predictions import Targets, make_default_columns
-from ripieno.trainers.tasks.quantile_regression import compute_coverage, compute_pinball_loss
 from ripieno.trainers.tasks.step import HOOK_ARGUMENTS, Step
 
 if TYPE_CHECKING:

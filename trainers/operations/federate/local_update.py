@@ -52,7 +52,7 @@ class LocalUpdateParams(msgspec.Struct, frozen=True):
         rule: The rule's name and options, if `control` is "custom".
         proximal: FedProx's μ. Adds μ·(y - w) to each gradient, for local weights y and received weights w.
         stop_after: The maximum number of steps, or None.
-        personal: Patterns of the parameters that stay on the client; see `keeping`.
+        personal: Patterns of the parameters that stay on the client; see `with_personal_parameters`.
         holdout: Do not train on the tenth of the samples that `evaluate_client` uses.
         privacy: DP-SGD settings; see `train_privately`.
     """

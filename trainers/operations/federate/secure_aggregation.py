@@ -15,8 +15,7 @@ from ripieno.trainers.errors import ClientTooSmall, SecureSumRefused
 from ripieno.trainers.operations.federate.local_update import get_update_schema, run_local_update
 from ripieno.trainers.operations.operation_type import Json, Outputs, ResultSchema
 from ripieno.trainers.secure import Party, unmask_sum
-from ripieno.trainers.secure.aggregation_protocol import ENCRYPTED_SHARES_BYTES
-from ripieno.trainers.secure.pairwise_masks import SECRET_BYTES
+from ripieno.trainers.secure.aggregation_protocol import ENCRYPTED_SHARES_BYTES, SECRET_BYTES
 from ripieno.trainers.secure.shamir import SHARE_BYTES
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import torch
 from torch import Tensor
 
 from ripieno.trainers.merging import Kept, Plan, merge, of_model
-from ripieno.trainers.merging.fisher import fisher
+from ripieno.trainers.merging.method_interface import merge_method
 from ripieno.trainers.merging.method_registry import FISHER
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.merge.calibration import DataMergeParams, finalize_merge, select_calibration_samples
@@ -19,6 +19,9 @@ from ripieno.trainers.tasks.losses import run_batch_backward
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_layout import PARAMETERS
+
+FLOOR = 1e-6
+"""Added to the information, relative to its mean, so that elements with no information are averaged."""
 
 
 def run_fisher(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -53,3 +56,20 @@ def _estimate_fisher(context: Context, model: FlatModel, weights: Tensors, sampl
             run_batch_backward(context.task, model.module, context.batch(Split.TRAIN, sample))
         total.addcmul_(gradient := model.take_gradient()[PARAMETERS].float(), gradient)
     return total.div_(len(samples))
+
+
+@merge_method("fisher", source="arXiv:2111.09832")
+def fisher(base: Tensor | None, sources: Sequence[Tensor], *, information: Sequence[Tensor] = ()) -> Tensor:
+    """Compute θ = Σ Fᵢ·θᵢ / Σ Fᵢ elementwise.
+
+    Args:
+        information: Diagonal Fisher information Fᵢ >= 0 of each model, in the sources' shape. Empty for tensors that
+            are not trained, which are averaged.
+    Holds: equal Fᵢ give the mean; scaling all Fᵢ changes nothing.
+    Source: Matena and Raffel 2022, arXiv:2111.09832, equation 5.
+    """
+    weights = [own.double() for own in information] or [torch.ones((), dtype=torch.float64)] * len(sources)
+    floor = FLOOR * float(torch.stack(weights).mean()) or 1.0
+    total = torch.stack([own + floor for own in weights]).sum(dim=0)
+    terms = (source.double() * (own + floor) for source, own in zip(sources, weights, strict=True))
+    return torch.stack(list(terms)).sum(dim=0) / total

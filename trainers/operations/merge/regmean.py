@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import msgspec
+import torch
 from torch import Tensor
 
 from ripieno.trainers.merging import Kept, Plan, merge, of_model
+from ripieno.trainers.merging.method_interface import merge_method
 from ripieno.trainers.merging.method_registry import REGMEAN, REGMEAN_PLUSPLUS
-from ripieno.trainers.merging.regmean import regmean
 from ripieno.trainers.merging.source_interface import InMemory
 from ripieno.trainers.merging.tensor_merge import merge_tensor
 from ripieno.trainers.models.flat_parameters import FlatModel
@@ -19,6 +20,9 @@ from ripieno.trainers.operations.operation_type import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
+
+RIDGE = 1e-6
+"""Strength of the ridge term toward the mean of the models, relative to the mean diagonal of the system."""
 
 
 def run_regmean(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -89,3 +93,35 @@ def _compute_input_grams(
         for _, batch in context.batches(Split.TRAIN, samples):
             context.task.loss(model.module, batch)
     return {name: gram.div_(len(samples)) for name, gram in grams.items()}
+
+
+@merge_method("regmean", source="arXiv:2212.09849")
+def regmean(
+    base: Tensor | None, sources: Sequence[Tensor], *, grams: Sequence[Tensor] = (), correlations: float = 0.9
+) -> Tensor:
+    """Compute W = Σ WᵢHᵢ (Σ Hᵢ)⁻¹, where Hᵢ is the regularized Gram matrix Gᵢ = XᵢᵀXᵢ of model i's layer inputs.
+
+    Args:
+        sources: Wᵢ, of shape [outputs, …]. The remaining dimensions flatten to the size of Gᵢ.
+        grams: One per source. Empty for tensors that are not layer weights, which are averaged.
+        correlations: Scale of the off-diagonal entries of Gᵢ.
+    Holds: equal Wᵢ are unchanged; equal Gᵢ give the mean; with correlations 1, W minimizes Σ ‖XᵢWᵀ - XᵢWᵢᵀ‖².
+    Cost: one float64 linear system of the size of Gᵢ.
+    Source: Jin et al. 2023, arXiv:2212.09849, equation 2 and section 3.3. We add the ridge term, because dead units
+        make Σ Hᵢ singular.
+    """
+    flat = [source.reshape(len(source), -1).double() if grams else source.double() for source in sources]
+    mean = torch.stack(flat).mean(dim=0)
+    if not grams:
+        return mean
+    inputs, target = torch.zeros_like(grams[0], dtype=torch.float64), torch.zeros_like(mean)
+    for weights, gram in zip(flat, grams, strict=True):
+        own = gram.double() * correlations
+        own.diagonal().copy_(gram.diagonal())
+        inputs += own
+        target += weights @ own
+    pull = RIDGE * float(inputs.trace()) / len(inputs) or 1.0
+    inputs.diagonal().add_(pull)
+    target.add_(mean, alpha=pull)
+    merged: Tensor = torch.linalg.solve(inputs, target.T).T
+    return merged.reshape(sources[0].shape)

@@ -17,10 +17,10 @@ from torch.utils.data import Dataset
 from ripieno.testing.example_tasks import Digits, build_mlp
 from ripieno.trainers import Context, Split, Tensors, fingerprint, run_kind, unflatten
 from ripieno.trainers.errors import ClientIdsMissing
-from ripieno.trainers.merging.fisher import fisher
 from ripieno.trainers.merging.method_registry import RECIPES
-from ripieno.trainers.merging.regmean import regmean
 from ripieno.trainers.models.layer_inputs import find_linear_layers, record_input_grams
+from ripieno.trainers.operations.merge.fisher import fisher
+from ripieno.trainers.operations.merge.regmean import regmean
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 from tests.unit.trainers.merging.test_operations import CONTEXT, parents, sources
 

@@ -1,9 +1,14 @@
-"""The FSDP2 backend: parameters are sharded, and gathered one block at a time."""
+"""The DDP and FSDP2 backends, which use a torch optimizer on the module's own parameters."""
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
+
+import torch
+from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.nn.parallel import DistributedDataParallel
 
 from ripieno.trainers.distributed.backend import Backend
 from ripieno.trainers.distributed.loss_module import LossModule, find_fsdp_blocks
@@ -11,13 +16,52 @@ from ripieno.trainers.distributed.optimizer import build_gang_optimizer
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.settings import Training
-from ripieno.trainers.distributed.torch_backend import TorchBackend
 from ripieno.trainers.distributed.vector_transfer import Owner, Range, VectorTransfer
+from ripieno.trainers.mixed_precision import autocast
+from ripieno.trainers.optimizing.optimizers import step_once
 from ripieno.trainers.weights.flat_layout import Layout, ParameterSlice
 
 
+class TorchBackend:
+    """A `Backend` for DDP and FSDP."""
+
+    def __init__(self, model: nn.Module, shards: Shards, training: Training, device: torch.device) -> None:
+        self.model, self.shards = model, shards
+        self._training, self._device = training, device
+        self._trained = [parameter for group in shards.optimizer.param_groups for parameter in group["params"]]
+
+    def pass_context(self) -> AbstractContextManager[object]:
+        return autocast(self._training.precision, self._device)
+
+    def backward(self, loss: Tensor) -> None:
+        torch.autograd.backward(loss)
+
+    def step(self, divisor: float = 1.0) -> None:
+        for parameter in self._trained if divisor != 1 else ():
+            if parameter.grad is not None:
+                parameter.grad.div_(divisor)
+        self._training.prepare_step(self._trained)
+        step_once(self.shards.optimizer)
+        self.shards.optimizer.zero_grad()
+
+
+def build_ddp_backend(module: LossModule, layout: Layout, training: Training, ranks: Ranks) -> Backend:
+    """Wrap a module with the given layout in DDP. Every rank holds the whole model."""
+    module.to(ranks.device)
+    trained = module.trained()
+    owners = (
+        Owner(parameter, (Range(start, 0, piece.size),))
+        for parameter, piece, start in zip(trained, layout.pieces, iter_offsets(layout.pieces), strict=True)
+    )
+    optimizer = build_gang_optimizer(training, layout, trained)
+    shards = Shards(optimizer, VectorTransfer(ranks, owners, replicated=True), layout.size)
+    dense = all(buffer.layout == torch.strided for buffer in module.buffers())  # sparse buffers cannot be broadcast
+    model = DistributedDataParallel(module, find_unused_parameters=True, broadcast_buffers=dense, init_sync=False)
+    return TorchBackend(model, shards, training, ranks.device)
+
+
 def build_fsdp_backend(module: LossModule, layout: Layout, training: Training, ranks: Ranks) -> Backend:
-    """Shard a module with FSDP2. `layout` describes the unsharded module.
+    """Shard a module with FSDP2, which gathers one block at a time. `layout` describes the unsharded module.
 
     Source: Zhao et al. 2023, PyTorch FSDP, arXiv:2304.11277; `torch.distributed.fsdp.fully_shard`.
     """
