@@ -149,5 +149,5 @@ def _once(draw: Callable[..., None], *what: Any) -> None:
         file.write_bytes(_drawn[file.name])
     else:
         draw(*what)
-        if file.exists():  # some draw nothing where there is nothing to see
+        if file.exists():  # a plot without data writes no file
             _drawn[file.name] = file.read_bytes()

@@ -1,6 +1,6 @@
-"""`python -m tests.fuzz FIRST LAST`: mutants by their seeds, and what they bring about that is no run and no sentence.
+"""`python -m tests.fuzz FIRST LAST`: validate the mutated specs of these seeds, and print crashes and hangs.
 
-Exit 1 if there is any. Cost: 100,000 mutants take an hour of one core.
+Exits with 1 if there are any. Cost: 100,000 specs take one core-hour.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ TOLD_EVERY = 1000
 
 
 def main(first: int, last: int) -> int:
-    """Tries seeds from first up to last, without it."""
+    """Try the seeds in range(first, last)."""
     faults, slowest, began_s = 0, (0.0, first), time.monotonic()
     for done, seed in enumerate(range(first, last), start=1):
         before_s = time.process_time()

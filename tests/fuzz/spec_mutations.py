@@ -43,7 +43,7 @@ def _deep(levels: int, mapping: bool) -> Data:
 
 
 def nasty(random: Random, simple: bool = False) -> Data:
-    """A value that stands nowhere in a sensible spec, or somewhere else. simple: holds no others."""
+    """Return a value that is invalid or misplaced in a spec. With `simple`, it is not a container."""
     match random.randrange(8 if simple else 12):
         case 0 | 1 | 2 | 3:
             return random.choice(NUMBERS)
@@ -67,14 +67,14 @@ def nasty(random: Random, simple: bool = False) -> Data:
 
 
 class Mutant(NamedTuple):
-    """What the gate is given: data, or the text of a file; and `--set`s."""
+    """The input of validation: a spec as data or as text, and `--set` overrides."""
 
     given: dict[str, Any] | str
     overrides: tuple[str, ...]
 
 
 def mutant(seed: int) -> Mutant:
-    """A function of its seed."""
+    """Return the mutated spec of a seed."""
     random = Random(seed)
     data = deepcopy(random.choice(GOOD))
     for _ in range(random.choice((1, 1, 1, 2, 3, 6))):
@@ -94,7 +94,7 @@ def _mutate(random: Random, data: dict[str, Any]) -> None:
     match random.randrange(8):
         case 0:
             del inside[at[-1]]
-        case 1:  # what stands elsewhere
+        case 1:  # a value from another key
             other: Data = data
             for key in random.choice(keys):
                 other = other[key]
@@ -108,7 +108,7 @@ def _mutate(random: Random, data: dict[str, Any]) -> None:
 
 
 def _insert(random: Random, data: dict[str, Any]) -> None:
-    """Any key that a spec may have, with any value, on top of whatever is in the way."""
+    """Set a random spec key to a random value, replacing whatever is in the way."""
     keys = random.choice(KEYS)
     inside: Data = data
     for key in keys[:-1]:
@@ -162,7 +162,7 @@ SNIPPETS = (
 
 
 def _good() -> list[dict[str, Any]]:
-    """The examples, on a task that takes no time."""
+    """Return the example specs, with a trivial task."""
     found = []
     for file in sorted(EXAMPLES.glob("*.yaml")):
         text = file.read_text(encoding="utf-8").replace("examples.fashion_mnist.task:FashionMnist", TASK)

@@ -19,15 +19,15 @@ from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.resources import list_initial_resources
 from tests.fuzz.spec_mutations import mutant
 
-ENOUGH_S = 30  # of CPU
+ENOUGH_S = 30  # CPU time
 
 
 class Hung(BaseException):
-    """It took more than ENOUGH_S."""
+    """Validation took more than TIME_LIMIT_S."""
 
 
 def fault(seed: int) -> str:
-    """What this mutant brings about that is neither a run nor a sentence: a traceback, or where it hung; or ""."""
+    """Return the traceback or the location of the hang that this seed's spec causes, or ""."""
     given, overrides = mutant(seed)
     try:
         with tempfile.TemporaryDirectory() as folder, _at_most(ENOUGH_S):
@@ -46,7 +46,7 @@ def fault(seed: int) -> str:
 
 
 def _begun(spec: Spec, folder: Path) -> None:
-    """What a run does first with a spec that passed."""
+    """Do the first steps of a run with a valid spec."""
     saved = folder / "saved.json"
     saved.write_text(spec.model_dump_json(), encoding="utf-8")
     assert load(saved) == spec
@@ -59,7 +59,7 @@ def _begun(spec: Spec, folder: Path) -> None:
 
 
 def _unsayable(invalid: SpecInvalid) -> str:
-    """Every problem is a sentence that can be printed, of a length that is read."""
+    """Return a description of the first message that is unprintable or too long, or ""."""
     for problem in invalid.problems:
         try:
             text = str(problem)

@@ -7,7 +7,7 @@ import pytest
 
 @pytest.fixture
 def hub(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The Hugging Face Hub, which no other test asks; skips the test where it cannot be reached."""
+    """Allow access to the Hugging Face Hub, or skip the test if it is unreachable."""
     if os.environ.get("RIPIENO_TEST_NEWCOMER"):
         pytest.skip("the Hub is hidden by .ci/newcomer")
     from huggingface_hub import constants, hf_hub_download

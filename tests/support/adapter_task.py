@@ -17,7 +17,7 @@ WINDOW = 8
 
 
 class Adapted(Task):
-    """Only the adapter learns, travels and is averaged."""
+    """Only the adapter is trained, transferred and averaged."""
 
     def model(self) -> nn.Module:
         base = AutoModelForCausalLM.from_pretrained(os.environ["BASE"])

@@ -16,7 +16,7 @@ from tests.support import digits_task
 
 
 def write_digits(folder: Path) -> None:
-    """<split>.parquet with the columns image, 64 bytes a row, and label."""
+    """Write <split>.parquet with the columns image (64 bytes per row) and label."""
     for split in Split:
         images, labels = digits_task.Digits().data(split).tensors  # type: ignore[attr-defined]
         pixels = pa.FixedSizeListArray.from_arrays(pa.array((images * 16).byte().numpy().ravel()), 64)
@@ -24,7 +24,7 @@ def write_digits(folder: Path) -> None:
 
 
 class Digits(digits_task.Digits):
-    """folder: where `write_digits` wrote; the test sets it."""
+    """The test sets `folder` to the output of `write_digits`."""
 
     folder: Path
 

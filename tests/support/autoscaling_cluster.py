@@ -24,10 +24,9 @@ NEWER = {"RAY_enable_autoscaler_v2": "1", "RAY_CLOUD_INSTANCE_ID": machines.FAKE
 
 @contextmanager
 def growing_cluster(types: Sequence[str], folder: Path, *, newer: bool) -> Iterator[str]:
-    """Its address. It has nothing, and a node with a GPU of one of these types comes when somebody asks for it, and
-    goes when nobody does.
+    """Yield the address of an empty cluster that adds and removes nodes with these GPU types on demand.
 
-    newer: by Ray's second autoscaler, which KubeRay uses.
+    With `newer`, it uses Ray's autoscaler v2, as KubeRay does.
     """
     port, config = free_port(), folder / "autoscaler.json"
     address = f"{ray.util.get_node_ip_address()}:{port}"
@@ -43,7 +42,7 @@ def growing_cluster(types: Sequence[str], folder: Path, *, newer: bool) -> Itera
         yield address
     finally:
         monitor = psutil.Process(cluster.head_node.all_processes["monitor"][0].process.pid)
-        for process in [monitor, *monitor.children(recursive=True)]:  # with the node that it may have brought
+        for process in [monitor, *monitor.children(recursive=True)]:  # includes any node that it started
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         cluster.shutdown()

@@ -56,7 +56,7 @@ SPEC = """
 
 
 class HeldSites:
-    """A folder with a server's spec, and of each site the data and certificate. options: further ones of `federate`."""
+    """A folder with a server's spec and each site's data and certificate. `options` are added to `federate`."""
 
     def __init__(self, folder: Path, ray: str, run: str, sites: Sequence[str], rounds: int, options: str) -> None:
         self.folder, self.state, self.run, self.sites = folder, folder / "runs", run, sites
@@ -81,7 +81,7 @@ class HeldSites:
         self.ray, self.started = ray, 0
 
     def certify(self) -> None:
-        """Gives everybody new certificates, by a new authority."""
+        """Issue new certificates for the server and all sites, from a new CA."""
         shutil.rmtree(self.certificates, ignore_errors=True)
         init_certificates(self.certificates, ["127.0.0.1"], self.sites)
 
@@ -93,7 +93,7 @@ class HeldSites:
         (self.data(site) / "hold").unlink()
 
     def held(self, site: str) -> bool:
-        """Whether it has begun to train, and stands still."""
+        """Return whether the site has begun to train and is blocked."""
         return (self.data(site) / "held").exists()
 
     def data(self, site: str) -> Path:
@@ -106,15 +106,15 @@ class HeldSites:
         return self._running("resume", self.run, "--state", str(self.state))
 
     def join(self, site: str, address: str = "") -> Command:
-        """address: by way of which; "": straight to the server."""
+        """Start a site. It connects to `address`, or directly to the server if that is empty."""
         folder = self.certificates / f"site-{site}"
         where = ("--data", str(self.data(site)), "--certificates", str(folder))
         return self._running("site", "join", address or self.address, *where, "--once")
 
     def answered(self, output: str) -> list[str]:
-        """By which sites, as the journal has it, for each of their answers with this output."""
+        """Return the site of each journaled result that has this output."""
         folder = RunFolder(self.state / self.run)
-        with suppress(FileNotFoundError, JournalDamaged):  # it is just being made
+        with suppress(FileNotFoundError, JournalDamaged):  # the journal is still being created
             return [
                 event.worker
                 for record in JournalReader(folder.journal, self.run).records()
@@ -125,7 +125,7 @@ class HeldSites:
         return []
 
     def _running(self, *words: str) -> Command:
-        """The command, its output in a file of its own."""
+        """Start a command, with its output in a separate file."""
         self.started += 1
         said = self.folder / f"output-{self.started}"
         return command(*words, said=said, folder=self.folder, environment={"RAY_ADDRESS": self.ray})

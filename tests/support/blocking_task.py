@@ -6,7 +6,7 @@ from pathlib import Path
 from textwrap import dedent
 
 HELD = "held:Held"
-"""The task, for specs that lie in that folder."""
+"""The task's import path, for specs in the same folder."""
 
 _TASK = """
     import time
@@ -27,7 +27,7 @@ _TASK = """
 
 
 def held_in(folder: Path) -> Path:
-    """Writes the task into a folder; returns the file, which is there."""
+    """Write the task into a folder, and create and return the file that blocks it."""
     (folder / "held.py").write_text(dedent(_TASK))
     hold = folder / "hold"
     hold.touch()

@@ -23,20 +23,22 @@ from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.virtual_engines import Virtual
 
 RUNS = 10
-STORM = 80  # looks in which anything may happen
-CALM = 400  # looks after which all that is left must be over
+STORM = 80  # reconciliations with faults
+CALM = 400  # reconciliations without faults, after which all runs must have ended
 CALM_S = 60.0
 USERS = ("ann", "ben", "eve")
 NOT_YET = EngineExit("", "")
 
 
 class Killed(BaseException):
-    """The controller's process."""
+    """The controller's process was killed."""
 
 
 class Line(Queue):
-    """The queue as one controller reaches it. instant: called before and after each transaction; seen: with all entries
-    that it finds."""
+    """One controller's connection to the queue.
+
+    It calls `inject` before and after each transaction, and `observe` with the entries that it reads.
+    """
 
     def __init__(self, queue: Queue, instant: Callable[[], None], seen: Callable[[Sequence[Entry]], None]) -> None:
         self.engine, self.state, self.folder = queue.engine, queue.state, queue.folder
@@ -58,26 +60,28 @@ class Line(Queue):
 
 
 class Began(NamedTuple):
-    """An engine, and how many decisions there were."""
+    """A started engine, and the number of scheduling decisions at that time."""
 
     entry: Entry
     decisions: int
 
 
 class World(Virtual):
-    """A cluster whose capacity changes, engines that get somewhere, die or end, three users, and one controller after
-    another. What must always hold is asserted where it could break."""
+    """A cluster with changing capacity, engines that progress, die or finish, three users and successive controllers.
+
+    Invariants are asserted wherever they could break.
+    """
 
     def __init__(self, queue: Queue, seed: int) -> None:
         super().__init__()
         self._random = random = Random(f"controllers {seed}")
         with queue.begun() as connection:
-            for table in ("runs", "decisions"):  # of the world before
+            for table in ("runs", "decisions"):  # left by the previous simulation
                 connection.exec_driver_sql(f"delete from {table}")
         self._queue, self._now_s, self._stormy, self._told_why = queue, 0.0, True, False
         self._most = {"CPU": random.randint(3, 12), "GPU H100": random.randint(1, 6), "GPU A100": random.randint(1, 6)}
         self._capacity = dict(self._most)
-        self._allowed = dict(self._most)  # what there was when all that runs was begun
+        self._allowed = dict(self._most)  # the capacity when the current runs were started
         self._policy = POLICIES[list(POLICIES)[seed % len(POLICIES)]]()
         self._shares = random.choice([{}, {"ann": 3.0}])
         self._quotas = random.choice([{}, {"ann": 3, "ben": 5}])
@@ -87,9 +91,9 @@ class World(Virtual):
         self._fates = {run: random.choice(["done", "done", "done", "failed"]) for run in self._entries}
         self._submitted, self._over = set[str](), set[str]()
         self._wishes = dict.fromkeys(self._entries, DesiredState.RUN)
-        self._away = 0  # instants for which the database is
+        self._away = 0  # remaining injection points at which the database is down
         self._began: list[Began] = []
-        self._part: dict[str, str] = {}  # of the cluster, by run
+        self._part: dict[str, str] = {}  # node pool by run
         self._takes_over()
 
     def _drawn(self, run: str) -> Entry:
@@ -116,7 +120,7 @@ class World(Virtual):
         )
 
     def survive(self) -> None:
-        """First anything may happen, and then nothing any more."""
+        """Simulate a phase with faults and then one without, and check the final state."""
         for _ in range(STORM):
             self._look(self._random.choice([0.5, 0.5, 2.0, 10.0, 60.0, 200.0]))
         self._stormy, self._away = False, 0
@@ -138,7 +142,7 @@ class World(Virtual):
         self._require_decided()
 
     def _look(self, after_s: float) -> None:
-        """And what happens until then."""
+        """Advance the time and the engines, and let the controller reconcile."""
         self._now_s += after_s
         for run in list(self.at_it):
             self._goes_on(run, after_s)
@@ -149,7 +153,7 @@ class World(Virtual):
         except Killed:
             self._takes_over()
         except QueueUnusable:
-            if self._random.random() < 0.5:  # the lead was lost with it
+            if self._random.random() < 0.5:  # leadership was lost too
                 self._takes_over()
         else:
             self._told_why = not self._stormy
@@ -159,7 +163,7 @@ class World(Virtual):
                     self._allowed[part] = count
 
     def _takes_over(self) -> None:
-        """A new controller, which knows nothing yet."""
+        """Replace the controller with a new one."""
         self._beats = Heartbeats(lambda: self._now_s)
         self._controller = Controller(
             Line(self._queue, self._instant, self._require_order),
@@ -171,7 +175,7 @@ class World(Virtual):
         )
 
     def _instant(self) -> None:
-        """Between any two steps of a controller."""
+        """Inject a fault or a user request at random. Called between any two steps of a controller."""
         if self._away:
             self._away -= 1
             raise QueueUnusable("virtual", "it is away")
@@ -189,7 +193,7 @@ class World(Virtual):
             self._resize(kind, self._random.randint(0, self._most[kind]))
 
     def _resize(self, kind: str, there: int) -> None:
-        """Nodes come and go."""
+        """Change the capacity of a node pool."""
         self._capacity[kind] = there
         self._allowed[kind] = max(self._allowed[kind], there)
 
@@ -232,7 +236,7 @@ class World(Virtual):
         if entry.run not in self.at_it:
             return
         if entry.run in self.told and self._random.random() < 0.5:
-            self.ended(entry.run, "")  # the second time ends it at once
+            self.ended(entry.run, "")  # a second signal ends it at once
         else:
             super().stop(entry)
 
@@ -244,7 +248,7 @@ class World(Virtual):
             self.ended(run, "interrupted")
         elif self._stormy and self._random.random() < 0.03:
             self.ended(run, self._random.choice(["", "", "interrupted"]))
-        elif self._random.random() < 0.7:  # else it is late
+        elif self._random.random() < 0.7:  # otherwise its heartbeat is late
             had = self.workers[run]
             self.beat(run, self._beats)
             if self.workers[run] > had:
@@ -254,7 +258,7 @@ class World(Virtual):
         return self._entries[run].size(self.workers[run])
 
     def _require_room(self, run: str) -> None:
-        """For this one, which has just got more."""
+        """Assert that capacity and quota suffice for a run that has just grown."""
         mine, part = self._entries[run], self._part[run]
         used = sum(self._used(other) for other in self.at_it if self._part[other] == part)
         assert used <= self._allowed[part], f"{used} of {part} are used, and there are {self._capacity}"
@@ -264,7 +268,7 @@ class World(Virtual):
             assert has <= self._quotas[mine.account], f"{mine.account} has {has}, and may have {self._quotas}"
 
     def _require_order(self, seen: Sequence[Entry]) -> None:
-        """At any time."""
+        """Assert the invariants that hold at all times."""
         here = {entry.run: entry for entry in seen}
         assert not self._over & here.keys(), "what was over is not"
         self._over = self._submitted - here.keys()
@@ -275,7 +279,7 @@ class World(Virtual):
             assert all(entry.why for entry in seen if entry.status is Status.WAITING), here
 
     def _require_ended(self, entry: Entry, wish: DesiredState) -> None:
-        """As its engine said, or as its user wanted."""
+        """Assert that the final status matches the engine's outcome or the user's request."""
         if entry.status is Status.CANCELLED:
             assert wish is DesiredState.CANCEL, f"nobody wanted that: {entry}"
         elif "may have" in entry.why:
@@ -284,12 +288,12 @@ class World(Virtual):
             assert (entry.status, entry.deaths) == (Status.FAILED, entry.retries), entry
 
     def _require_decided(self) -> None:
-        """All decisions come out as they did, and each engine was begun by one."""
+        """Assert that all decisions replay, and that each engine was started by one."""
         noted = list(DecisionLog(self._queue).all())
         for _, _, decision in noted:
             assert decision.again() == decision.placed
         for entry, count in self._began:
-            if entry.deaths:  # it had kept its place
+            if entry.deaths:  # a restart keeps its allocation
                 continue
             last = next((decision for _, kind, decision in reversed(noted[:count]) if kind == entry.part), None)
             assert last is not None

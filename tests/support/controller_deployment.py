@@ -27,9 +27,9 @@ from tests.support.postgresql import Server
 from tests.support.ray_cluster import ATTEMPTS, HEAD, NODE
 from tests.support.ray_environment import ray_environment
 
-PATIENCE_S = 900.0  # machines may be busy
+PATIENCE_S = 900.0  # the machine may be busy
 CPUS = 2
-PROMPT = {  # how soon Ray says that a node or its head is gone
+PROMPT = {  # makes Ray detect a lost node or head quickly
     "RAY_health_check_initial_delay_ms": "1000",
     "RAY_health_check_period_ms": "500",
     "RAY_health_check_timeout_ms": "1000",
@@ -39,14 +39,14 @@ PROMPT = {  # how soon Ray says that a node or its head is gone
 
 
 class Platform:
-    """In a folder, with as many nodes as it is told to have, of CPUS each. What is killed is there again afterwards.
+    """A deployment in a folder, on nodes with CPUS CPUs each. Every killed service is restarted.
 
-    shares: the controllers', by user.
+    `shares` are the users' fair shares.
     """
 
     def __init__(self, folder: Path, shares: Mapping[str, int], stack: ExitStack) -> None:
         self.folder, self._shares, self._stack, self._port = folder, shares, stack, free_port()
-        self.database = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))  # nobody must get there
+        self.database = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))  # private permissions
         self.database.up()
         stack.callback(self.database.down)
         (folder / "mlflow").mkdir()
@@ -59,12 +59,12 @@ class Platform:
         self.controllers: list[Command] = []
 
     def starts_nodes(self, count: int) -> None:
-        """Until there are so many."""
+        """Start nodes until there are `count`."""
         while len(self.ray.worker_nodes) < count:
             self._starts_node(num_cpus=CPUS)
 
     def starts_controller(self) -> None:
-        """To be at it, or to stand by."""
+        """Start a controller, as the leader or a standby."""
         said = self.folder / f"controller {len(self.controllers)}"
         given = json.dumps([self.database.url, self._shares])
         environment = {"RAY_ADDRESS": self.ray.address}
@@ -74,7 +74,7 @@ class Platform:
         eventually(lambda: "listening at" in started.said() or "takes over" in started.said())
 
     def kills_controller(self) -> None:
-        """The one that is at it; another one stands by."""
+        """Kill the leader, and start a new standby."""
         eventually(lambda: self._leads() is not None)
         if (leads := self._leads()) is not None:
             leads.close()
@@ -85,7 +85,7 @@ class Platform:
         self.starts_nodes(count)
 
     def kills_head(self) -> None:
-        """With all nodes: they do not know the next one."""
+        """Kill the head and all nodes, which could not join the next head."""
         count = len(self.ray.worker_nodes)
         for node in [*self.ray.worker_nodes, self.ray.head_node]:
             self.ray.remove_node(node, allow_graceful=False)
@@ -101,7 +101,7 @@ class Platform:
         self.database.up()
 
     def runs(self) -> list[psutil.Process]:
-        """All processes of runs: whatever else works in this folder."""
+        """Return the processes of all runs: any other process that works in this folder."""
         others, here = {os.getpid(), self.mlflow.pid, *(controller.pid for controller in self.controllers)}, []
         for process in psutil.process_iter():
             with suppress(psutil.Error, OSError):
@@ -113,15 +113,15 @@ class Platform:
         self._starts_node(**HEAD, num_cpus=0, gcs_server_port=self._port)
 
     def _starts_node(self, **options: Any) -> None:
-        """Again if Ray gives up on its own processes, as it does on a busy machine after 30 s."""
+        """Start a node, retrying if Ray times out, as it does after 30 s on a busy machine."""
         this = psutil.Process()
         for left in reversed(range(ATTEMPTS)):
             before = this.children()
             try:
-                with chdir("/"):  # whatever works in this folder is taken for a run's
+                with chdir("/"):  # a process that works in this folder would count as a run's
                     self.ray.add_node(**NODE, **options)
                 return
-            except Exception:  # Ray raises just that
+            except Exception:  # Ray raises a bare Exception
                 if not left:
                     raise
                 for process in {*this.children()} - {*before}:
@@ -139,7 +139,7 @@ class Platform:
 
 @contextmanager
 def platform(folder: Path, shares: Mapping[str, int], environment: pytest.MonkeyPatch) -> Iterator[Platform]:
-    """Gone afterwards, with the runs that are left. environment: is told where all of it is."""
+    """Yield a deployment, and afterwards kill it and its remaining runs. `environment` receives its addresses."""
     token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
     with ray_environment(**PROMPT, **token), ExitStack() as stack:
         there = Platform(folder, shares, stack)
@@ -152,7 +152,7 @@ def platform(folder: Path, shares: Mapping[str, int], environment: pytest.Monkey
 
 
 def eventually(true: Callable[[], bool]) -> None:
-    """Looks twice a second: all else here needs the processors. Raises AssertionError after PATIENCE_S."""
+    """Poll twice a second, to leave the CPUs to the cluster. Raises AssertionError after PATIENCE_S."""
     last_s = time.monotonic() + PATIENCE_S
     while not true():
         assert time.monotonic() < last_s, f"not within {PATIENCE_S:g} s"
@@ -160,7 +160,7 @@ def eventually(true: Callable[[], bool]) -> None:
 
 
 def control(given: str) -> None:
-    """In the new process."""
+    """Entry point of a controller's process."""
     database, shares = json.loads(given)
     engine_processes.start_warm_fork_server = lambda: nullcontext(warm())
     options = [word for user, weight in shares.items() for word in ("--share", f"{user}={weight}")]

@@ -15,7 +15,7 @@ class _Own(Optimizer):
         super().__init__(params, {"lr": lr})
 
     def gradients(self) -> Iterator[tuple[Tensor, Tensor, dict[str, Any], float]]:
-        """Each parameter with its gradient, what is remembered of it, and the learning rate."""
+        """Yield each parameter with its gradient, its optimizer state and the learning rate."""
         for group in self.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
@@ -34,7 +34,7 @@ class Lion(_Own):
 
 
 class Forgetful(_Own):
-    """Counts its steps where nobody looks."""
+    """Counts its steps in an attribute that `state_dict` omits."""
 
     steps = 0
 
@@ -46,7 +46,7 @@ class Forgetful(_Own):
 
 
 class Counting(_Own):
-    """Counts them by a number."""
+    """Counts its steps in its state, as a Python number."""
 
     @torch.no_grad()
     def step(self, closure: object = None) -> None:  # type: ignore[override]

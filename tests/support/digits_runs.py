@@ -21,7 +21,7 @@ from ripieno.orchestrator.workers.pool_interface import OpenPool
 
 
 def digits_spec(state: Path, **train: Any) -> Spec:
-    """Two epochs of the digits on four workers, untracked; train: what is to be otherwise."""
+    """Return an untracked spec for two epochs of the digits on four workers. `train` overrides its options."""
     settings: dict[str, Any] = {
         "workers": 4,
         "batch_size": 50,
@@ -41,7 +41,7 @@ def digits_spec(state: Path, **train: Any) -> Spec:
 
 
 def in_turn(workers: int, execute: Execute) -> Pool:
-    """All work takes equally long, so that a quorum that goes by the time decides the same in every run."""
+    """Return a pool in which all work takes equally long, so that time-based quorums are deterministic."""
     return InlinePool(workers, execute, clock=count(0.0, 0.001).__next__)
 
 
@@ -50,7 +50,7 @@ def inline(started: Started, spec: Spec, values: SharedFolder) -> Pool:
 
 
 def virtual(faults: Faults | None = None) -> OpenPool:
-    """One of the workers is five times slower."""
+    """Return an opener of a simulated pool in which one worker is five times slower."""
     latency = Latency(
         ShiftedExponential(0.7),
         factors={3: 5.0},
@@ -66,7 +66,7 @@ def virtual(faults: Faults | None = None) -> OpenPool:
 
 
 class StopAfter:
-    """Asks the run to stop after so many wakes, as a signal would."""
+    """Requests a stop after this many event batches, as a signal would."""
 
     def __init__(self, wakes: int) -> None:
         self.left = wakes

@@ -1,6 +1,6 @@
-"""A small real task: scikit-learn's digits and a perceptron, seconds to train.
+"""A small real task: an MLP on scikit-learn's digits, which trains in seconds.
 
-The data are read without scikit-learn, whose import takes longer than most runs here, in each of their processes.
+The data are read without importing scikit-learn, which would take longer than most runs.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ BATCH_S = 1.0
 
 @cache
 def _digits() -> Tensor:
-    """float32 [samples, 65], the class last. Takes longer to read than a short run trains."""
+    """Return float32 [samples, 65] with the class last. Cached, because reading takes longer than a short run."""
     return tensor(np.loadtxt(FILE, delimiter=",")).float()
 
 
@@ -45,7 +45,7 @@ class Digits(Task):
 
 
 class MotleyDigits(Digits):
-    """With what a perceptron lacks: statistics, a counter, chance, a tied layer, and a parameter that is never used."""
+    """Adds BatchNorm, a counter, dropout, a tied layer and an unused parameter."""
 
     def model(self, width: int = 32) -> nn.Module:
         twice = nn.Linear(width, width)
@@ -56,7 +56,7 @@ class MotleyDigits(Digits):
 
 
 class PacedDigits(Digits):
-    """A batch takes BATCH_S longer for as long as the file is there that the environment names in PACED_WHILE."""
+    """Each batch takes BATCH_S longer while the file named by the variable PACED_WHILE exists."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
         if Path(os.environ.get("PACED_WHILE", "")).is_file():
@@ -65,7 +65,7 @@ class PacedDigits(Digits):
 
 
 class HangingDigits(Digits):
-    """Whoever finds the file that the environment names in HANG_ONCE takes it away, and never returns."""
+    """The first process to find the file named by the variable HANG_ONCE deletes it and hangs."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
         with suppress(FileNotFoundError):

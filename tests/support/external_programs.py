@@ -11,7 +11,7 @@ import pytest
 
 
 def run(program: str, *words: str | Path, given: str = "", **environment: str) -> subprocess.CompletedProcess[str]:
-    """What it says of the given text; where it is not installed, the test is skipped."""
+    """Run a program on the given input and return its output. Skips the test if it is not installed."""
     if (found := shutil.which(program)) is None:
         pytest.skip(f"needs {program}")
     return subprocess.run(

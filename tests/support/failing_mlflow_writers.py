@@ -20,12 +20,12 @@ BEHAVIOUR = {
     Fault.MLFLOW_SLOW: 'while sleep 0.01 && [ -n "$(head -c 64 <&$3)" ]; do :; done',
     Fault.MLFLOW_BACK: "sleep 0.05; exec cat <&$3",
 }
-"""By fault, what the writer does with its line, as a shell's command; $3: its descriptor."""
+"""A shell command that acts as the writer, by fault. $3 is the descriptor of its pipe."""
 
 
 @contextmanager
 def tracked_by(faults: Collection[Fault], folder: Path) -> Iterator[Sequence[Tracker]]:
-    """A tracker for each fault. On leaving it must have said what is missing, and its process be gone."""
+    """Yield a tracker for each fault. On exit, each must have reported an incomplete record and ended its process."""
     trackers = [_tracker(BEHAVIOUR[fault], folder) for fault in faults]
     yield trackers
     for tracker in trackers:

@@ -6,13 +6,13 @@ from enum import StrEnum
 class Fault(StrEnum):
     """docs/pages/fault-tolerance.md describes the response to each of these."""
 
-    CRASH = "crash"  # a worker's process dies, and another one takes its place
+    CRASH = "crash"  # a worker's process dies and is replaced
     HANG = "hang"  # a worker takes work and never answers
-    SLOW = "slow"  # an attempt takes several times as long
+    SLOW = "slow"  # an attempt takes several times longer
     LOST_REPLY = "lost reply"
     DUPLICATE_REPLY = "duplicate reply"
-    JOIN = "join"  # a worker that was not there before
-    LEAVE = "leave"  # a worker goes for good
+    JOIN = "join"  # a new worker joins
+    LEAVE = "leave"  # a worker leaves permanently
     AGGREGATOR_LOST = "aggregator lost"
     DRIVER_KILLED = "driver killed"
     SECOND_DRIVER = "second driver on the same run"

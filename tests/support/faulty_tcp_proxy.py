@@ -1,4 +1,4 @@
-"""A TCP proxy that can be cut, stalled, slowed and healed, for what happens between hosts."""
+"""A TCP proxy that can be cut, stalled, slowed and healed, to simulate network faults."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from threading import Condition, Lock, Thread
 
 RESET = struct.pack("ii", 1, 0)  # SO_LINGER: on, 0 s
 REPLY_BYTES = 400
-"""What a worker says at once and is longer than this holds a reply: signs of life are shorter."""
+"""Data from a worker that is longer than this contains a result; heartbeats are shorter."""
 
 FAILURE = b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 
 class Proxy:
-    """Listens on 127.0.0.1 and carries every connection to `target` (host:port), healthy until told otherwise.
+    """Listens on 127.0.0.1 and forwards every connection to `target`.
 
-    target: where it is to be asked for at each connection, a function. accepted: how many connections there were.
-    carried_bytes: so far, towards the target (True) and from it (False).
+    `target` is host:port, or a function that returns it for each connection. `accepted` counts connections.
+    `carried_bytes` counts bytes to the target (True) and from it (False).
     """
 
     def __init__(self, target: str | Callable[[], str]) -> None:
@@ -28,10 +28,10 @@ class Proxy:
         self._lock = Lock()
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
         self._cut = self._failing = False
-        self._flow = Condition()  # guards the three below
+        self._flow = Condition()  # guards the three fields below
         self._stalled = False
         self._delay_s = 0.0
-        self._doomed: bool | None = None  # the next reply: is it delivered before the connection breaks?
+        self._doomed: bool | None = None  # whether the next reply is delivered before the connection breaks
         self.accepted = 0
         self.carried_bytes = {True: 0, False: 0}
         self._limit_bytes = inf
@@ -40,34 +40,34 @@ class Proxy:
         Thread(target=self._accept, daemon=True).start()
 
     def cut(self) -> None:
-        """Resets all connections, and every new one, until `heal`."""
+        """Reset all connections, including new ones, until `heal`."""
         with self._lock:
             self._cut = True
         self._reset_all()
 
     def fail(self) -> None:
-        """Answers every HTTP request with 500 until `heal`."""
+        """Answer every HTTP request with status 500 until `heal`."""
         with self._lock:
             self._failing = True
         self._reset_all()
 
     def stall(self) -> None:
-        """Nothing gets through, and nobody is told, until `heal`."""
+        """Silently hold back all data until `heal`."""
         with self._flow:
             self._stalled = True
 
     def slow(self, delay_s: float) -> None:
-        """Every piece takes so much longer, until `heal`."""
+        """Delay every piece of data until `heal`."""
         with self._flow:
             self._delay_s = delay_s
 
     def break_reply(self, delivered: bool) -> None:
-        """Resets the connection in the midst of the next reply, or after it and before anybody can say so."""
+        """Reset the connection during the next reply or, if `delivered`, before its acknowledgment."""
         with self._flow:
             self._doomed = delivered
 
     def stall_after(self, size_bytes: int) -> None:
-        """Stalls when so many bytes in all have gone in one direction."""
+        """Stall once this many bytes have been forwarded in one direction."""
         self._limit_bytes = size_bytes
 
     def heal(self) -> None:
@@ -114,7 +114,7 @@ class Proxy:
                     self._flow.wait_for(lambda: not self._stalled)
                     doomed = self._doomed if upwards and len(data) > REPLY_BYTES else None
                     if doomed is not None:
-                        self._doomed = None  # one is enough
+                        self._doomed = None  # break only one reply
                 if doomed is not None:
                     sink.sendall(data if doomed else data[: len(data) // 2])
                     _reset(source)

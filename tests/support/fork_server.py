@@ -12,7 +12,7 @@ from ripieno.orchestrator.controller.engine_processes import MODULES
 from ripieno.orchestrator.workers.hash_seed import HASH_SEED
 
 RUN = "RIPIENO_TEST_RUN"
-"""Environment variable: the test run that a process is part of."""
+"""Environment variable: the ID of the test session that a process belongs to."""
 
 _held: list[socket.socket] = []
 
@@ -26,7 +26,7 @@ def describe_fork_server() -> ForkServer:
 
 @cache
 def warm() -> ForkServer:
-    """Lives as long as any process that asked for it."""
+    """Return the running fork server. It lives as long as any process that called this."""
     fork_server = describe_fork_server()
     _held.append(fork_server.held())
     return fork_server

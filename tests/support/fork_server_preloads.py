@@ -7,4 +7,4 @@ import ripieno.orchestrator.tracking.logged_model  # noqa: F401
 from ripieno.orchestrator.tracking import writer_process
 
 torch.export.export(torch.nn.Linear(1, 1), (torch.zeros(1, 1),))
-writer_process.IMPORT_DELAY_S = 0.0  # a writer puts its imports off for so long, and here they are done
+writer_process.IMPORT_DELAY_S = 0.0  # the imports are already done, so there is nothing to defer

@@ -23,11 +23,13 @@ CLONE_NEWNS, MNT_DETACH = 0x20000, 2
 
 
 class Command:
-    """Leads a session of its own, and ends with its `with`.
+    """A process that leads its own session and is killed when its context exits.
 
-    entry, argument: see `cluster.child_entry_points.call_entry`. said: the file that it prints to. environment: added
-    to this process's.
-    namespaces: files of those that it enters first.
+    Args:
+        entry, argument: See `cluster.child_entry_points.call_entry`.
+        output: The file for its stdout and stderr.
+        environment: Variables to add to this process's.
+        namespaces: Files of the namespaces to enter first.
     """
 
     def __init__(
@@ -59,7 +61,7 @@ class Command:
         return self.returncode
 
     def wait(self, timeout_s: float | None = None) -> int:
-        """Its exit status, as `subprocess` has it. Raises TimeoutError. ChildEnded: who forked it is gone."""
+        """Return the exit status, as in `subprocess`. Raises TimeoutError, or ChildEnded if the fork server died."""
         if self.returncode is None:
             try:
                 self._child.wait(timeout_s)
@@ -77,7 +79,7 @@ class Command:
         return self._said.read_text()
 
     def close(self) -> None:
-        """Ends it at once, if it has not ended."""
+        """Kill the process if it is still running."""
         self._child.kill()
         self.wait()
         self._child.close()
@@ -92,20 +94,20 @@ class Command:
 
 
 def command(*words: str, said: Path, folder: Path, environment: Mapping[str, str] = {}) -> Command:
-    """`ripieno` with these words, as if it had been typed in that folder. What it starts is forked there too."""
+    """Start `ripieno` with these arguments in `folder`. Its children come from the same fork server."""
     return Command(ENTRY, json.dumps(words), said=said, folder=folder, environment=environment)
 
 
 def begin(argument: str) -> None:
-    """In the new process."""
+    """Entry point of the new process."""
     entry, its_argument, namespaces = json.loads(argument)
     if namespaces:
         folder = Path.cwd()
         with ExitStack() as stack:
             for file in [stack.enter_context(Path(name).open()) for name in namespaces]:
                 assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0, f"{file.name} cannot be entered"
-        if not Path("/proc/self").exists():  # a testbed host's, among whose processes this one is not
+        if not Path("/proc/self").exists():  # a testbed host's /proc, which does not list this process
             libc = ctypes.CDLL(None)
             assert (libc.unshare(CLONE_NEWNS), libc.umount2(b"/proc", MNT_DETACH)) == (0, 0)
-        os.chdir(folder)  # of another view of the file system
+        os.chdir(folder)  # the mount namespace may have changed
     call_entry(entry, its_argument, ())

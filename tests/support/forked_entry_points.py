@@ -18,7 +18,7 @@ from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES
 
 
 def describe(argument: str) -> None:
-    """Raises if anything was not imported before the fork, or is there that does not survive one."""
+    """Raise if a module was not preloaded, or if anything that is unsafe to fork is present."""
     missing = [module for module in WORKER_MODULES if module not in sys.modules]
     forbidden = [module for module in ("ray", "grpc", "mlflow") if module in sys.modules]
     assert not missing, missing
@@ -27,7 +27,7 @@ def describe(argument: str) -> None:
 
 
 def stay_connected(address: str) -> None:
-    """To Ray, until the end of what can be read."""
+    """Stay connected to Ray until stdin is closed."""
     from ripieno.cluster.launchers import connect_to_ray
 
     with connect_to_ray(address):
@@ -35,14 +35,14 @@ def stay_connected(address: str) -> None:
 
 
 def note_and_stay(file: str) -> None:
-    """That it was begun."""
+    """Record the start in a file and keep running."""
     with Path(file).open("a") as begun:
         begun.write("begun ")
     signal.pause()
 
 
 def note_and_die_twice(file: str) -> None:
-    """That it was begun; from the third time on it stays."""
+    """Record the start in a file, and exit the first two times."""
     with Path(file).open("a") as begun:
         begun.write("begun ")
     if Path(file).read_text() in ("begun ", "begun " * 2):
@@ -51,7 +51,7 @@ def note_and_die_twice(file: str) -> None:
 
 
 def answer(secret: str) -> None:
-    """On a further host: whoever dials."""
+    """Accept a connection from the member's first host."""
     with socket.socket(fileno=os.dup(0)) as listener:
         lines = list(islice(accept_peers(listener, secret), 1))
     signal.pause()
@@ -59,7 +59,7 @@ def answer(secret: str) -> None:
 
 
 def note_further(file: str) -> None:
-    """That it was begun, with so many further hosts; ends with the first of them."""
+    """Record the start and the number of peer hosts, and exit with the first of them."""
     lines = [connect_to_peer(address, file) for address in get_peer_hosts()]
     with Path(file).open("a") as begun:
         begun.write(f"begun with {len(lines)} ")
@@ -69,12 +69,12 @@ def note_further(file: str) -> None:
 
 
 def note_gpus(file: str) -> None:
-    """Those that torch would see."""
+    """Record the GPUs that torch would see."""
     Path(file).write_text(os.environ["CUDA_VISIBLE_DEVICES"])
 
 
 def have_a_ray(file: str) -> None:
-    """Of its own, in which an actor runs; the ids of its processes."""
+    """Start a private Ray instance with one actor, and record the IDs of its processes."""
     import ray
 
     from ripieno.cluster.launchers import connect_to_ray

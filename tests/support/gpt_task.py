@@ -24,7 +24,7 @@ WINDOW = 8
 
 
 class Tiny(Bytes):
-    """With a buffer that forward passes change, and a parameter that is frozen."""
+    """Has a buffer that forward passes change, and a frozen parameter."""
 
     def model(self) -> nn.Module:
         return WithMore(WINDOW, width=8, layers=2, heads=2)
@@ -37,8 +37,10 @@ class Tiny(Bytes):
 
 
 class Weighed(Tiny):
-    """Half of its samples do not count, so that there are batches, and parts of them, of which none does. Its blocks
-    remember nothing between the forward and the backward pass."""
+    """Half of the samples have weight 0, as do some whole batches and micro-batches.
+
+    Its blocks use activation checkpointing.
+    """
 
     def model(self) -> nn.Module:
         model = WithMore(WINDOW, width=8, layers=2, heads=2)
@@ -65,14 +67,14 @@ class OnMeta(Tiny):
 
 
 class Greedy(Tiny):
-    """Needs more memory than there is."""
+    """Runs out of memory."""
 
     def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
         raise MemoryError
 
 
 class Mortal(Tiny):
-    """The second process of whichever worker is first is killed in its first step: the one that finds KILL_ONCE."""
+    """Rank 1 of the first worker to find the file KILL_ONCE is killed in its first step."""
 
     def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
         if os.environ.get("RANK") == "1":
@@ -83,7 +85,7 @@ class Mortal(Tiny):
 
 
 class Sleepy(Tiny):
-    """Its second process falls asleep in its third piece of work."""
+    """Rank 1 hangs in its third work item."""
 
     asked = 0
 
@@ -95,7 +97,7 @@ class Sleepy(Tiny):
 
 
 class AsleepUnderNccl(Tiny):
-    """As `Sleepy`, but the first process waits as under NCCL: in its own code, after an asynchronous collective."""
+    """Like `HangingRank`, but rank 0 waits as under NCCL: in its own code, after an asynchronous collective."""
 
     asked = 0
 

@@ -10,7 +10,7 @@ from threading import Thread
 
 
 class ConnectProxy(ThreadingHTTPServer):
-    """Listens on 127.0.0.1. asked: of each request where to, and as whom."""
+    """Listens on 127.0.0.1. `requests` has the target and the credentials of each request."""
 
     daemon_threads = True
 
@@ -35,7 +35,7 @@ class _Handler(BaseHTTPRequestHandler):
             back.join()
 
     def log_request(self, code: object = "", size: object = "") -> None:
-        """Says nothing."""
+        """Log nothing."""
 
 
 def _pump(source: socket.socket, sink: socket.socket) -> None:

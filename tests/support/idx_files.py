@@ -1,4 +1,4 @@
-"""Small data sets in Fashion-MNIST's format, made of scikit-learn's digits: nothing to download."""
+"""Small datasets in Fashion-MNIST's format, made from scikit-learn's digits to avoid a download."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from pathlib import Path
 import numpy as np
 from sklearn.datasets import load_digits
 
-VALIDATION = 5_000  # as many of the training images are set aside
+VALIDATION = 5_000  # training images that are set aside for validation
 
 
 def write_idx(folder: Path, *, train: int, test: int, first: int = 0) -> Path:
-    """Four files of 28x28 images: `train` to train on, 5,000 for validation, `test` to test; beginning with digit
-    number `first`. Returns the folder."""
+    """Write four files of 28x28 images and return the folder.
+
+    They hold `train` training, 5,000 validation and `test` test images, starting at digit number `first`.
+    """
     folder.mkdir(parents=True)
     digits = load_digits()
     for prefix, count in (("train", train + VALIDATION), ("t10k", test)):

@@ -19,13 +19,13 @@ GENERATOR = torch.Generator()
 
 
 def tensors(split: Split = Split.TRAIN, samples: int = 40) -> TensorDataset:
-    """Inputs float32 [samples, INPUTS], classes int64 [samples]; other ones in each split."""
+    """Return float32 inputs [samples, INPUTS] and int64 classes [samples], different for each split."""
     inputs = torch.randn(samples, INPUTS, generator=GENERATOR.manual_seed([*Split].index(split)))
     return TensorDataset(inputs, torch.arange(samples) % CLASSES)
 
 
 class Good(Task):
-    """Nothing is wrong with it."""
+    """A valid task."""
 
     def model(self, width: int = 4) -> nn.Module:
         return nn.Sequential(nn.Linear(INPUTS, width), nn.ReLU(), nn.Linear(width, CLASSES))
@@ -35,14 +35,14 @@ class Good(Task):
 
 
 class Dropping(Good):
-    """Nothing is wrong with it either."""
+    """A valid task with dropout."""
 
     def model(self, width: int = 4, p: float = 0.0) -> nn.Module:
         return nn.Sequential(nn.Linear(INPUTS, width), nn.Dropout(p), nn.ReLU(), nn.Linear(width, CLASSES))
 
 
 class Large(Good):
-    """Nor with this, of five million parameters. fewest: samples that its loss needs. given: sizes of its batches."""
+    """A valid task with five million parameters. Its loss needs `fewest` samples; `given` records the batch sizes."""
 
     fewest = 1
     given: ClassVar[list[int]] = []
@@ -57,7 +57,7 @@ class Large(Good):
 
 
 class MissingTestLabel(Good):
-    """As of unlabelled test data."""
+    """The test data are unlabeled."""
 
     def data(self, split: Split) -> Any:
         whole = tensors(split)
@@ -72,14 +72,14 @@ class Table(Good):
 
 
 class AllSplits(Good):
-    """As a DatasetDict is."""
+    """Returns all splits at once, like a DatasetDict."""
 
     def data(self, split: Split) -> Any:
         return {"train": tensors(split), "test": tensors(split)}
 
 
 class EmptyCell(Good):
-    """As a table has them."""
+    """The data have a missing value, as tables do."""
 
     def data(self, split: Split) -> Any:
         whole = tensors(split)
@@ -89,7 +89,7 @@ class EmptyCell(Good):
 
 
 class FilledCell(EmptyCell):
-    """The loss passes over them, as long as there are others."""
+    """The loss skips missing values unless all are missing."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         inputs, targets = batch
@@ -100,7 +100,7 @@ class FilledCell(EmptyCell):
 
 
 class Premade(Good):
-    """Hands out one model again and again."""
+    """Returns the same model object every time."""
 
     def __init__(self) -> None:
         self.made = super().model()
@@ -110,7 +110,7 @@ class Premade(Good):
 
 
 class Normed(Good):
-    """Cannot be trained on one sample."""
+    """Cannot be trained on a single sample."""
 
     def model(self, width: int = 4) -> nn.Module:
         return nn.Sequential(nn.Linear(INPUTS, width), nn.BatchNorm1d(width), nn.Linear(width, CLASSES))
@@ -127,7 +127,7 @@ class Centred(Good):
 
 
 class Sloped(Good):
-    """Takes a derivative along its inputs, which its data alone let it do; an evaluation records none."""
+    """Differentiates with respect to its inputs, which fails in evaluation, where autograd is off."""
 
     def data(self, split: Split) -> Any:
         inputs, targets = tensors(split).tensors
@@ -181,7 +181,7 @@ class OwnMetric(Good):
 
 
 class RareMetric(Good):
-    """A figure that only a batch with the second sample has."""
+    """Returns one metric only for a batch that has the second sample."""
 
     def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
         second = self.data(Split.VALIDATION)[1][0]
@@ -204,7 +204,7 @@ class Loaded(Good):
 
 
 class Torn(Dataset[Any]):
-    """Of its files one cannot be read."""
+    """One of its files cannot be read."""
 
     def __len__(self) -> int:
         return 40
@@ -221,7 +221,7 @@ class OneTorn(Good):
 
 
 class Shy(Torn):
-    """Nobody needs its labels but who partitions by them."""
+    """Reading its labels fails, which matters only for a partition by label."""
 
     def __getitem__(self, index: int) -> Any:
         return tensors()[index]
@@ -257,7 +257,7 @@ class Uneven(Good):
 
 
 class Popping(Good):
-    """Its collate takes the labels out of samples that the data set keeps."""
+    """Its collate function removes the labels from samples that the dataset caches."""
 
     def data(self, split: Split) -> Any:
         inputs, targets = tensors(split).tensors
@@ -276,14 +276,14 @@ class Shrinking(Good):
 
 
 class Unseeded(Good):
-    """Every process has another order."""
+    """Its sample order differs in every process."""
 
     def order(self, data: Any, samples: Tensor) -> Tensor:
         return samples[torch.randperm(len(samples), generator=GENERATOR)]
 
 
 class Unrepeatable(Good):
-    """Uses an operation that torch has no deterministic implementation of, on no device."""
+    """Uses an operation that has no deterministic implementation on any device."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         inputs, targets = batch
@@ -351,7 +351,7 @@ class Exits(Good):
 
 
 class Regression(Good):
-    """One number for each sample; no classes to predict."""
+    """Has one target value per sample and no classes."""
 
     def data(self, split: Split) -> Any:
         inputs, targets = tensors(split).tensors
@@ -366,7 +366,7 @@ class Regression(Good):
 
 
 class Price(Regression):
-    """Its one output is no class, and it leaves metrics to the default."""
+    """A regression task that keeps the default metrics, which expect classes."""
 
     metrics = Task.metrics
 
@@ -375,7 +375,7 @@ class Price(Regression):
 
 
 class Weighing(Good):
-    """A loss that says its weight, and figures of a whole split, which eight samples are too few for."""
+    """Has a weighted loss, and whole-split metrics that need more than eight samples."""
 
     def loss(self, model: nn.Module, batch: Any) -> Weighted:
         inputs, targets = batch
@@ -404,7 +404,7 @@ class OddWeight(Good):
 
 
 class Choosy(Good):
-    """Its model of width 5 cannot be trained, which only its forward pass shows."""
+    """The model of width 5 fails, but only in its forward pass."""
 
     def model(self, width: int = 4) -> nn.Module:
         return nn.Sequential(nn.Linear(INPUTS, width), nn.Linear(width + (width == 5), CLASSES))

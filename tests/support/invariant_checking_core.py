@@ -33,7 +33,7 @@ class CheckedCore(Core):
 
 
 class CheckedValues(CheckedCore):
-    """And of the values that a whole strategy holds: what a work has made and nobody held is not wanted again."""
+    """Also checks that a value which the strategy has released is never needed again."""
 
     def handle(self, wake: EventBatch) -> Actions:
         before = find_live_refs(self)
@@ -44,14 +44,14 @@ class CheckedValues(CheckedCore):
 
 
 def by_snapshot(core: Core, other: Core) -> Core:
-    """The other core, with all that this one and its strategy remember."""
+    """Restore this core's and its strategy's state into the other core, and return that."""
     saved = json.loads(json.dumps(to_json((core.state, core.strategy.state))))
     other.state, other.strategy.state = from_json(saved, (other.state, other.strategy.state))
     return other
 
 
 def require_members(state: State) -> None:
-    """Who is connected, ready, closed or absent is so once; and nobody else is in any count."""
+    """Assert that each worker is counted once, as connected, ready, closed or absent."""
     placement = state.placement
     roles = {worker: joined.role for worker, joined in placement.workers.items()}
     assert Counter(placement.connected) == Counter(roles.values())
@@ -64,7 +64,7 @@ def require_members(state: State) -> None:
 
 
 def require_slots(state: State) -> None:
-    """Of each worker that was opened, free slots and work together are its slots; nobody else has any of either."""
+    """Assert that each open worker's free slots and work items add up to its slots, and that no other has any."""
     placement = state.placement
     flights = [flight for flight in placement.flights.values() if flight.work.counts not in CONTROL]
     out = [flight.worker for flight in flights if flight.work.kind != PREPARE]
@@ -75,7 +75,7 @@ def require_slots(state: State) -> None:
 
 
 def require_rounds(state: State) -> None:
-    """What a round waits for is out or queued, once; and what was counted is neither."""
+    """Assert that each awaited work item is assigned or queued exactly once, and that no counted one is."""
     queued = [attempt.work for queue in state.placement.queues.values() for attempt in queue]
     works = [*(flight.work for flight in state.placement.flights.values()), *queued]
     ids = [work.id for work in works]

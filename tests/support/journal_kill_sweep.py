@@ -1,11 +1,10 @@
-"""Engines that append to a journal and are SIGKILLed at the 1st, 2nd, 3rd, … line that they execute of its code.
+"""Engines that append to a journal and are SIGKILLed at the 1st, 2nd, 3rd, … executed line of the journal's code.
 
-    python -m tests.support.journal_kill_sweep FOLDER RUN LINES EVERY
+Usage: python -m tests.support.journal_kill_sweep FOLDER RUN LINES EVERY
 
-For each line, or every third if EVERY is 3, a new journal, and on it two engines that die at that line: one that begins
-and one that goes on. Whatever `append` returned for must be there. Forked, because starting Python anew for each would
-take minutes.
-Prints how many records were written in all.
+For every EVERY-th line there is a new journal and two engines that die at that line: one starts and one resumes. Every
+record whose `append` returned must survive. Engines are forked, because starting Python each time would take minutes.
+Prints the total number of records.
 """
 
 import os
@@ -45,7 +44,7 @@ def main() -> None:
 
 
 def append_until_killed(folder: Path, run: str, line: int) -> int:
-    """How many records a child appended that was killed at this line."""
+    """Return the number of records that a child appended before it was killed at this line."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
@@ -63,7 +62,7 @@ def append_until_killed(folder: Path, run: str, line: int) -> int:
 
 
 def kill_at(line: int) -> None:
-    """Ends this process, by SIGKILL, when any of its threads comes to the n-th line of the journal's code."""
+    """SIGKILL this process when any thread reaches the n-th executed line of the journal's code."""
     left = line
 
     def trace(frame: FrameType, event: str, argument: Any) -> Any:

@@ -62,7 +62,7 @@ class FromLightning(LightningTask):
 
 
 class ByHand(Task):
-    """Whose default loss and metrics say the same."""
+    """The equivalent plain Task, with the default loss and metrics."""
 
     def model(self, width: int = 16) -> nn.Module:
         return LitDigits(width)

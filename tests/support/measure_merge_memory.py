@@ -12,14 +12,14 @@ from ripieno.trainers import encode
 from ripieno.trainers.merging import METHODS, MergeMethod, Plan, merge_to_folder, open_source
 
 SIDE = dict.fromkeys(("iso_c", "iso_cts", "tsv_m", "wudi"), 512)
-"""Of the square matrices; a decomposition takes longer."""
+"""Side of the square matrices. Methods with a decomposition are slower."""
 
 
 def measure(folder: Path, method: MergeMethod, dtype: torch.dtype) -> dict[str, int]:
-    """Bytes: taken beyond what the process had, said before, and of the largest tensor in float32."""
+    """Return the measured peak, the planned peak and the size of the largest tensor in float32, in bytes."""
     side = SIDE.get(method.name, 1024)
     warm_up, large = (_plan(folder / str(size), method, size, dtype) for size in (32, side))
-    merge_to_folder(warm_up, folder / "out")  # what is loaded or started once
+    merge_to_folder(warm_up, folder / "out")  # excludes one-time imports and start-up
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before = _peak_bytes()
     merge_to_folder(large, folder / "out", side * side * 8)

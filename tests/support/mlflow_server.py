@@ -1,4 +1,4 @@
-"""A real MLflow server on a port of its own, in a process of its own."""
+"""A real MLflow server in a separate process."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from tests.support.tracked_runs import sqlite_uri
 
 
 class MlflowServer:
-    """On a SQLite file in `folder`; not started by making one."""
+    """A server on a SQLite file in `folder`. Call `start` to run it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._port = socket.socket()  # bound for as long as this lives: nobody else gets it while no server is there
+        self._port = socket.socket()  # stays bound, so that the port is reserved while the server is down
         self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._port.bind(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._port.getsockname()[1]}"
         self.uri = f"http://{self.address}"
 
     def start(self) -> None:
-        """What `mlflow server` would start."""
+        """Start the server as `mlflow server` would."""
         self._process = Command(
             f"{__name__}:serve",
             self.address,
@@ -58,7 +58,7 @@ class MlflowServer:
 
 
 def serve(address: str) -> None:
-    """In the new process."""
+    """Entry point of the server's process."""
     import uvicorn
 
     host, port = address.split(":")

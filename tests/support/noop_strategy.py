@@ -10,7 +10,7 @@ from ripieno.orchestrator.core.records import Place, Ref, Row, Work, WorkerAvail
 
 
 class State(Struct):
-    """published: a round has begun since the last ask."""
+    """The strategy's state. `published` is True if a round has begun since the last request for work."""
 
     round: int = 0
     next_id: int = 0

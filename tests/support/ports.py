@@ -4,7 +4,7 @@ import socket
 
 
 def free_port() -> int:
-    """Above those that Ray gives to its workers."""
+    """Return a free port above the range that Ray gives to its workers."""
     while True:
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))

@@ -11,7 +11,7 @@ from tests.support.ports import free_port
 
 
 def found() -> Path | None:
-    """Its programs, where they are installed."""
+    """Return the folder of PostgreSQL's programs, if they are installed."""
     if there := shutil.which("initdb"):
         return Path(there).parent
     if os.environ.get("RIPIENO_TEST_NEWCOMER"):  # see .ci/newcomer
@@ -20,7 +20,7 @@ def found() -> Path | None:
 
 
 class Server:
-    """Begun with `up`, and ended as if its machine had failed with `down`; url: of its database."""
+    """A server whose database is at `url`. `stop` ends it abruptly, as if its machine had failed."""
 
     def __init__(self, folder: Path) -> None:
         programs = found()
@@ -29,7 +29,7 @@ class Server:
         self.url = f"postgresql+psycopg://test@127.0.0.1:{port}/postgres"
         self._options = f"-c listen_addresses=127.0.0.1 -p {port} -k {folder} -c fsync=off"
         folder.chmod(0o755)
-        if os.getuid() == 0:  # which PostgreSQL refuses
+        if os.getuid() == 0:  # PostgreSQL refuses to run as root
             shutil.chown(folder, "nobody")
         self._do("initdb", "-U", "test", "-A", "trust", "--no-sync", "-E", "UTF8", "--locale=C")
 

@@ -11,14 +11,14 @@ from tests.support.invalid_tasks import Good
 
 
 class HeadAnew(Good):
-    """All but the last layer is taken over."""
+    """Loads all layers but the last."""
 
     def start(self, model: nn.Module, given: dict[str, Tensor]) -> Mapping[str, Tensor]:
         return {name: tensor for name, tensor in given.items() if not name.startswith("2.")}
 
 
 class Sliced(Good):
-    """Every dimension has as many of the larger model's rows as there is room for, evenly spaced."""
+    """Loads evenly spaced slices of a larger model, along every dimension."""
 
     def start(self, model: nn.Module, given: dict[str, Tensor]) -> Mapping[str, Tensor]:
         for name, own in model.state_dict().items():
@@ -29,7 +29,7 @@ class Sliced(Good):
 
 
 class Confused(Good):
-    """Returns what is no part of its model."""
+    """Returns a tensor that its model does not have."""
 
     def start(self, model: nn.Module, given: dict[str, Tensor]) -> Mapping[str, Tensor]:
         return {"encoder.weight": given["0.weight"]}

@@ -14,7 +14,7 @@ SAMPLES = {Split.TRAIN: 300, Split.VALIDATION: 400, Split.TEST: 2000}
 
 
 class Demand(Task):
-    """Nine of ten targets are to lie between the first and the last output."""
+    """The first and last outputs should enclose 90% of the targets."""
 
     quantiles = (0.05, 0.5, 0.95)
 

@@ -17,7 +17,7 @@ from tests.support.digits_task import Digits, MotleyDigits
 from tests.support.sites import authority
 
 Options: TypeAlias = Mapping[str, Sequence[Any]]
-"""By key, values that leave a run of the digits in good health."""
+"""Values by key that keep a run on the digits healthy."""
 
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
 OPTIMIZERS = [
@@ -203,27 +203,27 @@ ANY: Options = {
     "loader": [{"num_workers": 1}],
 }
 ELSEWHERE = {
-    *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # said of every spec here
-    *("start_from", "continues", "registered_as", "sources", "base"),  # other runs, and MLflow
-    *("trainer", "budget_gpu_s"),  # the caller's, and GPUs
+    *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # set in every spec here
+    *("start_from", "continues", "registered_as", "sources", "base"),  # need other runs or MLflow
+    *("trainer", "budget_gpu_s"),  # set by the caller, or needs GPUs
     *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/integration/test_compute_options.py
     *("sparse", "watch"),  # see tests/integration/test_step_hooks.py
     *("objective", "command", "trial_resources"),  # without a task
     "callbacks",  # see tests/integration/test_user_logging.py
-    "exchange_dtype",  # promises no bits
-    *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP, `_started`
+    "exchange_dtype",  # not bit-exact
+    *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP and `_add_pretrained_start`
 }
-"""Keys that have no place here."""
+"""Keys that random specs do not vary."""
 
 KINDS = ("train", "federate", "sites", "search", "merge")
-MOST = 5  # options that are not the usual ones
+MOST = 5  # non-default options per spec
 
 
 def drawn_spec(draw: Random, state: Path, trainer: Any = None) -> Spec:
-    """One that passes the gate, of any verb that can have this trainer, with simulated clients or sites."""
+    """Return a valid spec of any verb that supports this trainer, with simulated clients or with sites."""
     authority(state / "certificates", *SITES)
     kinds = ("train", "train", "search") if trainer else KINDS
-    kind, options = draw.choice(kinds), draw.randint(1, MOST)  # first: some pass more seldom than others
+    kind, options = draw.choice(kinds), draw.randint(1, MOST)  # drawn first, because some kinds are valid less often
     task, started = draw.choice((Digits, MotleyDigits)), kind != "merge" and draw.random() < 1 / 3
     while True:
         given: dict[str, Any] = {"task": f"{task.__module__}:{task.__name__}", **_given(draw, state, kind, options)}
@@ -237,7 +237,7 @@ def drawn_spec(draw: Random, state: Path, trainer: Any = None) -> Spec:
 
 
 def _started(draw: Random, model: nn.Module, file: Path) -> Mapping[str, Any]:
-    """A fine-tuning: what is frozen is then not as the task makes it."""
+    """Start from pretrained weights, so that frozen parameters differ from the task's initial ones."""
     save_model(model, str(file))
     return {"start": str(file), "frozen": draw.choice(([], ["0.*"], ["0.*"]))}
 

@@ -13,12 +13,12 @@ from ray.core.generated import autoscaler_pb2
 NODE: Mapping[str, Any] = {"num_gpus": 0, "object_store_memory": 100 << 20}
 HEAD: Mapping[str, Any] = {"include_dashboard": False, "include_log_monitor": False, "no_monitor": True}
 ATTEMPTS = 3
-"""At starting one: on a busy machine Ray gives up on its own processes after 30 s."""
+"""Attempts to start a cluster. On a busy machine, Ray times out after 30 s."""
 
 
 @contextmanager
 def ray_cluster_of(cpus: int) -> Iterator[Cluster]:
-    """A head with so many CPU tokens; gone when this is left."""
+    """Yield a cluster whose head has this many logical CPUs, and shut it down afterwards."""
     cluster = _started({**NODE, **HEAD, "num_cpus": cpus})
     try:
         yield cluster
@@ -27,7 +27,7 @@ def ray_cluster_of(cpus: int) -> Iterator[Cluster]:
 
 
 def drain(cluster: Cluster, node: Any) -> None:
-    """As a cloud does that is about to take it back."""
+    """Drain a node, as a cloud does before it reclaims one."""
     head = ray._raylet.GcsClient(address=cluster.address)
     head.drain_node(node.node_id, autoscaler_pb2.DRAIN_NODE_REASON_PREEMPTION, "spot", 0)
 
@@ -36,6 +36,6 @@ def _started(head: Mapping[str, Any]) -> Cluster:
     for _ in range(ATTEMPTS - 1):
         try:
             return Cluster(initialize_head=True, head_node_args=dict(head))
-        except Exception as error:  # Ray raises just that
+        except Exception as error:  # Ray raises a bare Exception
             print(f"Ray did not come up, and is started again: {error}")
     return Cluster(initialize_head=True, head_node_args=dict(head))

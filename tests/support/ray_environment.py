@@ -12,7 +12,7 @@ from ray._raylet import AuthenticationTokenLoader
 
 @contextmanager
 def ray_environment(**variables: str) -> Iterator[None]:
-    """Ray has them within, and what was there before afterwards."""
+    """Set Ray's environment variables inside the context, and restore them afterwards."""
     with pytest.MonkeyPatch.context() as environment:
         for name, value in variables.items():
             environment.setenv(name, value)

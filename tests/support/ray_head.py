@@ -29,8 +29,7 @@ PATIENCE_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """address: host:port, for drivers. environment: what whoever submits jobs needs, RAY_ADDRESS among it. folder: is
-    gone with the head."""
+    """A head at `address` (host:port). `environment` has the variables for submitting jobs; `folder` is temporary."""
 
     address: str
     environment: Mapping[str, str]
@@ -39,8 +38,8 @@ class Head:
 
 @contextmanager
 def ray_head(**environment: str) -> Iterator[Head]:
-    """In a process group of its own, which is gone afterwards. environment: for the head, and so for its jobs."""
-    with TemporaryDirectory(dir="/tmp", prefix="ray-") as folder:  # short: sockets lie in it
+    """Yield a head in its own process group, and kill it afterwards. Its jobs inherit `environment`."""
+    with TemporaryDirectory(dir="/tmp", prefix="ray-") as folder:  # a short path, since it holds sockets
         token = Path(folder) / "token"
         token.write_text(secrets.token_hex(32))
         token.chmod(0o600)
@@ -71,9 +70,9 @@ def ray_head(**environment: str) -> Iterator[Head]:
 
 
 def submit(head: Head, words: Sequence[str], *options: str) -> subprocess.CompletedProcess[str]:
-    """A job from this repository, at its end, or under way with the option --no-wait.
+    """Submit a job from this repository and wait for it, unless --no-wait is given. All output goes to stdout.
 
-    All that is said is in its stdout. The head answers before it can take jobs; until then it says to try again.
+    The submission is retried while the head is still starting.
     """
     last_s = time.monotonic() + PATIENCE_S
     while True:
@@ -92,7 +91,7 @@ def submit(head: Head, words: Sequence[str], *options: str) -> subprocess.Comple
 
 
 def status(head: Head, job: str) -> str:
-    """SUCCEEDED, FAILED, STOPPED, or that of a job that is not over."""
+    """Return the job's status, such as RUNNING, SUCCEEDED, FAILED or STOPPED."""
     return str(_asked(head, "GET", job)["status"])
 
 
@@ -101,12 +100,12 @@ def logs(head: Head, job: str) -> str:
 
 
 def stop(head: Head, job: str) -> None:
-    """As `ray job stop` does; returns at once."""
+    """Stop a job like `ray job stop`, without waiting."""
     _asked(head, "POST", f"{job}/stop")
 
 
 def _asked(head: Head, method: str, what: str) -> dict[str, Any]:
-    """By the interface that is beneath `ray job`, which takes seconds to start."""
+    """Call the REST API directly, because `ray job` takes seconds to start."""
     token = Path(head.environment["RAY_AUTH_TOKEN_PATH"]).read_text()
     url = f"{head.environment['RAY_ADDRESS']}/api/jobs/{what}"
     request = urllib.request.Request(url, method=method, headers={"Authorization": f"Bearer {token}"})

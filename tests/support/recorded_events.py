@@ -15,13 +15,16 @@ SAMPLES = {"train_samples": 6400.0, "validation_samples": 640.0, "test_samples":
 
 
 def spec_of(**train: object) -> Spec:
-    """A small spec; train: keys of its section of that name."""
+    """Return a small spec with these `train` options."""
     optimizer = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
     return Spec.model_validate({"task": "some.task:Digits", "train": {"workers": 4, "optimizer": optimizer} | train})
 
 
 def wakes_of(spec: Spec, *, mean_s: float = 0.1) -> Iterator[tuple[EventBatch, Actions]]:
-    """A whole run; a gradient takes mean_s on average, and five times as long on the last worker."""
+    """Return the event batches of a run.
+
+    A gradient takes `mean_s` on average, and five times that on the last worker.
+    """
     fast, slow = ShiftedExponential(0.2, mean_s), ShiftedExponential(0.2, 5 * mean_s)
     latency = Latency(
         model=fast,
@@ -32,7 +35,7 @@ def wakes_of(spec: Spec, *, mean_s: float = 0.1) -> Iterator[tuple[EventBatch, A
 
 
 def played(spec: Spec, latency: Latency) -> Iterator[tuple[EventBatch, Actions]]:
-    """A whole run on the virtual clock."""
+    """Simulate a whole run on the virtual clock."""
     core, pool = build_core(spec), VirtualPool(spec.section.most_workers, _answer, seed=spec.seed, latency=latency)
     return run_event_loop(core, pool)
 

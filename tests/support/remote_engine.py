@@ -1,6 +1,6 @@
-"""An engine to be ended from outside: python -m tests.support.remote_engine FOLDER ADDRESS|local.
+"""An engine to be killed from outside: python -m tests.support.remote_engine FOLDER ADDRESS or local.
 
-Says the workers' process ids when both are at work that never ends, and closes its pool when its standard input does.
+It prints the workers' process IDs once both run endless work, and closes its pool when stdin is closed.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ def members(names: Sequence[str], endpoint: SessionCredentials, *, share: bool =
 
 
 class OwnedPool(RemotePool):
-    """With the shared folder that an engine would have made."""
+    """A pool that creates and removes its shared folder, as an engine would."""
 
     def __init__(self, path: Path, **options: Any) -> None:
         self.folder = SharedFolder(path, create=True)
@@ -38,14 +38,14 @@ class OwnedPool(RemotePool):
 def open_pool(
     path: Path, names: Sequence[str], *, launcher: Launcher | None = None, share: bool = True, **options: Any
 ) -> OwnedPool:
-    """share: False: over TLS, with workers that act as if they were on another host."""
+    """Start a pool. Without `share`, workers connect over TLS as if they were on another host."""
     pool = OwnedPool(path, host="" if share else "127.0.0.1", launcher=launcher or LocalProcesses(warm()), **options)
     pool.want(members(names, pool.endpoint, share=share))
     return pool
 
 
 class Workplace:
-    """A pool with a history, whose workers have all joined."""
+    """A pool and its event history, with all workers joined."""
 
     def __init__(self, folder: Path, names: Sequence[str], **options: Any) -> None:
         self.pool = open_pool(folder, names, **options)
@@ -53,7 +53,7 @@ class Workplace:
         self.history.until(lambda: len(self.history.free) == len(names))
 
     def want(self, names: Sequence[str]) -> None:
-        """These workers and no others, until they are all there and the others have left."""
+        """Set the workers, and wait until they have joined and all others have left."""
         self.pool.want(members(names, self.pool.endpoint))
         self.history.until(lambda: self.history.free.keys() == set(names))
 
@@ -64,12 +64,12 @@ class Workplace:
         self.pool.submit([Assignment(work, worker, 1)])
 
     def results(self, *numbers: int) -> list[Result]:
-        """Of these works, as soon as they are all there."""
+        """Wait for the results of these work items and return them."""
         self.history.until(lambda: set(numbers) <= {result.work_id for result in self.history.results})
         return [result for result in self.history.results if result.work_id in numbers]
 
     def event(self, kind: type[EventT]) -> EventT:
-        """The first of this kind from now on."""
+        """Wait for the next event of this type and return it."""
         seen = len(self.history.events)
         self.history.until(lambda: any(isinstance(event, kind) for event in self.history.events[seen:]))
         return next(event for event in self.history.events[seen:] if isinstance(event, kind))

@@ -1,4 +1,4 @@
-"""A worker that needs no torch and does the simplest work there is; see `tests.support.remote_pool`."""
+"""A worker that runs trivial work without torch; see `tests.support.remote_pool`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ripieno.orchestrator.workers.worker import WorkerSettings, work_for_engine
 
 
 def serve(argument: str) -> None:
-    """The entry of these workers."""
+    """Entry point of these workers."""
     work_for_engine(WorkerSettings.from_json(argument), lambda session: simple(session.folder, session.interrupted))
 
 
@@ -25,10 +25,12 @@ def report_start(prefix: str) -> None:
 
 
 def simple(folder: SharedFolder, interrupted: Callable[[], bool] = lambda: False) -> Execute:
-    """Kinds: nothing; pid; exit: of the process, with `status`; noop: writes a word; make: `size` bytes; join: its
-    inputs one after another; wait: for
-    `file` or to be interrupted, and makes one with the suffix .begun when it begins; draft: the same, with room taken
-    for `size` bytes."""
+    """Return an executor of trivial operations.
+
+    "noop" and "make" output a word and `size` bytes. "join" concatenates its inputs. "pid" reports the process ID.
+    "exit" and "crash" end the process. "wait" creates `file` with the suffix .begun, then waits for `file` or an
+    interrupt. "draft" does the same after allocating `size` bytes.
+    """
 
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         params = dict(work.params)
@@ -67,7 +69,7 @@ def simple(folder: SharedFolder, interrupted: Callable[[], bool] = lambda: False
 
 
 def until(true: Callable[[], bool], within_s: float = 100.0) -> None:
-    """Looks again and again; raises AssertionError when it has been long enough."""
+    """Poll until the condition holds. Raises AssertionError on timeout."""
     last_s, pause_s = time.monotonic() + within_s, 0.001
     while not true():
         assert time.monotonic() < last_s, f"not within {within_s:g} s"

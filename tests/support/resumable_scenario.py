@@ -62,19 +62,19 @@ STORM = Faults(
 )
 SEGMENT_BYTES = 2_000
 JOB_WAKES = 4
-SNAPSHOT_EVERY = 9  # wakes
-ROOM_BYTES = 7  # what a disk that is full still takes
+SNAPSHOT_EVERY = 9  # event batches
+ROOM_BYTES = 7  # bytes that a full disk still accepts
 
 QUICK = {"aggregate": 0.01, "combine": 0.01, "evaluate": 0.05, "init": 0.1, PREPARE: 0.3}
 PREPARATION: Mapping[str, Mapping[str, Json]] = {WORKER: {}, AGGREGATOR: {}}
 
 
 class Killed(BaseException):
-    """SIGKILL, as far as the engine can tell: nothing of it goes on."""
+    """Simulates SIGKILL: the engine cannot catch it."""
 
 
 class End(NamedTuple):
-    """All that two runs must agree on."""
+    """The outcome that two equivalent runs must agree on."""
 
     weights: str
     state: Json
@@ -86,7 +86,7 @@ class End(NamedTuple):
 
 @dataclass(slots=True)
 class World:
-    """What outlives an engine: its folder on disk and, if it survives, the pool with the values it holds."""
+    """The state that outlives an engine: its folder and, if it survives, the pool with its values."""
 
     folder: Path
     case: Case
@@ -106,7 +106,7 @@ class World:
         return execute(self.case.kinds, self.values, self.seed)
 
     def fresh_pool(self) -> None:
-        """The processes that held values and did the work are gone, and others take their place."""
+        """Replace the workers, losing the values that they held."""
         self.values = MemoryValues(PersistedValues(self.files), PersistedValues(self.kept))
         latency = Latency(
             ShiftedExponential(0.7),
@@ -120,10 +120,10 @@ class World:
 
 @dataclass(slots=True)
 class Knife:
-    """Kills the engine at given instants, one after another: (instant, how often it passes before the cut).
+    """Kills the engine at crash points. `crashes` lists (point, number of passes before the crash), in order.
 
-    Instants: "before append", "appended", "handled", "in snapshot", "in rotation", "in resume"; and two at which the
-    disk is full instead, which the engine notices: "full for a record", "full for a snapshot".
+    The points are "before append", "appended", "handled", "in snapshot", "in rotation" and "in resume". At "full for a
+    record" and "full for a snapshot" the disk is full instead.
     """
 
     cuts: list[tuple[str, int]] = field(default_factory=list)
@@ -135,7 +135,7 @@ class Knife:
 
     @contextmanager
     def full(self, instant: str, room_bytes: int) -> Iterator[None]:
-        """Within, if it is time, no file can grow beyond so many bytes."""
+        """If this point is due, limit the size of files inside the context."""
         if not self._due(instant):
             yield
             return
@@ -159,7 +159,7 @@ class Knife:
 
 
 class SharpJournal(FileJournal):
-    """The real journal, with a knife beside it."""
+    """The real journal with crash points."""
 
     def __init__(self, folder: Path, knife: Knife) -> None:
         self._knife = knife
@@ -169,7 +169,7 @@ class SharpJournal(FileJournal):
         if isinstance(record, EventBatch):
             self._knife.here("before append")
         if isinstance(record, Snapshot):
-            self._knife.here("in snapshot")  # its file is there, the word of it is not
+            self._knife.here("in snapshot")  # the snapshot's file exists, but its record does not
         self.settle()
         begins_one = self._segment.size_bytes >= SEGMENT_BYTES
         with self._knife.full("full for a record", ROOM_BYTES + (0 if begins_one else self._segment.size_bytes)):
@@ -178,7 +178,7 @@ class SharpJournal(FileJournal):
             self._knife.here("appended")
 
     def settle(self) -> None:
-        """Waits for the thread that compresses, which a full disk, where there is one, shall not hit."""
+        """Wait for the compression thread, so that a simulated full disk does not affect it."""
         self._compressor.join()
 
     def _rotate(self) -> None:
@@ -188,7 +188,7 @@ class SharpJournal(FileJournal):
 
 
 class SharpPool:
-    """The real pool, seen by an engine that may die before it hands its work over."""
+    """The real pool, with a crash point before work is handed over."""
 
     def __init__(self, pool: VirtualPool, knife: Knife) -> None:
         self._pool, self._knife = pool, knife
@@ -209,14 +209,14 @@ class SharpSnapshots(Snapshots):
         self._knife, self._journal = knife, journal
 
     def save(self, wakes: int, state: Json, checksums: Mapping[Ref, str] | None = None) -> Snapshot:
-        self._knife.here("in snapshot")  # values are kept, the state is not
+        self._knife.here("in snapshot")  # the values are saved, but the state is not
         self._journal.settle()
         with self._knife.full("full for a snapshot", ROOM_BYTES):
             return super().save(wakes, state, checksums or {})
 
 
 class SlowJob(Future[Any]):
-    """A background job that takes a few wakes, and runs at their end: when most can have changed under it."""
+    """A background job that runs only after a few event batches, when the state has changed the most."""
 
     def __init__(self, knife: Knife, job: Callable[[], Any]) -> None:
         super().__init__()
@@ -232,7 +232,7 @@ class SlowJob(Future[Any]):
 
 
 class Notebook:
-    """An observer that keeps what the core decided and reported; by wake, so that replays do not count twice."""
+    """An observer that records the core's decisions and metric rows."""
 
     def __init__(self) -> None:
         self.decided: list[DecisionRecord] = []
@@ -245,7 +245,7 @@ class Notebook:
 
 @dataclass(slots=True)
 class EveryFewWakes:
-    """When to take a snapshot, by the only clock that is the same in every run."""
+    """A snapshot schedule by event batches, the only clock that is equal in every run."""
 
     core: Core
     last: int = 0
@@ -257,7 +257,7 @@ class EveryFewWakes:
 
 
 def engine_of(world: World, knife: Knife, observers: Sequence[Observer]) -> Engine:
-    """A new engine for what is in the world's folder: a run from its beginning, or a resume of one."""
+    """Create an engine that starts or resumes the run in the scenario's folder."""
     snapshots_folder = world.folder / "snapshots"
     snapshots_folder.mkdir(parents=True, exist_ok=True)
     journal = SharpJournal(world.folder / "journal", knife)
@@ -308,11 +308,10 @@ def run_to_end(
     observers: Sequence[Observer] = (),
     between: Callable[[], None] = lambda: None,
 ) -> tuple[int, str]:
-    """Runs, is killed, is resumed, until it ends.
+    """Run and resume until the run ends. Return the number of kills and the hash of the final weights.
 
-    survives: the pool does. torn: also tears the journal's end at each kill. observers: of every engine. between:
-    called after each kill.
-    Returns how often it was killed, and the hash of the weights that the last engine ended with.
+    With `survives`, the pool outlives each engine. With `torn`, each kill also leaves a torn write in the journal.
+    `between` is called after each kill.
     """
     kills = 0
     while True:
@@ -323,7 +322,7 @@ def run_to_end(
             return kills, weights_of(engine.core, engine.values)
         except RunFailed:
             return kills, ""
-        except (Killed, OSError):  # of a full disk, which has room again when the run is resumed
+        except (Killed, OSError):  # OSError is a full disk, which has space again on resume
             kills += 1
         finally:
             if engine is not None:
@@ -336,7 +335,7 @@ def run_to_end(
 
 
 def tear(folder: Path, draw: random.Random) -> None:
-    """Leaves a random prefix of a record that was never finished at the end of the newest segment."""
+    """Append a random prefix of a record to the newest segment."""
     newest = get_segment_path(folder, list_segments(folder)[-1])
     reader = SegmentReader(newest, newest.read_bytes())
     for _ in reader:
@@ -352,10 +351,7 @@ def weights_of(core: Core, values: Values) -> str:
 
 
 def end_of(world: World, observers: Sequence[Observer] = ()) -> End:
-    """What the journal in the world's folder comes to: decisions replayed, weights made anew from nothing.
-
-    observers: are shown the whole run.
-    """
+    """Replay the scenario's journal, recompute the weights and return the outcome. `observers` see the whole run."""
     notebook = Notebook()
     core = world.core()
     comparison = ReplayCheck(core, [notebook, *observers])

@@ -39,7 +39,7 @@ News: TypeAlias = Came | Said | Went
 
 
 class Recorder:
-    """Keeps what a server tells, in order."""
+    """A session listener that queues the server's events."""
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[News] = SimpleQueue()
@@ -57,14 +57,14 @@ class Recorder:
         return self._queue.get(timeout=PATIENCE_S)
 
     def quiet(self) -> bool:
-        """Whether there is nothing more, as yet."""
+        """Return whether no event is queued."""
         return self._queue.empty()
 
 
 class RawWorker:
-    """One stream, spoken by hand. heard: what the engine says; None when it has ended, with `error` if it failed.
+    """A scripted worker on one stream. `receive` returns None once the stream has ended, and sets `error` if it failed.
 
-    channel: instead of the endpoint's unix socket.
+    It connects through `channel` if given, and otherwise through the endpoint's Unix socket.
     """
 
     def __init__(self, endpoint: SessionCredentials, channel: grpc.Channel | None = None, **hello: Any) -> None:

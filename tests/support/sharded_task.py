@@ -16,7 +16,7 @@ SIZE = 100
 
 
 class Part(IterableDataset[Any]):
-    """So many samples from `start` on, of a stream that has more."""
+    """A range of samples from `start` on, read as a stream."""
 
     def __init__(self, whole: TensorDataset, start: int) -> None:
         self.whole, self.start = whole, start
@@ -34,7 +34,7 @@ class Digits(digits_task.Digits):
 
 
 class InMemory(digits_task.Digits):
-    """In the order of the other's epochs."""
+    """The same samples in memory, in the sharded dataset's order."""
 
     def order(self, data: Dataset[Any], samples: Tensor) -> Tensor:
         return Shards(range(0, len(samples), SIZE), iter, SIZE).shuffled(samples)

@@ -12,7 +12,7 @@ from tests.support.digits_task import Digits
 
 
 class OwnDigits(Digits):
-    """The first so many training samples of all; `folder` holds a file called "samples" with the number."""
+    """Uses the first N training samples, where the file `folder`/samples holds N."""
 
     folder = Path("/nowhere")
 
@@ -22,4 +22,4 @@ class OwnDigits(Digits):
 
 
 class NoFolder(Digits):
-    """Always all of them."""
+    """Always uses all training samples."""

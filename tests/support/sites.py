@@ -15,23 +15,23 @@ HOST = "127.0.0.1"
 
 
 def authority(folder: Path, *names: str, days: int = 365) -> Path:
-    """A new authority's folder, with a server on this host and sites of these names."""
+    """Create a CA folder with certificates for a local server and for these sites."""
     init_certificates(folder, [HOST], names, days)
     return folder
 
 
 def listed(folder: Path, *names: str, **options: Any) -> Sites:
-    """Sites of these names may dial in to a server of this authority, at a port that is free."""
+    """Return the settings of a server on a free port that admits these sites."""
     return Sites(Address(HOST, 0), load_server(folder / "server", HOST), frozenset(names), **options)
 
 
 def door_of(folder: Path, name: str, address: str, memory: Path) -> SessionCredentials:
-    """What the site of this name dials with. memory: where its own values lie."""
+    """Return a site's credentials. `memory` is the folder for its values."""
     return make_site_credentials(Address.from_text(address), load_site(folder / f"site-{name}"), memory)
 
 
 def channel_of(address: str, root: Path, shown: Path | None, *options: tuple[str, str | int]) -> grpc.Channel:
-    """Trusts the authority in the folder `root`, shows the certificate in the folder `shown`; None: shows none."""
+    """Open a channel that trusts the CA in `root` and presents the certificate in `client`, if any."""
     pair = (None, None) if shown is None else ((shown / "key.pem").read_bytes(), (shown / "cert.pem").read_bytes())
     credentials = grpc.ssl_channel_credentials((root / "ca.pem").read_bytes(), *pair)
     return grpc.secure_channel(address, credentials, [("grpc.use_local_subchannel_pool", 1), *options])

@@ -8,5 +8,5 @@ import pytest
 
 
 def seldom(*cases: Any) -> list[Any]:
-    """As parameters of a test."""
+    """Return these cases as test parameters that are marked `soak`."""
     return [pytest.param(case, marks=pytest.mark.soak) for case in cases]

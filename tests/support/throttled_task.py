@@ -12,14 +12,17 @@ from torch import Tensor, nn
 from tests.support.digits_task import Digits
 
 PACE = "RIPIENO_TEST_PACE"
-"""Environment variable: names a file. While it is there each batch takes PACE_S longer; while it says HOLD, no end."""
+"""Environment variable: a file.
+
+While it exists, each batch takes PACE_S longer; while it contains HOLD, batches block.
+"""
 
 PACE_S = 0.1
 HOLD = "hold"
 
 
 class Paced(Digits):
-    """Digits that take their time while there is a file."""
+    """A digits task that is throttled by the file PACE."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         file = Path(os.environ.get(PACE, "/nowhere"))

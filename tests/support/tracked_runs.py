@@ -41,7 +41,7 @@ def started(run: str = "r-1") -> Started:
 
 
 def answer(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
-    """Figures of the right names for each kind of `SyncTraining`'s work, and references to nothing."""
+    """Return plausible metrics and dangling references for any work item of `SyncTraining`."""
     outputs, metrics = {
         "init": (("weights", "optimizer"), SAMPLES),
         "gradient": (("gradient",), {"loss": 1 / (1 + work.round), "norm2": 1.0, "samples": 10.0}),
@@ -53,7 +53,7 @@ def answer(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
 
 @cache
 def training(seed: int, stormy: bool) -> History:
-    """A whole `SyncTraining` run with a slow worker; stormy: and with crashes, lost replies and repeats."""
+    """Simulate a `SyncTraining` run with a straggler. `stormy` adds crashes and lost and duplicate results."""
     settings = SyncTrainingSettings(
         batch_size=10, epochs=2, optimizer={"name": "sgd", "lr": 0.2}, evaluate_every={"rounds": 5}
     )
@@ -72,7 +72,7 @@ def training(seed: int, stormy: bool) -> History:
 
 
 def plain_rounds(first: int, last: int) -> History:
-    """Rounds first to last, a wake each, ten a second, with one figure of its own."""
+    """Return rounds `first` to `last`, ten per second, each as one event batch with one metric."""
     return [
         (
             EventBatch(step / 10, ()),
@@ -83,13 +83,13 @@ def plain_rounds(first: int, last: int) -> History:
 
 
 def track(tracker: Tracker, history: History) -> None:
-    """Shows it all of it, as the driver does."""
+    """Pass the whole history to the tracker, as the engine does."""
     for wake, actions in history:
         tracker.seen(wake, actions)
 
 
 def points_of(history: History) -> Iterator[Point]:
-    """What MLflow should have of it."""
+    """Return the metric points that MLflow should have for this history."""
     gleaner = EntrySampler()
     for wake, actions in history:
         entry = gleaner.sample_entry(wake, actions)
@@ -98,7 +98,7 @@ def points_of(history: History) -> Iterator[Point]:
 
 
 def stored_points(client: MlflowClient, run_id: str) -> list[Point]:
-    """What MLflow has of the run, sorted; not of the machine that it ran on."""
+    """Return the run's metric points in MLflow, sorted and without system metrics."""
     keys = [key for key in client.get_run(run_id).data.metrics if not key.startswith(SYSTEM)]
     return sorted(
         Point(metric.key, metric.value, metric.timestamp, metric.step)
@@ -108,7 +108,7 @@ def stored_points(client: MlflowClient, run_id: str) -> list[Point]:
 
 
 def sqlite_uri(folder: Path) -> str:
-    """Of an MLflow without runs, unless there is one already, where runs look for it whose state is in that folder."""
+    """Return the URI of the default MLflow database for this folder, creating an empty one if necessary."""
     file = folder / "mlflow.db"
     if not file.exists():
         file.write_bytes(_database())
@@ -117,19 +117,19 @@ def sqlite_uri(folder: Path) -> str:
 
 @cache
 def _database() -> bytes:
-    """Takes MLflow seconds to make."""
+    """Return an empty database. Cached, because MLflow takes seconds to create one."""
     with TemporaryDirectory() as folder:
         MlflowClient(f"sqlite:///{folder}/mlflow.db").search_experiments()
         return Path(folder, "mlflow.db").read_bytes()
 
 
 def closed_round(number: int, opened_s: float, closed_s: float) -> ClosedRound:
-    """Three of four results."""
+    """Return a round that closed with three of four results."""
     return ClosedRound(number, opened_s, closed_s, closed_s, wait_for=3, eligible=4, present=4, arrived=3)
 
 
 def only_run(client: MlflowClient, experiment: str) -> Run:
-    """The one run of an experiment."""
+    """Return the only run of an experiment."""
     found = client.get_experiment_by_name(experiment)
     assert found is not None
     (run,) = client.search_runs([found.experiment_id])
@@ -137,7 +137,7 @@ def only_run(client: MlflowClient, experiment: str) -> Run:
 
 
 def until(condition: Callable[[], T], timeout_s: float) -> T:
-    """Waits until it is true of a process that nobody can be told of, and returns what it gave."""
+    """Poll until the condition is true, and return its value."""
     deadline_s = time.monotonic() + timeout_s
     while not (given := condition()):
         assert time.monotonic() < deadline_s, f"not within {timeout_s:g} s"

@@ -41,7 +41,7 @@ STEPS = {
 
 @contextmanager
 def another_host(fork_server: ForkServer, task: str) -> Iterator[str]:
-    """This machine once more, for gangs of no run; yields what FURTHER is to be."""
+    """Treat this machine as a second host for a standalone gang, and yield the value for the peer hosts variable."""
     training = TaskSettings(task, seed=1)
     settings = WorkerSettings(SessionCredentials("", "", "", MEMORY), "worker-0", training=training).to_json()
     child, address = fork_peer_host(
@@ -52,7 +52,7 @@ def another_host(fork_server: ForkServer, task: str) -> Iterator[str]:
 
 
 def start_peer_host(argument: str) -> None:
-    """A command that holds ranks on a host. argument: its address, and the file to write to where it listens."""
+    """Entry point that hosts ranks. `argument` has the host's address and the file to which it writes its endpoint."""
     address, place = json.loads(argument)
     _have_ranks_here()
     with socket.create_server((address, 0)) as listener:
@@ -64,9 +64,9 @@ def start_peer_host(argument: str) -> None:
 
 
 def work(argument: str) -> None:
-    """A command that takes steps and prints a hash of what came of it.
+    """Entry point that trains and prints a hash of the result.
 
-    argument: such a file, of a host that has one of its two ranks; "": both are here.
+    `argument` is the endpoint file of the host that has rank 1, or "" to run both ranks here.
     """
     os.environ[PEER_HOSTS_ENV] = Path(argument).read_text() if argument else ""
     _have_ranks_here()
@@ -74,7 +74,7 @@ def work(argument: str) -> None:
 
 
 def steps() -> str:
-    """A hash of where they led, and of what the optimizer remembers."""
+    """Take steps and return a hash of the weights and the optimizer state."""
     with closing(SharedFolder(Path(f"{MEMORY}-{os.getpid()}"), create=True)) as folder:
         values, gang = SharedValues(folder), Gang(TRAINING, folder.path, secret=SECRET)
         values.put(Ref("w"), run_kind("init", {}, {"model": {}}, Context(Tiny(), seed=1))[0]["weights"])
@@ -84,5 +84,5 @@ def steps() -> str:
 
 
 def _have_ranks_here() -> None:
-    """And not where this process was forked: on another host."""
+    """Start ranks on this host, not on the host of the fork server."""
     del os.environ[FORK_SERVER_ENV]

@@ -44,13 +44,13 @@ OF_MLFLOW = (
     Fault.MLFLOW_SLOW,
     Fault.MLFLOW_BACK,
 )
-MOST_WAKES = 3_000  # of all engines of a run; a calm one has a tenth
+MOST_WAKES = 3_000  # over all engines of a run; a fault-free run needs a tenth
 KILLS = ("before append", "appended", "handled", "in snapshot", "in rotation")
 FULL = ("full for a record", "full for a snapshot")
 
 
 class Schedule(NamedTuple):
-    """What strikes one run. survives: the pool does, when its engine dies."""
+    """The faults of one run. `survives` is True if the pool outlives its engine."""
 
     seed: int
     case: str
@@ -60,8 +60,10 @@ class Schedule(NamedTuple):
 
 
 def schedule_of(seed: int) -> Schedule:
-    """One to four faults of the pool, one or two of the engine, in every third run one of MLflow; and of one run in
-    twenty every answer is NaN."""
+    """Draw one to four pool faults and one or two engine faults.
+
+    One run in three also has an MLflow fault, and in one run in twenty every result is NaN.
+    """
     draw = random.Random(f"chaos {seed}")
     case = list(CASES)[seed % len(CASES)]
     struck = {*draw.sample(OF_THE_POOL, draw.randint(1, 4)), *draw.sample(OF_THE_ENGINE, draw.randint(1, 2))}
@@ -73,7 +75,7 @@ def schedule_of(seed: int) -> Schedule:
 
 
 def pool_faults(struck: set[Fault], draw: random.Random) -> Faults:
-    """How often each strikes, so that most runs come to their end."""
+    """Draw fault probabilities that let most runs finish."""
     faults = Faults(back_s=draw.uniform(0.5, 3.0), lost_after_s=draw.uniform(2.0, 6.0))
     chances = {
         Fault.CRASH: ("crash", 0.01, 0.05),
@@ -100,7 +102,7 @@ def pool_faults(struck: set[Fault], draw: random.Random) -> Faults:
 
 
 def cuts_of(schedule: Schedule, passed: Mapping[str, int]) -> list[tuple[str, int]]:
-    """At which instants the engine dies, early enough for all to come; passed: as often as a calm engine would."""
+    """Draw crash points early enough for all to occur. `passed` counts the passes of each in a fault-free engine."""
     draw = random.Random(f"cuts {schedule.seed}")
     kills = draw.randint(1, 3) if schedule.struck & {Fault.DRIVER_KILLED, Fault.TORN_WRITE} else 0
     instants = [draw.choice(KILLS) for _ in range(kills)]
@@ -111,14 +113,14 @@ def cuts_of(schedule: Schedule, passed: Mapping[str, int]) -> list[tuple[str, in
 
 
 class Survived(NamedTuple):
-    """What a run came to. failed: why it ended early, or ""."""
+    """A run's number of kills, and the reason why it failed or ""."""
 
     kills: int
     failed: str
 
 
 def survive(schedule: Schedule, folder: Path) -> Survived:
-    """Does the run twice, once without anything that befalls the engine, and checks both against each other."""
+    """Run the schedule with and without its engine faults, and compare the two runs."""
     calm, counting = _world(schedule, folder / "calm"), Knife()
     _, weights = run_to_end(calm, counting, survives=True, torn=None, observers=[Bound()])
     expected = end_of(calm)
@@ -155,7 +157,7 @@ def survive(schedule: Schedule, folder: Path) -> Survived:
 
 
 def require_counted(records: Sequence[Record], reported: Reported) -> None:
-    """Every fault that the journal has is in the run's summary, once."""
+    """Assert that the run's summary counts every journaled fault once."""
     events = [event for record in records if isinstance(record, EventBatch) for event in record.events]
     first: dict[tuple[int, int], Result] = {}
     repeats = 0
@@ -164,14 +166,14 @@ def require_counted(records: Sequence[Record], reported: Reported) -> None:
             repeats += (event.work_id, event.attempt) in first
             first.setdefault((event.work_id, event.attempt), event)
     failures = Counter(result.failure.cause for result in first.values() if result.failure is not None)
-    del failures[Cause.CANCELLED]  # of late work, which is no failure
+    del failures[Cause.CANCELLED]  # canceled late work is not a failure
     left = [event for event in events if isinstance(event, Left) and event.worker.startswith("worker")]
     assert (reported.failures, reported.repeats) == (failures, repeats)
     assert reported.left == sum(event.cause is not Cause.PREEMPTED for event in left)
 
 
 class Bound:
-    """A run that goes on for ever is told so."""
+    """An observer that fails the test if the run does not end."""
 
     def __init__(self) -> None:
         self.left = MOST_WAKES
@@ -182,7 +184,7 @@ class Bound:
 
 
 class Rival:
-    """Another engine that wants the same run, again and again."""
+    """An observer that repeatedly tries to open the run's journal as a second engine."""
 
     def __init__(self, journal: Path) -> None:
         self.journal, self.turned_away = journal, 0
@@ -195,7 +197,7 @@ class Rival:
 
 
 def spoil_a_snapshot(folder: Path, draw: random.Random) -> None:
-    """Cuts the end off the newest, as a disk may that lied about its sync."""
+    """Truncate the newest snapshot, as a disk that ignores fsync might."""
     files: Sequence[Path] = sorted(folder.glob("snapshot-*.json"))
     if files:
         data = files[-1].read_bytes()

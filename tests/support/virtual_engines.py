@@ -11,9 +11,15 @@ from ripieno.protos import controller_pb2 as pb
 
 
 class Virtual:
-    """Alive until somebody says how they ended. homeless: still wait for room for their first workers. workers: of
-    each, by its own word; done: its steps, of 1e6.
-    doubled_speed: what all say of twice as many workers."""
+    """Engines that run until a test calls `finish`.
+
+    Attributes:
+        workers: The number of workers that each run reports.
+        done: Each run's steps, out of 1e6.
+        stop_requested: Runs that were asked to stop.
+        unplaced: Runs that still wait for resources for their first workers.
+        doubled_speed: The speedup that all runs report for twice as many workers.
+    """
 
     def __init__(self) -> None:
         self.at_it: dict[str, Process] = {}
@@ -53,7 +59,7 @@ class Virtual:
         self.ends[run] = EngineExit(outcome, f"so it is with {run}")
 
     def beat(self, run: str, beats: Heartbeats) -> None:
-        """It says how far it is, and does as it is told."""
+        """Report a run's progress, and resize it as the controller answers."""
         workers = self.workers[run]
         said = pb.Progress(
             run=run,

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 
 class Words(nn.Module):
-    """With a tied parameter, a frozen one and buffers."""
+    """Has a tied parameter, a frozen parameter and buffers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -28,7 +28,7 @@ class Words(nn.Module):
 
 
 def save(folder: Path, stage: int) -> None:
-    """What was trained lies beside the checkpoint, as the processes have it."""
+    """Save a checkpoint, and beside it the trained weights as the ranks hold them."""
     torch.manual_seed(stage)
     model = Words()
     config = {
@@ -49,7 +49,7 @@ def save(folder: Path, stage: int) -> None:
 
 
 if __name__ == "__main__":
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would be compiled for a minute
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # compiling it would take a minute
     deepspeed.init_distributed("gloo")
     for number in (1, 2, 3):
         save(Path(sys.argv[1]) / f"{number}", number)

@@ -1,4 +1,4 @@
-"""Models of the transformers library with random weights, and adapters of peft. To import this takes seconds."""
+"""Models of the transformers library with random weights, and peft adapters. Importing this takes seconds."""
 
 from __future__ import annotations
 

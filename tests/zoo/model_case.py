@@ -1,4 +1,4 @@
-"""A zoo entry (an animal): a small model with its data and loss, and the outcome that is expected for it."""
+"""A zoo entry: a small model with its data, its loss and the expected outcome."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def classify(model: nn.Module, batch: Batch) -> Tensor:
 
 
 def labelled(*shape: int) -> Callable[[torch.Generator], Batch]:
-    """Normal inputs of this shape, and classes."""
+    """Return a generator of normally distributed inputs of this shape, with class labels."""
 
     def draw(generator: torch.Generator) -> Batch:
         inputs = torch.randn(SAMPLES, *shape, generator=generator)
@@ -35,7 +35,7 @@ def labelled(*shape: int) -> Callable[[torch.Generator], Batch]:
 
 
 def tokens(length: int, words: int) -> Callable[[torch.Generator], Batch]:
-    """Word numbers, and classes."""
+    """Return a generator of token IDs with class labels."""
 
     def draw(generator: torch.Generator) -> Batch:
         words_ = torch.randint(0, words, (SAMPLES, length), generator=generator)
@@ -46,9 +46,14 @@ def tokens(length: int, words: int) -> Callable[[torch.Generator], Batch]:
 
 @dataclass(frozen=True)
 class Animal:
-    """refused: what `init` says, a pattern; "": it takes the model. changes: what the first gradient says, a pattern,
-    where the module changes its parameters itself; its local training is a plain loop's all the same, unless
-    `locally_too`. outside: whether it goes by something that is not in its weights, which only the gate can see."""
+    """A model and how Ripieno should treat it.
+
+    Attributes:
+        refused: Pattern of the error that `init` raises, or "" if it accepts the model.
+        changes: Pattern of the first gradient's error, if the module modifies its own parameters.
+        locally_too: That error also applies to local training, which otherwise equals a plain loop.
+        outside: The model has state outside its weights, which only the dry run can detect.
+    """
 
     name: str
     make: Callable[[], nn.Module]
@@ -65,7 +70,7 @@ class Animal:
 
 
 class Cage(Task):
-    """The task of one animal."""
+    """The task of one model case."""
 
     def __init__(self, animal: Animal) -> None:
         self.animal = animal

@@ -28,7 +28,7 @@ SGD: Mapping[str, Any] = {"name": "sgd", "lr": 0.01, "momentum": 0.9, "weight_de
 CLIP_NORM = 1.0
 
 Step: TypeAlias = tuple[Any, AbstractContextManager[None]]
-"""The batch of a step, and the chance that it draws from."""
+"""The batch of a step and the RNG context in which it runs."""
 
 
 class Compared(NamedTuple):
@@ -37,7 +37,7 @@ class Compared(NamedTuple):
 
 
 class Keeper:
-    """One process that trains an animal, work by work."""
+    """Trains a model case in one process, one work item at a time."""
 
     def __init__(self, animal: Animal) -> None:
         self.animal = animal
@@ -62,7 +62,7 @@ class Keeper:
         return self.run("gradient", {"weights": weights}, epoch=0, block=block, batch_size=BATCH)[0]["gradient"]
 
     def batches(self, order: Tensor, block: int, count: int = 1) -> list[Any]:
-        """Those of a block of so many, by torch's own loader."""
+        """Return the batches of a block, loaded by torch's DataLoader."""
         parts = torch.split(get_block(order, block, count * BATCH), BATCH)
         numbers = [part.tolist() for part in parts]
         return [*DataLoader(self.context.dataset(Split.TRAIN), batch_sampler=numbers, collate_fn=self.animal.collate)]
@@ -74,14 +74,14 @@ def made(animal: Animal) -> nn.Module:
 
 
 def state_of(model: nn.Module) -> Mapping[str, Tensor]:
-    """As torch has it, whatever the module's own state_dict leaves out."""
+    """Return all parameters and buffers, including any that the module's own `state_dict` omits."""
     return {name: tensor.detach().clone() for name, tensor in nn.Module.state_dict(model).items()}
 
 
 def train_plainly(
     animal: Animal, model: nn.Module, settings: Mapping[str, Any], steps: Iterable[Step], clip_norm: float | None
 ) -> torch.optim.Optimizer:
-    """The loop that a user would write."""
+    """Train with the loop that a user would write."""
     options = {name: value for name, value in settings.items() if name != "name"}
     optimizer = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[settings["name"]](model.parameters(), **options)
     model.train()
@@ -98,7 +98,7 @@ def train_plainly(
 
 
 def by_gradients(animal: Animal, after: Callable[[Keeper, Tensors, nn.Module], None] | None = None) -> Compared:
-    """`train` with one worker. after: looks at the weights and at the plain model."""
+    """Compare `train` with one worker. `after` is called with the weights and the plain model."""
     keeper = Keeper(animal)
     outputs = keeper.born(ADAMW)
     weights, optimizer = outputs["weights"], outputs["optimizer"]
@@ -128,7 +128,7 @@ def by_gradients(animal: Animal, after: Callable[[Keeper, Tensors, nn.Module], N
 
 
 def by_local_steps(animal: Animal) -> Compared:
-    """Local steps of `train`: the way that they went, and the buffers."""
+    """Compare the pseudo-gradient and buffers after local steps of `train`."""
     keeper = Keeper(animal)
     weights = keeper.born(ADAMW)["weights"]
     settings = {"blocks": [[0, 3, 3]], "batch_size": BATCH, "stop_after": 3, "optimizer": SGD, "clip_norm": CLIP_NORM}
@@ -149,7 +149,7 @@ def by_local_steps(animal: Animal) -> Compared:
 
 
 def by_epochs(animal: Animal) -> Compared:
-    """`federate`: the only client's update, in a round of FedAvg."""
+    """Compare the update of the only client in a FedAvg round."""
     keeper = Keeper(animal)
     weights = keeper.born(ADAMW)["weights"]
     settings = {"client": "0", "simulated": None, "epochs": 2, "batch_size": BATCH, "optimizer": SGD}
@@ -173,7 +173,7 @@ def by_epochs(animal: Animal) -> Compared:
 
 
 def by_trial(animal: Animal) -> Compared:
-    """`search`: a trial in two segments."""
+    """Compare a search trial in two segments."""
     keeper = Keeper(animal)
     settings = {"number": 1, "batch_size": BATCH, "optimizer": ADAMW, "clip_norm": CLIP_NORM, "validation": 0}
     first, _ = keeper.run("trial", {}, start=0.0, end=0.5, **settings)
@@ -188,7 +188,7 @@ def by_trial(animal: Animal) -> Compared:
 
 
 def validation_loss(keeper: Keeper, model: nn.Module) -> float:
-    """Of a plain model, as a user would take it; on the last work's chance."""
+    """Return a plain model's validation loss, computed with the RNG state of the last work item."""
     model.eval()
     with keeper.context.for_work(keeper.work_id).randomness(), torch.no_grad():
         batch = keeper.context.batch(Split.VALIDATION, torch.arange(SAMPLES))
@@ -196,7 +196,7 @@ def validation_loss(keeper: Keeper, model: nn.Module) -> float:
 
 
 def through_a_file(keeper: Keeper, weights: Tensors, folder: Path) -> nn.Module:
-    """The weights saved, and loaded into a new model of another drawing."""
+    """Save the weights, and load them into a new model with a different initialization."""
     file = folder / "model.safetensors"
     save_model(keeper.model.layout, weights, file, {})
     torch.manual_seed(SEED + 1)

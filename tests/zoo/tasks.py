@@ -1,4 +1,4 @@
-"""Animals as tasks that a spec can name."""
+"""Model cases as tasks that a spec can name."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def named(name: str) -> Animal:
 
 
 class Zoo(Task):
-    """Whichever animal `model` is asked for; a sample is the number of one of its own."""
+    """The task of whichever case `model` is asked for. A sample is an index into that case's data."""
 
     def model(self, animal: str = "") -> nn.Module:
         self._cage = Cage(named(animal))
@@ -39,7 +39,7 @@ class Zoo(Task):
 
 
 class Caged(Cage):
-    """animal: its name."""
+    """The task of the case named by `case_name`."""
 
     animal_name: str
 
@@ -68,7 +68,7 @@ class HeadAlone(Caged):
 
 
 class NothingFrozen(HeadAlone):
-    """The same model, as it is before anybody freezes some of it."""
+    """The same model without frozen parameters."""
 
     def model(self) -> nn.Module:
         return super().model().requires_grad_(True)
@@ -91,7 +91,7 @@ class Quantised(Caged):
 
 
 class Wide(Cage):
-    """A body of frozen weights by chance, of some width, under a trained head: for searches of architectures."""
+    """A random frozen body of variable width under a trained head, for architecture search."""
 
     def __init__(self) -> None:
         super().__init__(named("head alone"))

@@ -25,18 +25,18 @@ from tests.support.fork_server import warm
 
 LOOPBACK = "127.0.0.1"
 DISTANT = "worker-1"
-"""Dials in over TCP, through the proxy, as if from another host."""
+"""This worker connects over TCP through the proxy, as if from another host."""
 
 
 class WithDetour(LocalProcesses):
-    """Each member knows its name; a distant one is sent through a proxy, and not all are launched.
+    """A launcher that starts only some members, and routes the remote one through a proxy.
 
-    folder: where the engine's own address is left (`engine`), and what a worker is to be told that is not launched
-    (`guest`). place: the proxy's address, and the names of those to launch.
+    It writes the engine's address to `folder`/engine and the settings for external workers to `folder`/guest. `setup`
+    has the proxy's address and the names of the members to launch.
     """
 
     def __init__(self, folder: Path, place: Mapping[str, Any]) -> None:
-        super().__init__(warm() if place["host"] == LOOPBACK else None)  # which is on that host
+        super().__init__(warm() if place["host"] == LOOPBACK else None)  # the fork server runs on the test's host
         self._folder, self._place = folder, place
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
@@ -57,7 +57,7 @@ class WithDetour(LocalProcesses):
 
 
 def local(folder: Path) -> OpenPool:
-    """Workers of this host and, over TCP, of what they take for another. folder: see WithDetour, and `place.json`."""
+    """Return a pool opener that uses `ProxiedLauncher`, as configured by `folder`/place.json."""
     place = json.loads((folder / "place.json").read_text())
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
@@ -67,7 +67,7 @@ def local(folder: Path) -> OpenPool:
 
 
 def command(argument: str) -> None:
-    """argument: folder, see `local`, and the command's words, as JSON."""
+    """Run the CLI. `argument` is a JSON list of the folder and the command's arguments."""
     folder, *words = json.loads(argument)
     Prestart.begin = lambda self, spec: setattr(self, "zygote", warm())  # type: ignore[method-assign]
     ripieno.orchestrator.running.launch.make_ray_pool_opener = lambda *_: local(Path(folder))

@@ -10,7 +10,7 @@ from ripieno.orchestrator.workers.worker import serve
 
 
 def work(settings: str) -> None:
-    """See `orchestrator.workers.worker`."""
+    """Run a worker; see `orchestrator.workers.worker`."""
     signal.signal(signal.SIGTERM, _leave)
     serve(settings)
 

@@ -23,7 +23,7 @@ Trouble: TypeAlias = Callable[[Stage, Random], None]
 NEAR = "worker-0"
 GUEST = "worker-9"
 AWAY_S = 1.5
-"""For so long MLflow hangs or is slow."""
+"""Time for which MLflow hangs or is slow."""
 
 
 def left(stage: Stage, worker: str) -> Callable[[], int]:
@@ -49,7 +49,7 @@ def crash(stage: Stage, random: Random) -> None:
 def hang(stage: Stage, random: Random) -> None:
     before = left(stage, NEAR)()
     process = stage.member(NEAR)
-    stage.until_more(answers(stage, NEAR))  # one that was not there yet is missed by nobody
+    stage.until_more(answers(stage, NEAR))  # a worker that has not joined yet would not be missed
     process.suspend()
     stage.until(lambda: left(stage, NEAR)() > before)
 
@@ -111,7 +111,7 @@ def second_driver(stage: Stage, random: Random) -> None:
 
 
 def disk_full(stage: Stage, random: Random) -> None:
-    """No file of the engine's may grow beyond what its journal has now."""
+    """Limit the engine's files to the current size of its journal."""
     assert stage.engine is not None
     newest = get_segment_path(stage.files.journal, list_segments(stage.files.journal)[-1])
     size_bytes = newest.stat().st_size + random.randrange(500)
@@ -126,7 +126,7 @@ def disk_full(stage: Stage, random: Random) -> None:
 
 
 def torn_write(stage: Stage, random: Random) -> None:
-    """The last append reached the disk in part: as when the power goes."""
+    """Leave the last append incomplete, as after a power failure."""
     stage.kill_engine()
     whole = stage.records()
     newest = get_segment_path(stage.files.journal, list_segments(stage.files.journal)[-1])
@@ -160,12 +160,12 @@ def _rejected(event: object) -> bool:
 
 
 def require_begins_with(records: list[Record], before: list[Record]) -> None:
-    """Nothing that was journalled is lost or told otherwise."""
+    """Assert that no journaled record was lost or changed."""
     assert records[: len(before)] == before
 
 
 def of_mlflow(do: Callable[[Proxy], None], waits: bool) -> Trouble:
-    """waits: until it was noticed by who writes the run's record."""
+    """Return an injector of an MLflow fault. With `waits`, it waits until the MLflow writer has noticed."""
 
     def trouble(stage: Stage, random: Random) -> None:
         assert stage.mlflow is not None

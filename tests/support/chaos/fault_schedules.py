@@ -8,19 +8,20 @@ from random import Random
 from tests.support.faults import Fault
 
 SCHEDULES = 6
-"""So many seeds in a row, from a multiple of it on, hold the whole list."""
+"""This many consecutive seeds, starting at a multiple of it, cover every fault."""
 
 OF_MLFLOW = [fault for fault in Fault if fault.value.startswith("MLflow")]
 LAST = Fault.NON_FINITE_FROM_ALL
-"""Ends the run."""
+"""The fault that ends the run."""
 
 ANYWHERE = [fault for fault in Fault if fault not in OF_MLFLOW and fault is not LAST]
 
 
 def schedule(seed: int) -> Sequence[Fault]:
-    """The part of the list that is this seed's, and one more.
+    """Return this seed's share of the faults, plus one more.
 
-    MLflow is back before the end, so that the record can be held against the run; what ends the run comes last.
+    MLflow recovers before the end, so that its record can be compared with the run. A fault that ends the run comes
+    last.
     """
     cards = list(Fault)
     turn, part = divmod(seed, SCHEDULES)

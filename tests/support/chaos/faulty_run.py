@@ -24,11 +24,11 @@ from tests.support.chaos.task import MEMBER, SWITCHES
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.forked_command import Command
 
-PATIENCE_S = 240.0  # of each wait; a healthy machine needs a fraction
+PATIENCE_S = 240.0  # per wait; an idle machine needs a fraction of it
 PACE_S, CRAWL_S = 0.45, 4.5
-"""What a batch takes, so that the run lasts for over a minute; and while something is waited for that takes long."""
+"""Time per batch: normally, so that the run lasts over a minute, and during long waits."""
 
-LOOK_S = 0.2  # at a journal that is read from its beginning
+LOOK_S = 0.2  # each poll reads the whole journal
 LONG_S = 3.0
 SPEC = """
 task: tests.support.chaos.task:Troubled
@@ -46,14 +46,14 @@ tracking: {tracking}
 
 
 class Stage:
-    """A run that goes slowly until `let_go`; its processes are all gone when this is left, whatever happened.
+    """A run that is throttled until `unthrottle`. All of its processes are killed on exit.
 
-    mlflow: carries what goes to MLflow, and is this one's to close; None: the run is not tracked.
+    `mlflow` is a proxy to the MLflow server, which this object closes. Without it the run is not tracked.
     """
 
-    host = "127.0.0.1"  # by which workers that do not share its memory reach the engine
-    launched: Sequence[str] = ("aggregator-0", "worker-0", "worker-1")  # by the engine
-    namespaces: Sequence[str] = ()  # that the engine runs in, see Command
+    host = "127.0.0.1"  # the engine's address for workers without shared memory
+    launched: Sequence[str] = ("aggregator-0", "worker-0", "worker-1")  # members that the engine starts
+    namespaces: Sequence[str] = ()  # the engine's namespaces; see Command
 
     def __init__(self, folder: Path, run: str, mlflow: Proxy | None = None) -> None:
         self.run, self.files, self._folder = run, RunFolder(folder / "runs" / run), folder
@@ -90,11 +90,11 @@ class Stage:
             self.mlflow.close()
 
     def start(self) -> None:
-        """An engine, by the command that a job would have: it begins the run, or goes on with it."""
+        """Start an engine as a job would, which begins or resumes the run."""
         self.engine = self.command("run", str(self._spec), "--name", self.run, "--resume")
 
     def command(self, *words: str) -> Command:
-        """Of the command line; all that it says lies in a file."""
+        """Start a CLI command with its output in a file."""
         self._started += 1
         return Command(
             "tests.support.chaos.engine_process:command",
@@ -106,7 +106,7 @@ class Stage:
         )
 
     def invite(self, name: str, namespaces: Sequence[str] = ()) -> None:
-        """A worker that the engine does not launch, but was told the endpoint. namespaces: that it runs in."""
+        """Start a worker that the engine did not launch, in these namespaces."""
         told = json.loads((self._folder / "guest").read_text()) | {"name": name}
         self.guests[name] = Command(
             "tests.support.chaos.external_worker:work",
@@ -121,7 +121,7 @@ class Stage:
         return (self._folder / f"said-{self._started}").read_text()
 
     def records(self) -> list[Record]:
-        with suppress(FileNotFoundError, JournalDamaged):  # it is just being made
+        with suppress(FileNotFoundError, JournalDamaged):  # the journal is still being created
             return list(JournalReader(self.files.journal, self.run).records())
         return []
 
@@ -129,7 +129,7 @@ class Stage:
         return [event for record in self.records() if isinstance(record, EventBatch) for event in record.events]
 
     def until(self, true: Callable[[], bool]) -> None:
-        """Waits for what the engine does, which must not end meanwhile; the run crawls if that takes long."""
+        """Wait for a condition, failing if the engine exits. A long wait slows the run down further."""
         assert self.engine is not None
         began_s = time.monotonic()
         while not true():
@@ -147,12 +147,12 @@ class Stage:
         self.until(lambda: count() >= before + more)
 
     def ended(self) -> int:
-        """The engine's exit status, when it has ended by itself."""
+        """Wait for the engine to exit, and return its status."""
         assert self.engine is not None
         return self.engine.wait(PATIENCE_S)
 
     def kill_engine(self) -> None:
-        """And see that its workers end with it."""
+        """Kill the engine and wait for its workers to exit."""
         assert self.engine is not None
         everybody = self.processes()
         self.engine.send_signal(signal.SIGKILL)
@@ -161,7 +161,7 @@ class Stage:
         psutil.wait_procs(everybody, PATIENCE_S)
 
     def dismiss(self, name: str) -> None:
-        """A guest, who says goodbye."""
+        """Stop an external worker gracefully."""
         guest = self.guests.pop(name)
         guest.send_signal(signal.SIGTERM)
         guest.wait(PATIENCE_S)
@@ -171,23 +171,23 @@ class Stage:
             self.dismiss(name)
 
     def member(self, name: str) -> psutil.Process:
-        """The living process of a worker."""
+        """Return a worker's running process."""
         self.until(lambda: len(self._called(name)) == 1)
         return self._called(name)[0]
 
     def mlflow_failures(self) -> int:
-        """How many different ones the writer of the record has met, by its own log."""
+        """Count the failures in the MLflow writer's log."""
         return (self.files.path / LOG).read_text().count("attempt_failed")
 
     def let_go(self) -> None:
         self._slow.unlink()
 
     def processes(self) -> list[psutil.Process]:
-        """All that belong to this run, whoever their parent is by now: they work in its folder."""
+        """Return the run's processes, identified by their working directory because orphans are reparented."""
         return [process for process in psutil.process_iter() if _folder_of(process) == self._folder]
 
     def left_behind(self) -> list[str]:
-        """Processes, files in shared memory and ports of this run, after its end."""
+        """List the processes, shared memory files and ports that remain after the run."""
         left = [f"process {process.pid}: {process.cmdline()}" for process in psutil.wait_procs(self.processes(), 10)[1]]
         memory = get_shared_memory_path(self.files.path)
         left += [f"shared memory {path}" for path in memory.parent.glob(f"*{memory.name}*")]

@@ -16,14 +16,17 @@ MEMBER = "RIPIENO_TEST_MEMBER"
 """Environment variable: the worker's name."""
 
 SWITCHES = "RIPIENO_TEST_SWITCHES"
-"""Environment variable: a folder. While it holds `slow`, each batch takes a worker so many seconds longer; while
-it holds `nan-NAME`, that worker's loss is none. Without it, as in a replay, nothing is wrong."""
+"""Environment variable: a folder of files that switch faults on.
+
+`slow` holds the seconds to add to each batch. `nan-NAME` makes that worker's loss NaN. Without the variable, as in a
+replay, there are no faults.
+"""
 
 ALL = "all"
 
 
 class Troubled(Digits):
-    """Digits that are slow and wrong where files say so."""
+    """A digits task with the faults that `SWITCHES` selects."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         loss = super().loss(model, batch)
@@ -31,7 +34,7 @@ class Troubled(Digits):
         if folder is None or not model.training:
             return loss
         switches = Path(folder)
-        if name:  # not an engine that makes again what it lost
+        if name:  # not in an engine that recomputes lost values
             with suppress(FileNotFoundError):
                 time.sleep(float((switches / "slow").read_text() or 0))
         broken = (switches / f"nan-{name}").exists() or (switches / f"nan-{ALL}").exists()

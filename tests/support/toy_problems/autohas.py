@@ -25,7 +25,7 @@ CLIMBING = PolicySettings(learning_rate=0.5, floor=0.05, entropy=0.001)
 
 
 def _candidate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """Steps down the bowl from the shared weights; above a rate of 5 it is left."""
+    """Take gradient steps on the quadratic from the shared weights. Rates above 5 diverge."""
     w = inputs.get("shared", init({}, {}, seed + params["draw"], 0)[0]["weights"])["w"]
     rate = params["optimizer"]["lr"]
     if rate > 5:

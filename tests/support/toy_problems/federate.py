@@ -27,7 +27,7 @@ def _partition(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) 
 
 
 def _local_update(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """Half of the way to the client's target, and a little that belongs to the work; a state that counts its visits."""
+    """Move halfway to the client's target, plus noise that depends on the work item. The state counts the visits."""
     client = int(params["client"].rpartition("-")[2])  # "3", or the site "worker-3"
     target = [hash_to_uniform(seed, client, i) for i in range(SIZE)]
     noise = [0.1 * hash_to_uniform(seed, work_id, i) for i in range(SIZE)]
@@ -44,7 +44,7 @@ def _local_update(inputs: Mapping[str, Any], params: Any, seed: int, work_id: in
 
 
 def _local_updates(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """As each would answer alone; one in ten diverges."""
+    """Return each client's own update. One in ten diverges."""
     updates, metrics = [], {}
     for id_, client in enumerate(params["clients"], start=params["first_id"]):
         outputs, figures = _local_update(inputs, {**params, "client": str(client), "control": ""}, seed, id_)
@@ -55,7 +55,7 @@ def _local_updates(inputs: Mapping[str, Any], params: Any, seed: int, work_id: i
 
 
 def _combine(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """The mean by samples, staler ones less; the server's state is the sum of all clients' visits."""
+    """Average by sample count, discounting stale updates. The server's state is the sum of the clients' visits."""
     shares = {one["id"]: one["samples"] / (1 + one["staleness"]) for one in params["updates"]}
     for name in [name for name in inputs if name.startswith("updates.")]:
         rows = enumerate(inputs[name]["w"], start=int(name.removeprefix("updates.")))
@@ -81,7 +81,7 @@ def _combine(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) ->
 
 
 def _told(output: str) -> Callable[..., Answer]:
-    """Of a site in a secure sum, which here hides nothing."""
+    """Return a site's operation in secure aggregation, which hides nothing here."""
     return lambda inputs, params, seed, work_id: ({output: {"w": torch.ones(1)}}, {})
 
 
@@ -113,7 +113,7 @@ KINDS: Kinds = {
 def settings(
     rule: str, *, asked: int = 6, needed: int = 4, rounds: int = 8, real: bool = False, compressed: bool = False
 ) -> FederationSettings:
-    """Of simulated clients, or of workers that are clients themselves."""
+    """Return the settings for simulated clients or, with `real`, for sites."""
     return FederationSettings(
         seed=7,
         rounds=Rounds(rounds, needed=needed, asked=asked, evaluate_every=3),
@@ -172,4 +172,4 @@ CASES: Mapping[str, Case] = {
         KINDS,
     ),
 }
-"""Rounds with every quorum that makes sense for them, a deadline, real sites, and a buffer."""
+"""Federations with each applicable quorum, a deadline, sites and buffered aggregation."""

@@ -17,7 +17,7 @@ from tests.support.toy_problems.train import SIZE, evaluate, init
 
 
 def _trial(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """A step from the start in a direction of its own; number 3 diverges."""
+    """Take a step from the start in a direction that depends on the trial. Trial 3 diverges."""
     if params["number"] == 3:
         return {}, {"diverged": 1.0}
     step = [hash_to_uniform(seed, params["number"], i) - 0.5 for i in range(SIZE)]
@@ -67,7 +67,10 @@ SEARCHED = MethodChoice("task_arithmetic", {"alpha": {"float": [0.0, 1.0]}})
 
 
 def strategy(*recipes: str, count: int = 5, start_epochs: float = 1.0) -> Merging:
-    """Of parents trained here, by loss; task_arithmetic on a grid of three, and where it is `searched` in a range."""
+    """Return a merge of parents trained in the run, chosen by loss.
+
+    Task arithmetic uses a grid of three, or a range if `searched`.
+    """
     wanted = [
         SEARCHED if recipe == "searched" else MethodChoice(recipe) for recipe in recipes if recipe != "task_arithmetic"
     ]

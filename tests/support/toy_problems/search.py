@@ -22,7 +22,7 @@ SPACE = Space((Parameter("optimizer.lr", Float(0.01, 10.0, log=True)),))
 
 
 def trial(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """Steps down the bowl, ten an epoch; above a rate of 5 it is left."""
+    """Take ten gradient steps per epoch on the quadratic. Rates above 5 diverge."""
     start = init({}, {}, seed + params["number"], 0)[0]["weights"]
     w, count = inputs.get("weights", start)["w"], inputs.get("optimizer", {"step": torch.zeros(())})["step"]
     steps = round((params["end"] - params["start"]) * 10)

@@ -14,15 +14,12 @@ from ripieno.orchestrator.pools.executor_interface import Execute
 
 Answer = tuple[Mapping[str, Mapping[str, Tensor]], Mapping[str, float]]
 Kinds = Mapping[str, Callable[[Mapping[str, Any], Any, int, int], Answer]]
-"""By kind of work: (inputs, params, seed of the run, id of the work) -> outputs and metrics, a function of these."""
+"""Operations by kind: pure functions from (inputs, params, run seed, work ID) to outputs and metrics."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Makes a new strategy and quorum each time; kinds: does their work, without a model and in no time.
-
-    slots: of each worker.
-    """
+    """Factories of a strategy and a quorum, the toy operations that they need, and the slots per worker."""
 
     strategy: Callable[[], Strategy]
     quorum: Callable[[], Quorum]
@@ -31,7 +28,7 @@ class Case:
 
 
 def execute(kinds: Kinds, values: Values, seed: int, did: Callable[[int], None] | None = None) -> Execute:
-    """Does work of these kinds. did: is told the id of each work done."""
+    """Return an executor of these operations. `did` is called with the ID of each completed work item."""
 
     def do(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         if did is not None:

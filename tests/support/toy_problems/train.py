@@ -1,6 +1,6 @@
-"""A learning problem so small that thousands of runs of it fit into a test: noisy gradients of a quadratic bowl.
+"""A toy problem that a test can run thousands of times: noisy gradients of a quadratic.
 
-Every answer is a function of the seed and the work, as real ones are.
+Like real results, every result is a function of the seed and the work item.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ CURVATURE = torch.tensor([1.0, 0.3, 0.1], dtype=torch.float64)
 def toy(
     values: Values, *, seed: int = 0, train_samples: int = 240, did: Callable[[int], None] | None = None
 ) -> Execute:
-    """Executes the kinds of `SyncTraining` on the bowl."""
+    """Return an executor of the operations of `SyncTraining` on the quadratic."""
     return execute(kinds(train_samples), values, seed, did)
 
 
 def init(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int, train_samples: int = 240) -> Answer:
-    """Weights near (1, 1, 1)."""
+    """Return weights near (1, 1, 1)."""
     weights = torch.tensor([1 + hash_to_uniform(seed, i) for i in range(SIZE)], dtype=torch.float64)
     metrics = {"train_samples": float(train_samples), "validation_samples": 1500.0, "test_samples": 2100.0}
     return {"weights": {"w": weights}, "optimizer": {"step": torch.zeros(())}}, metrics
 
 
 def _gradient(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """The noise belongs to the block of data, not to the attempt: the same block gives the same gradient."""
+    """Return a noisy gradient. The noise depends on the data block, so a retry gives the same gradient."""
     w = inputs["weights"]["w"]
     noise = [hash_to_uniform(seed, params["epoch"], params["block"], i) - 0.5 for i in range(SIZE)]
     gradient = CURVATURE * w + torch.tensor(noise, dtype=torch.float64)
@@ -61,7 +61,7 @@ def _gradient(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -
 
 
 def compressed(outputs: Any, inputs: Mapping[str, Any], params: Any, metrics: dict[str, float]) -> Answer:
-    """The only output without its fractions of a tenth, if it is to be: they are added to the next one."""
+    """If compression is on, round the output to tenths and carry the residual over to the next one."""
     if "compression" not in params:
         return outputs, metrics
     ((output, value),) = outputs.items()
@@ -73,7 +73,7 @@ def compressed(outputs: Any, inputs: Mapping[str, Any], params: Any, metrics: di
 
 
 def _local_steps(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """So many steps along gradients that differ by their block; the inner optimizer remembers how many it took."""
+    """Take local steps with one gradient per block. The inner optimizer's state counts the steps."""
     w, taken = inputs["weights"]["w"], inputs["inner"]["taken"] if "inner" in inputs else torch.zeros(())
     w = w - inputs["own"]["g"] if "own" in inputs else w
     moved = w.clone()
@@ -93,7 +93,7 @@ def _send(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> An
 
 
 def _range_test(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """Steps may grow as the root of the batch."""
+    """Simulate a range test in which the usable learning rate grows with the square root of the batch size."""
     return {}, {"knee": 0.1 * params["batch_size"] ** 0.5}
 
 
@@ -130,13 +130,13 @@ def _aggregate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) 
 
 
 def evaluate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """The bowl's height at the weights."""
+    """Return the quadratic's value at the weights."""
     w = inputs["weights"]["w"]
     return {}, {"loss": float((CURVATURE * w * w).sum() / 2), "samples": float(params["count"])}
 
 
 def _evaluate_to_be_summed(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """Leaves the height to the summary of all parts."""
+    """Leave the loss to the summary of all parts."""
     _, metrics = evaluate(inputs, params, seed, work_id)
     return {"collected": {"heights": torch.full((params["count"],), metrics["loss"])}}, {"samples": metrics["samples"]}
 
@@ -147,7 +147,7 @@ def _summarise(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) 
 
 
 SUMMARISED: Kinds = {"evaluate": _evaluate_to_be_summed, "summarise": _summarise}
-"""Figures of a whole split."""
+"""Operations that compute whole-split metrics."""
 
 
 def kinds(train_samples: int = 240) -> dict[str, Any]:
@@ -208,7 +208,7 @@ IN_FULL: Mapping[str, tuple[str, Mapping[str, Any]]] = {
         {"workers": 5, "learning_rate": LearningRate("knee", {"name": "StepLR", "step_size": 1}, "epoch")},
     ),
 }
-"""By name: a quorum, and settings that are not the usual ones."""
+"""A quorum and non-default settings, by name."""
 
 
 def _case(quorum: str, more: Mapping[str, Any]) -> Case:
@@ -220,4 +220,4 @@ def _case(quorum: str, more: Mapping[str, Any]) -> Case:
 CASES: Mapping[str, Case] = {quorum: _case(quorum, {}) for quorum in QUORUMS} | {
     name: _case(quorum, more) for name, (quorum, more) in IN_FULL.items()
 }
-"""Training with every quorum, and in every other way."""
+"""Training with every quorum and every variant."""
