@@ -214,12 +214,12 @@ def _write_staged(staging: Path, sink: ShardWriter, plan: Plan, folder: Path) ->
     return manifest
 
 
-def describe(plan: Plan, origins: Mapping[str, TensorOrigin]) -> dict[str, Any]:
+def describe(plan: Plan, made: Mapping[str, TensorOrigin]) -> dict[str, Any]:
     """Describe a merge as its manifest does.
 
     Args:
         plan: The merge's method, options and sources.
-        origins: The origin of each tensor.
+        made: The origin of each tensor.
     Returns:
         Plain data, with the size and SHA-256 of each source's files.
     Raises:
@@ -231,7 +231,7 @@ def describe(plan: Plan, origins: Mapping[str, TensorOrigin]) -> dict[str, Any]:
         "options": dict(plan.options),
         "base": None if plan.base is None else _describe_source(plan.base),
         "sources": [_describe_source(source) for source in plan.sources],
-        "tensors": {name: str(origin) for name, origin in origins.items()},
+        "tensors": {name: str(origin) for name, origin in made.items()},
     }
 
 
