@@ -29,7 +29,7 @@ LISTS = {
 
 RESPELLED = {
     (FIRST, "orchestrator:Spec"): ["threads"],  # still 1, unless a worker reserves several cores
-    (FIRST, "trainers.merging:Kept.put"): ["name", "merged"],  # takes both forms by position
+    (FIRST, "trainers.merging:Kept.put"): ["name", "made"],  # takes both forms by position
 }
 """Signatures that cannot be spelled as both releases had them; `test_a_program_of_the_first_release_runs` has calls."""
 

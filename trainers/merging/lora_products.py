@@ -95,15 +95,15 @@ class FactorizingSink(Kept):
         super().__init__()
         self._products, self._ranks = products, ranks
 
-    def put(self, merged: MergedTensor) -> None:  # type: ignore[override]  # only `merge` calls it
-        if merged.name not in self._products:
-            super().put(merged)
+    def put(self, made: MergedTensor) -> None:  # type: ignore[override]  # only `merge` calls it
+        if made.name not in self._products:
+            super().put(made)
             return
-        left, lengths, right = torch.linalg.svd(merged.tensor.float(), full_matrices=False)
-        rank, roots = self._ranks[merged.name], lengths.sqrt()
-        a, b = self._products[merged.name]
-        self.tensors[a] = (roots[:rank, None] * right[:rank]).to(merged.tensor.dtype)
-        self.tensors[b] = (left[:, :rank] * roots[:rank]).to(merged.tensor.dtype)
+        left, lengths, right = torch.linalg.svd(made.tensor.float(), full_matrices=False)
+        rank, roots = self._ranks[made.name], lengths.sqrt()
+        a, b = self._products[made.name]
+        self.tensors[a] = (roots[:rank, None] * right[:rank]).to(made.tensor.dtype)
+        self.tensors[b] = (left[:, :rank] * roots[:rank]).to(made.tensor.dtype)
 
 
 def _differ(models: Sequence[Source], name: str) -> bool:

@@ -38,7 +38,7 @@ class Sink(Protocol):
     def order(self, result: Mapping[str, Header]) -> list[str]:
         """Receive the output headers before merging starts, and return tensor names in the order wanted."""
 
-    def put(self, merged: MergedTensor) -> None:
+    def put(self, made: MergedTensor) -> None:
         """Take ownership of the next tensor."""
 
 
@@ -51,12 +51,12 @@ class Kept:
     def order(self, result: Mapping[str, Header]) -> list[str]:
         return list(result)
 
-    def put(self, merged: MergedTensor | str, tensor: Tensor | None = None) -> None:
+    def put(self, made: MergedTensor | str, tensor: Tensor | None = None) -> None:
         """Keep a tensor; `put(name, tensor)` is the first release's form."""
-        if isinstance(merged, MergedTensor):
-            merged, tensor, _ = merged
+        if isinstance(made, MergedTensor):
+            made, tensor, _ = made
         assert tensor is not None
-        self.tensors[merged] = tensor
+        self.tensors[made] = tensor
 
 
 def merge(plan: Plan, sink: Sink) -> None:

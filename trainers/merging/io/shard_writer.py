@@ -88,9 +88,9 @@ class ShardWriter:
             order.extend(names)
         return order
 
-    def put(self, merged: MergedTensor) -> None:
+    def put(self, made: MergedTensor) -> None:
         """Write the next tensor. Raises ResultNonFinite."""
-        name, tensor, origin = merged
+        name, tensor, origin = made
         if origin is TensorOrigin.MERGED and not is_finite(tensor):
             raise ResultNonFinite(name, str(tensor.dtype))
         if name in self._starts:
