@@ -82,7 +82,7 @@ def _list_rows(
 def _format_choices(schema: Mapping[str, Any], branches: Sequence[Mapping[str, Any]]) -> str:
     """Format a choice of names with options, or return "" for any other kind of value."""
     alone = next((set(branch["enum"]) for branch in branches if "enum" in branch), set())
-    spelled_out = next((branch["properties"] for branch in branches if "properties" in branch), {})
+    spelled_out: Mapping[str, Any] = next((branch["properties"] for branch in branches if "properties" in branch), {})
     if not alone or not alone <= set(spelled_out):
         return ""
     names = [
