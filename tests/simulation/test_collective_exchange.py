@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import replace
+from itertools import count
 from random import Random
 
 import pytest
@@ -241,6 +242,41 @@ def test_a_wrong_checksum_is_reported_and_repaired_and_a_worker_that_keeps_drift
     assert "worker-0" in world.exchange.warnings[0]
     assert world.kinds["transfer"] > World(make_spec()).run().kinds["transfer"]
     assert len(world.exchange.members.hosts) == members
+
+
+@pytest.mark.parametrize("late", [False, True], ids=["cpu", "accelerator"])
+@pytest.mark.parametrize("faulty", ["worker-0", "worker-1"])
+@pytest.mark.parametrize(("times", "members"), [(1, 2), (math.inf, 1)])
+def test_of_two_replicas_that_differ_the_corrupt_one_is_never_copied_or_saved(late, faulty, times, members):
+    errors, numbers, copied, fresh = {}, count(1), [], set()  # errors: what each worker's checksum is off by
+
+    def interfere(work, metrics):
+        worker = work.place.worker
+        if work.kind == "load" or (work.kind == "transfer" and "from" in work.params):
+            errors[worker] = 0
+            fresh.add(worker)
+        elif work.kind in ("export", "transfer"):
+            copied.append(errors[worker])
+        if work.kind not in ("reduce", "verify", "step"):
+            return metrics
+        before = {"checksum": float(errors[worker]), "copied": float(worker in fresh)}
+        if work.kind != "step":
+            return {**metrics, **before} if late else metrics
+        fresh.discard(worker)
+        if worker == faulty and work.params["version"] >= 3 and (number := next(numbers)) <= times:
+            errors[worker] = number
+        return {**metrics, **before, "unverified": 1.0} if late else {**metrics, "checksum": float(errors[worker])}
+
+    world = World(make_spec(workers=2, epochs=2), interfere=interfere).run().require_sound()
+    assert copied
+    assert not any(copied)
+    assert list(world.exchange.members.excluded) == ([faulty] if members == 1 else [])
+    assert faulty in world.exchange.warnings[0]
+
+
+def test_two_replicas_that_always_differ_alike_are_recomputed_only_once():
+    world = World(make_spec(workers=2), interfere=spoil("step", "worker-1", {"checksum": 1.0})).run().require_sound()
+    assert (world.kinds["load"], len(world.exchange.members.excluded)) == (2, 1)
 
 
 @pytest.mark.parametrize("parity", [0, 1])

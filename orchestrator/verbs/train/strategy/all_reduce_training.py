@@ -317,7 +317,8 @@ class CollectiveTraining(ReplicaGradients):
         if not answers:
             exchange.members.holders.clear()
             return ()
-        first = self._membership.check_replicas(answers)
+        if (first := self._membership.check_replicas(answers)) is None:
+            return ()
         exchange.weights, exchange.rest = (
             make_resident_ref(first.work_id, "weights"),
             make_resident_ref(first.work_id, "state"),

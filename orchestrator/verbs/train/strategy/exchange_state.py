@@ -40,6 +40,7 @@ class Members(Struct):
     machine: dict[str, float] = {}  # properties of the first member's machine, which later ones must match
     machine_of: str = ""
     mismatches: dict[str, int] = {}  # worker -> steps in a row after which its checksum was wrong
+    tied: list[float] = []  # checksums without a majority, until a new step gives all members the same one
     generation: int = 0  # of the process group
     connected: bool = False
     measurements_due: int = 0  # of the links between hosts

@@ -185,10 +185,21 @@ class Membership:
                 requests |= {donor: {"to": ranks[worker]}, worker: {"from": ranks[donor]}}
         return requests
 
-    def check_replicas(self, answers: Sequence[Answer]) -> Answer:
-        """Keep as holders the members with the majority checksum, and return one of their results."""
-        members = self._members
-        checksum, _ = Counter(answer.metrics["checksum"] for answer in answers).most_common(1)[0]
+    def check_replicas(self, answers: Sequence[Answer]) -> Answer | None:
+        """Keep as holders the members with the right checksum, and return one of their results.
+
+        If it is unknown which is right, drop them all and return None. They then recompute the replica.
+        """
+        members, checksum = self._members, self._choose_checksum(answers)
+        if checksum is None:
+            members.tied = [answer.metrics["checksum"] for answer in answers]
+            self.warn(
+                f"the weights of {', '.join(answer.worker for answer in answers)} differ, and there is no majority; "
+                "computing them again from the last snapshot"
+            )
+            for answer in answers:
+                self.drop(answer.worker)
+            return None
         agreeing = [answer for answer in answers if answer.metrics["checksum"] == checksum]
         members.holders = {answer.worker: None for answer in agreeing if answer.worker in members.hosts}
         for answer in agreeing:
@@ -207,6 +218,31 @@ class Membership:
                     f"the weights of {worker} differ from those of {agreeing[0].worker}; replacing them with a new copy"
                 )
         return agreeing[0]
+
+    def _choose_checksum(self, answers: Sequence[Answer]) -> float | None:
+        """Return the most frequent checksum. None asks for a second computation, at most once for each tie.
+
+        In a tie, prefer the step's logged checksum, then workers that were not just wrong, then a repeated checksum.
+        """
+        exchange, members = self._exchange, self._members
+        logged = exchange.log[exchange.applied].checksum if exchange.applied < len(exchange.log) else None
+        workers: dict[float, list[str]] = {}
+        for answer in answers:
+            workers.setdefault(answer.metrics["checksum"], []).append(answer.worker)
+        if len(workers) == 1 and logged is None:
+            members.tied = []
+        scores = {
+            checksum: (
+                len(names),
+                checksum == logged,
+                members.mismatches.keys().isdisjoint(names),
+                checksum in members.tied,
+            )
+            for checksum, names in workers.items()
+        }
+        highest = max(scores.values())
+        best = [checksum for checksum, score in scores.items() if score == highest]
+        return best[0] if len(best) == 1 or members.tied else None
 
     def check_before_commit(self, answers: Sequence[Answer]) -> bool:
         """Return whether an all-reduce may be committed. Drop members that computed on wrong weights.
