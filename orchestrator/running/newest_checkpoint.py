@@ -143,8 +143,8 @@ def _read_replica(exchange: Any, read: Callable[[Ref], Tensors]) -> Tensors:
 
     from ripieno.trainers.operations.all_reduce_replica import Replica
 
-    parts = Replica.load({name: read(ref) for name, ref in exchange.snapshot.inputs.items()}, torch.device("cpu")).parts
-    return parts.get("average") or parts["weights"]
+    replica = Replica.load({name: read(ref) for name, ref in exchange.snapshot.inputs.items()}, torch.device("cpu"))
+    return replica.get_part("average" if replica.parts.get("average") else "weights")
 
 
 def _write_model(run: RecordedRun, load: Callable[[], Tensors], arguments: dict[str, Any], file: Path) -> None:

@@ -103,6 +103,7 @@ class Member:
         self._execute, self._slow_factor, self._extra_s = execute, slow_factor, extra_s
         self._replica: Replica | None = None
         self._version = -1
+        self._frozen: Tensors = {}  # of the latest replica; they outlive it, so that no peer sends them again
         self._mean: MeanGradient | None = None
         self._gradients: dict[int, LocalGradient] = {}  # by work id, of the current version
         self._inner: dict[str, Tensors] = {}  # inner optimizer states by reference
@@ -364,6 +365,7 @@ class Member:
 
     def _load(self, work: Work, params: Any) -> Outcome:
         self._replace_replica(None, -1)
+        self._frozen = {}
         inputs = {name: self._values.get(ref) for name, ref in work.inputs.items()}
         replica = Replica.load(inputs, self._context.device)
         if "optimizer" in params:
@@ -371,16 +373,19 @@ class Member:
             if is_elementwise(model.layout, params["optimizer"]):  # its bits do not depend on the alignment
                 replica.parts["weights"] = model.align(replica.weights)
         self._replace_replica(replica, params["version"])
+        self._frozen = replica.frozen
         return {}, {"gradient_bytes": float(replica.weights[PARAMETERS].nbytes)}
 
     def _transfer(self, work: Work, params: Any) -> Outcome:
         if "to" in params:
-            tensors = self._require_replica(params["version"]).tensors()
-            self._block_on(lambda group: group.send(tensors, params["to"]), params["timeout_s"])
+            replica = self._require_replica(params["version"])
+            self._block_on(partial(replica.send, rank=params["to"]), params["timeout_s"])
         else:
             self._replace_replica(None, -1)
-            tensors = self._block_on(lambda group: group.receive(params["from"]), params["timeout_s"])
-            self._replace_replica(Replica.from_tensors(tensors), params["version"])
+            receive = partial(Replica.receive, rank=params["from"], frozen=self._frozen)
+            replica = self._block_on(receive, params["timeout_s"])
+            self._replace_replica(replica, params["version"])
+            self._frozen = replica.frozen
         return {}, {}
 
     def _verify(self, work: Work, params: Any) -> Outcome:

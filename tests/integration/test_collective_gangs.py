@@ -68,6 +68,17 @@ def test_a_single_sharded_worker_sends_only_snapshots_and_resumes_with_another_n
 
 
 @pytest.mark.soak
+def test_sharded_workers_average_a_model_whose_frozen_part_comes_from_a_file(tmp_path):
+    train = {"workers": 2, "batch_size": 6, "quorum": "full", "optimizer": {"name": "sgd", "lr": 0.3}}
+    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    train |= {"start": str(base.folder / "model.safetensors"), "frozen": ["*blocks.0.*"], "average": "ema"}
+    sharded = start(spec_of(tmp_path, "Tiny", trainer="fsdp", exchange="collective", **train), open_pool=forked)
+    require_replay(sharded)
+    central = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    assert sharded.metrics["test_loss"] == pytest.approx(central.metrics["test_loss"], rel=1e-5)
+
+
+@pytest.mark.soak
 def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from_a_peer(tmp_path):
     processes, killed = LocalProcesses(warm()), []
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 
 from ripieno.cluster.launchers import LocalProcesses
@@ -175,7 +175,9 @@ class FaultyMemoryDigits(Digits):
 def test_a_corrupted_replica_is_repaired_from_a_peer_and_the_run_keeps_its_bits(tmp_path):
     watcher, marker = Watcher(), tmp_path / "corrupted"
     workers = Workers({"CORRUPT_ONCE": str(marker)}, only="worker-0")
-    spec = make_spec(tmp_path, f"{__name__}:FaultyMemoryDigits")
+    torch.manual_seed(1)
+    save_file(Digits().model().state_dict(), base := tmp_path / "base.safetensors")
+    spec = make_spec(tmp_path, f"{__name__}:FaultyMemoryDigits", start=str(base), frozen=["0.*"], average="ema")
     outcome = start(spec, open_pool=workers.open_pool, observers=[watcher])
     assert marker.exists()
     checksums = {}

@@ -37,6 +37,7 @@ from ripieno.trainers.operations.all_reduce_replica import (
     StepParams,
     dot,
     join_names,
+    strip_frozen,
 )
 from ripieno.trainers.operations.operation_type import Outputs
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
@@ -58,6 +59,7 @@ class ShardedReplica:
     def __init__(self, gang: Gang) -> None:
         self._gang, self._ranks = gang, gang.ranks
         self._replica: Replica | None = None
+        self._frozen: Tensors = {}  # of the previous replica, so that no peer sends them again
         self._group: Group | None = None
         self._mean: MeanGradient | None = None
         self._gradients: dict[int, LocalGradient] = {}  # by work id
@@ -115,23 +117,22 @@ class ShardedReplica:
         return {}, {}
 
     def _load(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
-        self._replica = None
+        self._replica, self._frozen = None, {}
         shards = [inputs[f"{SHARD}{number}"] for number in range(sum(name.startswith(SHARD) for name in inputs))]
         frozen = select_frozen_overrides(inputs.get("weights", {}))
         view = self._view(params, context, frozen)
-        whole = {key: one for key, one in join_names(inputs).items() if not key.startswith("weights/frozen.")}
-        tensors = view.scatter(shards or [whole]) | join_names({"weights": frozen})
+        tensors = view.scatter(shards or [strip_frozen(join_names(inputs))]) | join_names({"weights": frozen})
         self._replica, self._gradients = Replica.from_tensors(tensors), {}
         return {}, {}
 
     def _transfer(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         if "to" in params:
-            tensors = self._require_replica().tensors()
-            self._block_on(lambda group: group.send(tensors, params["to"]), params, context)
+            self._block_on(partial(self._require_replica().send, rank=params["to"]), params, context)
         else:
+            self._frozen = self._replica.frozen if self._replica else self._frozen
             self._replica, self._gradients = None, {}
-            received = self._block_on(lambda group: group.receive(params["from"]), params, context)
-            self._replica = Replica.from_tensors(received)
+            receive = partial(Replica.receive, rank=params["from"], frozen=self._frozen)
+            self._replica = self._block_on(receive, params, context)
         return {}, {}
 
     def _compute(self, kind: str, inputs: Inputs, params: Any, context: Context) -> Outputs:
@@ -201,7 +202,7 @@ class ShardedReplica:
     def _export(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         replica = self._require_replica()
         view = self._view(params, context, replica.weights)
-        values = {name: replica.parts[name] for name in params.get("parts", ())}
+        values = {name: replica.get_part(name) for name in params.get("parts", ())}
         values |= {name: self._inner[ref] for name, ref in params.get("inner", {}).items()}
         outputs = {name: view.gather(value, context) for name, value in values.items()}
         if "shard" in params:

@@ -27,7 +27,13 @@ from ripieno.trainers.tensors.deterministic_sums import CHUNK, DEVICE_CHUNK
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_host, pin_for, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS, ParameterSlice, select_frozen_overrides, select_mutable
+from ripieno.trainers.weights.flat_layout import (
+    FROZEN,
+    PARAMETERS,
+    ParameterSlice,
+    select_frozen_overrides,
+    select_mutable,
+)
 
 WEIGHTS, STATE = "resident_weights", "resident_state"
 """The outputs that represent a replica: its weights, and its other parts."""
@@ -58,7 +64,8 @@ class Replica:
     """The training state that every member holds.
 
     Attributes:
-        parts: "weights", "optimizer" and, with weight averaging, "average" and "kept.<n>".
+        parts: "weights", "optimizer" and, with weight averaging, "average" and "kept.<n>". Only "weights" has the
+            frozen parameters; see `get_part`.
     """
 
     def __init__(self, parts: Mapping[str, Tensors]) -> None:
@@ -74,7 +81,8 @@ class Replica:
         With shards, the optional input "weights" supplies frozen parameters that differ from those of `Task.model`.
         """
         shards = [inputs[f"{SHARD}{number}"] for number in range(sum(name.startswith(SHARD) for name in inputs))]
-        tensors = join_names({"weights": select_frozen_overrides(inputs.get("weights", {}))} if shards else inputs)
+        tensors = join_names({"weights": select_frozen_overrides(inputs.get("weights", {}))})
+        tensors |= {} if shards else strip_frozen(join_names(inputs))
         for name in shards[0] if shards else ():
             pieces = [shard[name] for shard in shards if name in shard]
             tensors[name] = torch.cat(pieces) if len(pieces) > 1 else pieces[0]
@@ -93,16 +101,36 @@ class Replica:
     def weights(self) -> Tensors:
         return self.parts["weights"]
 
+    @property
+    def frozen(self) -> Tensors:
+        """The frozen parameters that differ from those of `Task.model`. They are the same throughout a run."""
+        return select_frozen_overrides(self.weights)
+
+    def get_part(self, name: str) -> Tensors:
+        """Return a part as an ordinary value, not copied. Versions of the weights include the frozen parameters."""
+        return self.parts[name] if name == "optimizer" else {**self.parts[name], **self.frozen}
+
+    def send(self, group: Group, rank: int) -> None:
+        """Send this replica to a member that calls `receive`, without the frozen parameters that it already has."""
+        known = group.receive(rank)
+        group.send({key: tensor for key, tensor in self.tensors().items() if key not in known}, rank)
+
+    @classmethod
+    def receive(cls, group: Group, rank: int, frozen: Tensors) -> Self:
+        """Receive a member's replica. `frozen` is from this process's previous replica, or empty."""
+        known = join_names({"weights": frozen})
+        group.send(dict.fromkeys(known, torch.empty(0)), rank)
+        return cls.from_tensors({**group.receive(rank), **known})
+
     def tensors(self) -> Tensors:
         """Return all parts as one value, not copied."""
         return join_names(self.parts)
 
     def shard(self, number: int, count: int) -> Tensors:
         """Return one of `count` shards of a snapshot, not copied. Frozen parameters are left out."""
-        whole = {key: tensor for key, tensor in self.tensors().items() if not key.startswith("weights/frozen.")}
         return {
             key: tensor.tensor_split(count)[number] if tensor.dim() else tensor
-            for key, tensor in whole.items()
+            for key, tensor in strip_frozen(self.tensors()).items()
             if tensor.dim() or number == 0
         }
 
@@ -155,9 +183,10 @@ class Replica:
             in_place,
             context,
         )
-        self.parts |= {"weights": weights, **average_weights(asked, self.parts, weights, state, context)}
+        trained = strip_frozen(weights)
+        self.parts |= {"weights": weights, **average_weights(asked, self.parts, trained, state, context)}
         if asked.lawa is not None:
-            versions = [*map(self.parts.pop, asked.lawa), {name: tensor.clone() for name, tensor in weights.items()}]
+            versions = [*map(self.parts.pop, asked.lawa), {name: tensor.clone() for name, tensor in trained.items()}]
             self.parts |= {f"kept.{number}": kept for number, kept in enumerate(versions[-asked.keep :])}
         if asked.keep_mean:
             torch.sub(flat[shard], self._previous["update"], out=self._previous["update"])
@@ -195,6 +224,11 @@ def join_names(parts: Mapping[str, Tensors]) -> dict[str, Tensor]:
     return {f"{part}/{name}": tensor for part, tensors in parts.items() for name, tensor in tensors.items()}
 
 
+def strip_frozen(tensors: Tensors) -> dict[str, Tensor]:
+    """Return a value, or the result of `join_names`, without its frozen parameters. Their hash stays."""
+    return {key: one for key, one in tensors.items() if not key.split("/", 1)[-1].startswith(f"{FROZEN}.")}
+
+
 def _copy_to(device: torch.device, key: str, tensor: Tensor) -> Tensor:
     """Copy a tensor to the device. Optimizer step counts and frozen parameters stay on the CPU."""
     on_cpu = key.partition("/")[2].startswith("frozen") or (key.startswith("optimizer/") and not tensor.dim())
@@ -217,7 +251,7 @@ def export(replica: Replica, params: Mapping[str, Json]) -> dict[str, Tensors]:
     """Return the outputs that `params` ask for, not copied: "parts" by name, or a "shard" [number, count]."""
     if "shard" in params:
         return {"shard": replica.shard(*msgspec.convert(params["shard"], tuple[int, int]))}
-    return {name: replica.parts[name] for name in msgspec.convert(params["parts"], list[str])}
+    return {name: replica.get_part(name) for name in msgspec.convert(params["parts"], list[str])}
 
 
 def _to_outputs(replica: Replica) -> Mapping[str, Tensors]:

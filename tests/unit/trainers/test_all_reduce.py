@@ -19,7 +19,7 @@ from ripieno.trainers.exchange.gradient_mean import average
 from ripieno.trainers.exchange.process_group import Group
 from ripieno.trainers.exchange.rendezvous import Mailbox, RelayedStore, find_unreachable
 from ripieno.trainers.exchange.streaming_gradient import LocalGradient
-from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams
+from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export
 from ripieno.trainers.operations.gradient import GradientParams
 from ripieno.trainers.operations.streamed_gradient import stream_gradient
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
@@ -172,6 +172,68 @@ def test_a_replica_reaches_a_peer_unchanged():
     tensors = {"a": torch.randn(1000), "count": torch.tensor(3), "empty": torch.empty(0, 2), "b": torch.ones(2, 3) > 0}
     _, received = on_members(2, lambda group: group.receive(0) if group.rank else group.send(tensors, 1))
     assert fingerprint(received) == fingerprint(tensors)
+
+
+def train_with_frozen_base(steps):
+    """Return a replica and the aggregator's outputs after the same steps, from a base other than the task's own."""
+
+    class Frozen(Digits):
+        def model(self):
+            model = super().model()
+            model[0].requires_grad_(False)
+            return model
+
+    context, optimizer = Context(Frozen(), 3), {"name": "sgd", "lr": 0.1}
+    central = dict(run_kind("init", {}, {"model": {}, "optimizer": optimizer}, context)[0])
+    central["weights"] = {**central["weights"], "frozen.0.weight": torch.full((32, 64), 0.01)}
+    replica, layout = Replica.load(central, CPU), context.model({}).layout
+    for block, options in enumerate(steps):
+        params = {
+            "gradients": [0],
+            "samples": [30],
+            "optimizer": optimizer,
+            "model": {},
+            "keep_mean": False,
+            "clip_norm": None,
+            **options,
+        }
+        value = run_kind("gradient", central, gradient_params(block=block), context)[0]["gradient"]
+        outputs, _ = run_kind("aggregate", {**central, "gradient.0": value}, params, context)
+        central = {**outputs, "kept.0": outputs["weights"]}
+        mean = mean_of(layout, replica.weights, [value], [0], Group(CPU))
+        replica.step(mean, msgspec.convert({**params, "keep": 1}, StepParams), context.stepper({}, optimizer), context)
+    return replica, central
+
+
+def list_frozen(tensors):
+    return [key for key in tensors if key.endswith("frozen.0.weight")]
+
+
+@pytest.mark.parametrize("steps", [[{"ema": 0.5}] * 2, [{"lawa": []}, {"lawa": ["kept.0"]}]])
+def test_averages_share_the_frozen_parameters_and_snapshots_leave_them_out(steps):
+    replica, central = train_with_frozen_base(steps)
+    shards = {f"shard.{number}": replica.shard(number, 2) for number in range(2)}
+    assert not any(map(list_frozen, shards.values()))
+    for one in (replica, Replica.load({**shards, "weights": central["weights"]}, CPU), Replica.load(central, CPU)):
+        assert list_frozen(one.tensors()) == ["weights/frozen.0.weight"]
+        for name, part in export(one, {"parts": list(replica.parts)}).items():
+            assert fingerprint(part) == fingerprint(central[name])
+
+
+@pytest.mark.parametrize("returning", [False, True])
+def test_only_a_member_without_the_frozen_parameters_is_sent_them(returning):
+    replica, _ = train_with_frozen_base([{"ema": 0.5}])
+    sent = []
+
+    def transfer(group):
+        if group.rank:
+            return Replica.receive(group, 0, replica.frozen if returning else {})
+        send = group.send
+        group.send = lambda tensors, rank: sent.extend(tensors) or send(tensors, rank)
+        return replica.send(group, 1)
+
+    assert fingerprint(on_members(2, transfer)[1].tensors()) == fingerprint(replica.tensors())
+    assert len(list_frozen(sent)) == (0 if returning else 1)
 
 
 def test_closing_a_group_releases_the_peer_that_waits():
