@@ -1,12 +1,13 @@
 """Errors that prevent members from starting.
 
 ClusterError
-├── NoCluster     no cluster responds at the address
-├── NotStarted    a private Ray instance failed to start
-├── TokenRefused  the cluster rejects the authentication token
-├── ImageUnusable the run's image cannot be used
-├── CannotFit     the cluster is too small
-└── ClusterBusy   the resources are in use
+├── NoCluster         no cluster responds at the address
+├── NotStarted        a private Ray instance failed to start
+├── TokenRefused      the cluster rejects the authentication token
+├── ImageUnusable     the run's image cannot be used
+├── EngineUnreachable a node cannot connect to the engine
+├── CannotFit         the cluster is too small
+└── ClusterBusy       the resources are in use
 """
 
 from __future__ import annotations
@@ -63,6 +64,17 @@ class ImageUnusable(ClusterError):
         return (
             f"environment.image {self.args[0]} cannot be used: {self.args[1]}. Set RAY_ADDRESS to a Ray cluster whose "
             "nodes have Podman, or use environment.packages."
+        )
+
+
+class EngineUnreachable(ClusterError):
+    """A node cannot connect to the engine. The arguments are the node's name, the engine's address and the reason."""
+
+    def __str__(self) -> str:
+        node, address, problem = self.args
+        return (
+            f"the node {node} cannot connect to the run's engine at {address}: {problem}. Allow TCP connections from "
+            "the nodes to any port of the engine's machine, or start the run on the cluster with `ray job submit`."
         )
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from ripieno.cluster.forkserver import ChildEnded, ForkServerUnavailable
+from ripieno.cluster.launchers.errors import EngineUnreachable
 
 GB = 1e9
 
@@ -64,6 +65,7 @@ class Member:
         peer_entry: Entry point on every further host, with the same argument; see `cluster.host_connections`. These
             processes start before the main one and exit with it.
         restarts: Limit on consecutive restarts. Use inf if its work items may be what kills it.
+        engine: The host:port that it connects to, if any. On a cluster, it starts only on a node that can reach it.
     """
 
     name: str
@@ -75,6 +77,7 @@ class Member:
     hosts: int = 1
     peer_entry: str = ""
     restarts: float = RESTARTS
+    engine: str = ""
 
 
 class Watcher(Protocol):
@@ -121,6 +124,8 @@ def describe_exit(end: BaseException) -> str:
     """Describe how a process died, as a clause."""
     if isinstance(end, ChildEnded) and end.status is not None and not end.told:
         return _describe_status(end.status)
+    if isinstance(end, EngineUnreachable):
+        return f"did not start, because {end}"
     return str(end) if isinstance(end, ChildEnded | ForkServerUnavailable) else f"ended with {end!r}"
 
 

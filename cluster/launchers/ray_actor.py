@@ -13,6 +13,7 @@ import ray
 from ripieno.cluster.child_entry_points import prepend_sys_path
 from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.launchers.code_shipping import unpack_code
+from ripieno.cluster.launchers.engine_connectivity import require_engine_reachable
 from ripieno.cluster.launchers.launcher_interface import Member
 from ripieno.cluster.launchers.node_liveness import Node, get_current_node
 from ripieno.cluster.launchers.process_forking import fork_member, fork_peer_host
@@ -36,6 +37,9 @@ class Host:
     def node(self) -> Node:
         return get_current_node()
 
+    def check_engine(self, address: str) -> None:
+        require_engine_reachable(address)
+
     def run(
         self,
         id_: str,
@@ -44,12 +48,14 @@ class Host:
         path: Sequence[str],
         code: Mapping[str, Any],
         *peer_addresses: str,
+        after: None = None,
     ) -> None:
         """Run a member until it exits.
 
         Args:
             id_: Launch id, for `end`.
             peer_addresses: Addresses returned by `start_peer_host` on the member's other hosts.
+            after: The result of `check_engine`. If that call fails, Ray fails this one with the same error.
 
         Raises:
             CodeUnavailable, ForkServerUnavailable: The process could not start.

@@ -18,6 +18,7 @@ import ray
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.cluster.launchers.engine_connectivity import wait_for_checks
 from ripieno.cluster.launchers.errors import ClusterBusy
 from ripieno.cluster.launchers.launcher_interface import Member, ResourceRequest, RestartPolicy, Watcher, describe_exit
 from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
@@ -74,6 +75,7 @@ class RayLauncher:
 
     Raises:
         NoCluster, ClusterBusy: From `set_members`. None of the new members is started.
+        EngineUnreachable: From `set_members`, for a required member. Close the launcher then.
     """
 
     def __init__(
@@ -117,9 +119,9 @@ class RayLauncher:
             Allocation(member, self._reserve(_list_host_needs(member)), 0) for member in new if not member.needed
         ]
         with self._lock:
-            for allocation in allocations:
-                self._allocations[allocation.member.name] = allocation
-                self._run(allocation)
+            self._allocations.update((allocation.member.name, allocation) for allocation in allocations)
+            checks = [(allocation.member.needed, self._run(allocation)) for allocation in allocations]
+        wait_for_checks([check for needed, check in checks if needed and check is not None])
         if self._thread is None:
             self._thread = Thread(target=self._watch, args=(watcher,), name="launcher", daemon=True)
             self._thread.start()
@@ -200,7 +202,8 @@ class RayLauncher:
         self._stack.callback(reservation.close)
         return reservation
 
-    def _run(self, allocation: Allocation) -> None:
+    def _run(self, allocation: Allocation) -> Any:
+        """Start a member. Return the call that first checks its connection to the engine, or None."""
         member, path, id_ = allocation.member, list(sys.path), token_hex(8)
         shared = self._address is None and can_share_actor(member)
         actors = (
@@ -213,10 +216,12 @@ class RayLauncher:
         peer_addresses = [
             actor.start_peer_host.remote(self._fork_server, member, path, self._code_refs) for actor in others
         ]
-        call_ref = first.run.remote(id_, self._fork_server, member, path, self._code_refs, *peer_addresses)
+        check = first.check_engine.remote(member.engine) if member.engine else None
+        call_ref = first.run.remote(id_, self._fork_server, member, path, self._code_refs, *peer_addresses, after=check)
         self._running[call_ref] = launch = Launch(allocation, actors, nodes, time.monotonic(), id_, shared)
         if member.needed:
             self._awaited.append(launch)
+        return check
 
     def _start_actor(self, allocation: Allocation, host: int) -> Any:
         actor = allocation.reservation.start(ACTOR, allocation.member.needs, allocation.bundle + host)

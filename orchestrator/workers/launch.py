@@ -81,7 +81,7 @@ def make_ray_pool_opener(
     """Return an `OpenPool` that runs workers as Ray actors, on a cluster or on a local Ray.
 
     `stopped` ends the wait for capacity. Capacity assigned by a controller is awaited without a timeout. Opening the
-    pool raises NoPlace if the cluster is unreachable or currently full.
+    pool raises NoPlace if the cluster is unreachable or currently full, or if a node cannot connect to the engine.
     """
 
     def waits(waited_s: float) -> bool:
@@ -141,7 +141,7 @@ def open_remote_pool(
     try:
         output = get_output_environment(host)
         members = [
-            replace(member, environment={**member.environment, **output})
+            replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address)
             for member in (describe or describe_members)(started, spec, pool.endpoint)
         ]
         scaling(started, spec, lambda workers: pool.want(members[: spec.has_aggregator + workers]))

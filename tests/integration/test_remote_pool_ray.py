@@ -6,10 +6,12 @@ import io
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import zipfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -17,6 +19,7 @@ import psutil
 import pytest
 
 from ripieno.cluster.launchers import CannotFit, Launcher, Member, RayLauncher, ResourceRequest, check_fits
+from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.orchestrator.core.records import Cause, Joined, Left
 from ripieno.orchestrator.workers.launch import find_own_host
@@ -90,6 +93,28 @@ def test_a_node_that_does_not_see_the_users_folder_gets_a_copy(
     finally:
         launcher.close()
     assert (tmp_path / "there").read_text() == "a file beside it"
+
+
+@pytest.mark.parametrize("needed", [True, False])
+def test_a_node_that_cannot_connect_to_the_engine_is_named_with_the_address(
+    ray_cluster: str, tmp_path: Path, needed: bool
+) -> None:
+    with socket.socket() as closed, closing(RayLauncher(ray_cluster)) as launcher:
+        closed.bind(("127.0.0.1", 0))
+        engine, watcher = f"127.0.0.1:{closed.getsockname()[1]}", Mock()
+        entry = "tests.support.remote_worker:report_start"
+        members = [Member("worker", entry, str(tmp_path / "started"), needed=needed, engine=engine)]
+        if needed:
+            with pytest.raises(EngineUnreachable) as raised:
+                launcher.set_members(members, watcher)
+            message = str(raised.value)
+        else:
+            launcher.set_members(members, watcher)
+            until(lambda: watcher.died.called)
+            message = watcher.died.call_args.args[1]
+    assert engine in message
+    assert socket.gethostname() in message
+    assert list(tmp_path.glob("started-*")) == []
 
 
 @pytest.mark.parametrize("address", ["auto", "localhost:{port}", "127.0.0.1:{port}", "{host}:{port}"])

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from ripieno.cluster.launchers import CannotFit, ClusterBusy, NoCluster, ResourceRequest, TokenRefused, check_fits
 from ripieno.cluster.launchers.capacity_check import require_capacity
+from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.launchers.launcher_interface import HEALTHY_S, RESTARTS, RestartPolicy
 
 
@@ -145,6 +146,7 @@ def test_a_member_that_lived_well_is_started_again_as_if_for_the_first_time() ->
         TokenRefused("h:1", "another"),
         CannotFit("2 CPUs", "there is 1"),
         ClusterBusy("2 CPUs", 60.0),
+        EngineUnreachable("node", "h:1", "timed out"),
     ],
 )
 def test_errors_survive_pickling(error: Exception) -> None:
