@@ -18,24 +18,30 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import GradBucket, TCPStore  # type: ignore[attr-defined]
 
-from benchmarks.multi_node.model_and_data import BATCH_SIZE, LEARNING_RATE, SleepingMlp, make_data
+from benchmarks.multi_node.model_and_data import BATCH_SIZE, LAYERS, LEARNING_RATE, SleepingMlp, make_data
 
 PORT, SAMPLES = 29500, 10_000
 TORCHFT_TIMEOUT_S, TORCHFT_HEARTBEAT_TIMEOUT_S = 3.0, 1.0
 """torchft's defaults are 60 s and 5 s. The first must exceed the wait for a straggler in the all-reduce."""
 
 
-def train_ddp(model: nn.Module, settings: dict[str, Any], rank: int) -> Iterator[int]:
-    """Yield the number of gradients of each step of DistributedDataParallel, with its defaults."""
+def train_ddp(model: nn.Module, settings: dict[str, Any], rank: int, **options: Any) -> Iterator[int]:
+    """Yield the number of gradients of each step of DistributedDataParallel, with its defaults or `options`."""
     ranks = settings["ranks"]
     dist.init_process_group("gloo", init_method=f"tcp://{settings['first']}:{PORT}", rank=rank, world_size=ranks)
-    replica = nn.parallel.DistributedDataParallel(model)
+    replica = nn.parallel.DistributedDataParallel(model, **options)
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE)
     for inputs, labels in _draw_batches(rank, ranks):
         optimizer.zero_grad()
         nn.functional.cross_entropy(replica(inputs), labels).backward()
         optimizer.step()
         yield ranks
+
+
+def train_overlapped(model: nn.Module, settings: dict[str, Any], rank: int) -> Iterator[int]:
+    """Train by DDP with one bucket for each layer, so that its all-reduce overlaps with most of the backward pass."""
+    layer_mib = 4 * settings["parameters"] / LAYERS / 2**20
+    return train_ddp(model, settings, rank, bucket_cap_mb=0.9 * layer_mib, gradient_as_bucket_view=True)
 
 
 def train_alone(model: nn.Module, settings: dict[str, Any], rank: int) -> Iterator[int]:
@@ -110,7 +116,13 @@ def main(settings: dict[str, Any], rank: int) -> None:
     Path("/proc/self/comm").write_text(f"worker-{rank}")
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    train = {"DDP": train_ddp, "torchft": train_torchft, "no exchange": train_alone}[settings["system"]]
+    loops = {
+        "DDP": train_ddp,
+        "DDP, overlapped": train_overlapped,
+        "torchft": train_torchft,
+        "no exchange": train_alone,
+    }
+    train = loops[settings["system"]]
     with Path(settings["steps"]).open("a") as steps:
         for gradients in train(SleepingMlp(settings["parameters"], settings["compute_s"]), settings, rank):
             if rank == 0:

@@ -22,7 +22,7 @@ from benchmarks.testbed import Hosts, RayCluster
 from benchmarks.testbed.namespace_hosts import INTERFACE
 from benchmarks.testbed.ray_cluster import ROOT
 
-DDP, TORCHFT, ALONE = "DDP", "torchft", "no exchange"
+DDP, OVERLAPPED, TORCHFT, ALONE = "DDP", "DDP, overlapped", "torchft", "no exchange"
 TORCHFT_REQUIREMENTS = (
     *("torchft==0.2.0", "torch==2.13.0", "numpy"),
     *("opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*"),  # it fails to import with 1.46
@@ -71,7 +71,7 @@ class Cluster:
 
     @contextmanager
     def run_peer(self, job: Job, system: str) -> Iterator[Training]:
-        """Train by DDP, TORCHFT or ALONE. Neighboring ranks share a host, which is best for a ring.
+        """Train by DDP, OVERLAPPED, TORCHFT or ALONE. Neighboring ranks share a host, which is best for a ring.
 
         Raises:
             CalledProcessError: torchft could not be installed.

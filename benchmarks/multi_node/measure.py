@@ -49,7 +49,7 @@ from benchmarks.multi_node.fault_scenario import (
     Lengths,
     run_trial,
 )
-from benchmarks.multi_node.launch import ALONE, DDP, TORCHFT, Cluster, Job
+from benchmarks.multi_node.launch import ALONE, DDP, OVERLAPPED, TORCHFT, Cluster, Job
 from benchmarks.multi_node.simulator_accuracy import Case
 from benchmarks.multi_node.training_monitor import TrainingStalled, read_peak_memory
 from benchmarks.testbed import Hosts, find_missing_requirement
@@ -124,6 +124,7 @@ def _compare(
 ) -> dict[str, dict[str, Any]]:
     """Return a row for each system that takes part, by its name."""
     systems = [System(OURS, ()), System(OURS_FULL, FULL, ["step"]), System(DDP, None)]
+    systems += [System(OVERLAPPED, None, ["step", "straggler"])]
     if "peers" in parts:
         systems += [System(TORCHFT, None), System(CENTRAL, (*FULL, "train.exchange=central"), ["step"], once=True)]
     if "simulate" in parts:
@@ -159,16 +160,23 @@ def _summarize(name: str, trials: Sequence[Figures], phases: Sequence[str]) -> d
 
 
 def _list_targets(rows: Mapping[str, Mapping[str, Any]], phases: Collection[str]) -> Iterator[Target]:
-    def compare(name: str, column: str) -> float:
-        return _number(rows[name], column) / _number(rows[DDP], column)
+    def compare(name: str, column: str, baseline: str = DDP) -> float:
+        return _number(rows[name], column) / _number(rows[baseline], column)
 
     if "step" in phases:
         yield Target("busiest link / DDP's, 4 hosts", compare(OURS, LINK), 1.05, "lower")
         yield Target("engine traffic per step, kB", _number(rows[OURS], ENGINE), 100, "lower")
-        yield Target("step / DDP's, no straggler, quorum full", compare(OURS_FULL, STEP), 1.15, "lower")
+        yield Target(
+            "step / overlapped DDP's, no straggler, quorum full", compare(OURS_FULL, STEP, OVERLAPPED), 1.15, "lower"
+        )
         yield Target("peak memory of a worker / a DDP rank's", compare(OURS, MEMORY), 1.4, "lower")
     if "straggler" in phases:
-        yield Target("samples per second / DDP's, one straggler", compare(OURS, SLOW_SAMPLES), 1.3, "higher")
+        yield Target(
+            "samples per second / overlapped DDP's, one straggler",
+            compare(OURS, SLOW_SAMPLES, OVERLAPPED),
+            1.3,
+            "higher",
+        )
     if "faults" in phases:
         yield Target("next step after SIGKILL of a host, s", _number(rows[OURS], KILL), 1.5, "lower")
         yield Target("next step after SIGSTOP of a host, s", _number(rows[OURS], FREEZE), 2.5, "lower")
