@@ -113,6 +113,16 @@ def test_an_interrupted_upload_resumes(link: Link, heard: Recorder, folder: Shar
     assert link.proxy.carried_bytes[UP] < 1.5 * SIZE
 
 
+@pytest.mark.soak
+def test_a_slow_link_on_which_bytes_arrive_is_not_taken_for_a_dead_one(link: Link, heard: Recorder) -> None:
+    link.proxy.slow(0.07)  # the value takes more than two heartbeats each way, and a ping would wait behind it
+    link.peer.assign([assignment(1, weights="0.weights")])
+    link.answer(link.take(), VALUE)
+    until(lambda: link.proxy.carried_bytes[UP] > SIZE)
+    assert heard.next().damage == ""
+    assert link.proxy.accepted == 1
+
+
 def test_control_work_passes_a_download(link: Link, heard: Recorder, folder: SharedFolder) -> None:
     folder.write("1.weights", [VALUE] * 4)  # more than sockets buffer
     link.proxy.slow(0.01)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.core.records import EventBatch
+from ripieno.orchestrator.core.records import EXPORT, EventBatch, Ref, Result, Work, WorkResult
 from ripieno.orchestrator.running.lifecycle import SnapshotInterval
+from ripieno.orchestrator.verbs.train.strategy.exchange_state import Exchange, LoggedStep, Snapshot
+from ripieno.orchestrator.verbs.train.strategy.step_log import is_snapshot_due, take_shard
 
 
 @pytest.mark.parametrize(
@@ -17,4 +19,21 @@ def test_the_next_snapshot_is_due_after_the_last_one_ended(
     interval = SnapshotInterval(interval_s)
     interval.restart(100.0, took_s)
     due = [interval.is_due(EventBatch(100.0 + expected_s + offset_s, ())) for offset_s in (-0.01, 0.01)]
+    assert due == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "took_s", "expected_s"), [(None, 0.1, 30.0), (None, 45.0, 1500.0), (5.0, 45.0, 5.0)]
+)
+def test_replicas_count_the_same_interval_from_their_last_shard(
+    interval_s: float | None, took_s: float, expected_s: float
+) -> None:
+    snapshot = Snapshot(out={1: 0}, started_s=100.0 - took_s)
+    exchange = Exchange(next_snapshot=snapshot, log=[LoggedStep([])], now_s=100.0)
+    work, result = Work(1, 0, EXPORT, {}, {}), Result(1, 1, "worker-0", {"shard": Ref("1.shard")}, {}, 0.0, 100.0)
+    take_shard(exchange, snapshot, WorkResult(work, result, snapshot.started_s), interval_s)
+    due = []
+    for offset_s in (-0.01, 0.01):
+        exchange.now_s = 100.0 + expected_s + offset_s
+        due.append(is_snapshot_due(exchange, interval_s))
     assert due == [False, True]
