@@ -23,6 +23,8 @@ from ripieno.trainers import Task
 from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.optimizing.lr_schedules import NESTED_OPTION, resolve_scheduler
 from ripieno.trainers.optimizing.optimizers import resolve_class
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask
+from ripieno.trainers.tasks.lightning import LightningTask
 
 TRUE_WORDS = frozenset({"yes", "y", "on", "true"})
 """These act as the user means them, so they are accepted."""
@@ -93,12 +95,24 @@ def _reject_string(keys: Keys, value: object) -> Violation:
     )
 
 
+def _list_receivers(function: Callable[..., Any]) -> list[Callable[..., Any]]:
+    """Return the function, then those that get its `**kwargs`: a LightningModule and constructors of base classes."""
+    if isinstance(task := getattr(function, "__self__", None), LightningTask) and hasattr(task, "module"):
+        return [function, *_list_receivers(task.module)]
+    return [function, *(base.__init__ for base in getattr(function, "__mro__", ()))]
+
+
 def _is_misread(function: Callable[..., Any], name: str, value: object) -> bool:
     """Return whether a string goes to a bool. A parameter that only defaults to one may also take other strings."""
     if not isinstance(value, str) or value.lower() in TRUE_WORDS:
         return False
-    if (parameter := inspect.signature(function).parameters.get(name)) is None:
-        return False
+    found = (inspect.signature(receiver).parameters.get(name) for receiver in _list_receivers(function))
+    if (parameter := next(filter(None, found), None)) is None:  # from_pretrained takes any option, and none takes these
+        return isinstance(getattr(function, "__self__", None), HuggingFaceTask) and value.lower() in (
+            "no",
+            "off",
+            "false",
+        )
     types = set(re.findall(r"\w+", str(parameter.annotation)))
     if types & {"str", "Literal"}:
         return False

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch.utils.data import Subset
 
 import ripieno
 from ripieno import Split
@@ -21,6 +22,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_export import export
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.trainers import Context, TrainersError
 from ripieno.trainers.randomness import derive_seed, seed_rngs
@@ -180,6 +182,104 @@ def test_an_exported_pipeline_scores_what_the_run_reported(
 def test_invalid_rows_are_refused(tasks: Any, name: str, row: dict[str, Any], fragment: str) -> None:
     with pytest.raises(ValueError, match=re.escape(fragment)):
         getattr(tasks, name)().collate([row])
+
+
+def make_task(base: type, rows: Any = (), **attributes: Any) -> Any:
+    return type("Made", (base,), {"data": lambda self, split: rows, **attributes})()
+
+
+@pytest.mark.parametrize(
+    ("attributes", "row", "fragment"),
+    [
+        ({"text": ("a", "b", "c")}, {"a": "a", "b": "good", "c": "film", "label": 0}, "two columns"),
+        ({"max_length": 2}, {"input_ids": [6, 2, 7], "label": 0}, "max_length"),
+        ({}, {"text": "good", "label": [0, 2]}, "class ids"),
+        ({}, {"text": "good", "label": float("nan")}, "no label"),
+        ({"classes": (1, 2, 3)}, {"text": "good", "label": "1"}, "strings"),
+        ({"head": "AutoModelForCausalLM"}, {"messages": [{"role": "user", "content": "a"}]}, "apply_chat_template"),
+    ],
+)
+def test_an_input_that_would_be_dropped_or_misread_is_refused(
+    tasks: Any, attributes: Any, row: dict[str, Any], fragment: str
+) -> None:
+    with pytest.raises(ValueError, match=fragment):
+        make_task(tasks.Films, [row], **attributes).collate([row])
+
+
+@pytest.mark.parametrize(
+    ("labels", "outputs", "loss"),
+    [
+        ([0, 3, 1, 2], 4, torch.nn.functional.cross_entropy),
+        ([[3.5, -2.0], [0.5, 1.0]], 2, torch.nn.functional.mse_loss),
+        ([[0.0, 1.0, 0.5], [1.0, 1.0, 0.0]], 3, torch.nn.functional.binary_cross_entropy_with_logits),
+    ],
+)
+def test_numeric_labels_choose_the_head_and_the_loss(tasks: Any, labels: Any, outputs: int, loss: Any) -> None:
+    rows = [{"text": "good film", "label": label} for label in labels]
+    task = make_task(tasks.Films, rows)
+    model, batch = task.model(), task.collate(rows)
+    logits = model(**batch).logits
+    assert logits.shape[1] == outputs
+    torch.testing.assert_close(task.loss(model, batch).mean, loss(logits, torch.tensor(labels)))
+
+
+@pytest.mark.parametrize("other", ["Café", "café ", "cafe\u0301"])
+def test_two_spellings_of_a_label_are_two_classes_only_if_listed(tasks: Any, other: str) -> None:
+    rows = [{"text": "good", "label": label} for label in ("café", other)]
+    with pytest.raises(ValueError, match="two classes"):
+        make_task(tasks.Films, rows).model()
+    assert make_task(tasks.Films, rows, classes=("café", other)).collate(rows)["labels"].tolist() == [0, 1]
+
+
+def test_float_labels_are_not_regressed_onto_several_classes(tasks: Any) -> None:
+    with pytest.raises(ValueError, match="integers"):
+        make_task(tasks.Films, [{"text": "good", "label": 1.0}]).model(num_labels=2)
+
+
+@pytest.mark.parametrize("labels", [{}, {"labels": [-100, -100, 6, 2, 7]}])
+def test_tokenized_rows_lose_their_left_padding(tasks: Any, labels: Any) -> None:
+    batch = tasks.Speech().collate([{"input_ids": [9, 9, 6, 2, 7], "attention_mask": [0, 0, 1, 1, 1], **labels}])
+    assert batch["input_ids"].tolist() == batch["labels"].tolist() == [[6, 2, 7]]
+
+
+def test_random_draws_in_the_data_do_not_change_the_initial_weights(tasks: Any) -> None:
+    task = make_task(tasks.Films, data=lambda self, split: Subset(tasks.films(split), torch.randperm(24).tolist()))
+    models = []
+    for _ in range(2):  # only the first call reads the data
+        with seed_rngs(0, CPU):
+            models.append(task.model().state_dict())
+    torch.testing.assert_close(*models)
+
+
+def test_a_causal_head_on_a_model_that_would_copy_its_input_is_refused(tasks: Any) -> None:
+    import transformers
+
+    with pytest.raises(ValueError, match="AutoModelForMaskedLM"):
+        make_task(tasks.Speech, checkpoint="bert").model()
+    assert make_task(tasks.Speech, checkpoint="bert").model(is_decoder=True).config.is_decoder
+    size: Any = {"vocab_size": 11, "d_model": 16, "encoder_layers": 1, "decoder_layers": 1}
+    bart: Any = transformers.BartForConditionalGeneration(transformers.BartConfig(**size))
+    bart.save_pretrained("bart")
+    with pytest.raises(ValueError, match="AutoModelForSeq2SeqLM"):
+        make_task(tasks.Speech, checkpoint="bart").model()
+
+
+def test_words_get_the_tokens_that_a_pipeline_gives_them(tasks: Any) -> None:
+    import transformers
+
+    vocabulary = ["<s>", "<pad>", "</s>", "<unk>", "<mask>", "a", "b", "Ġ", "Ġa", "Ġb"]
+    ids = {token: index for index, token in enumerate(vocabulary)}
+    merges: Any = [("Ġ", "a"), ("Ġ", "b")]
+    tokenizer = transformers.RobertaTokenizer(ids, merges)
+    rows = [{"words": ["a", "ba", "a"], "tags": ["X", "Y", "X"]}]
+    batch = make_task(tasks.Tags, rows, tokenizer=tokenizer).collate(rows)
+    assert batch["input_ids"].tolist() == [tokenizer("a ba a")["input_ids"]]
+    assert batch["labels"].tolist() == [[-100, 0, 1, -100, 0, -100]]
+
+
+def test_no_is_not_passed_to_from_pretrained_as_true(tasks: Any, tmp_path: Path) -> None:
+    with pytest.raises(SpecInvalid, match=r"train\.model\.trust_remote_code"):
+        train("Films", tmp_path, model={"trust_remote_code": "no"})
 
 
 @pytest.mark.parametrize(("config", "key"), [({"num_labels": 3}, "num_labels"), ({"id2label": {0: "a"}}, "id2label")])

@@ -15,7 +15,14 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
+from ripieno.trainers.randomness import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.huggingface_labels import (
+    align_word_labels,
+    infer_numeric_config,
+    renumber,
+    require_distinct,
+)
 from ripieno.trainers.tasks.huggingface_predictions import predict_batch
 from ripieno.trainers.tasks.metrics import (
     IGNORE_INDEX,
@@ -28,6 +35,7 @@ from ripieno.trainers.tasks.task import Task
 
 LABELS = "labels"
 SPAN = ("start_positions", "end_positions")
+SAMPLED_LABELS = 10_000  # rows from which numeric labels are inferred
 
 OBJECTIVES = {
     "ForSequenceClassification": "classification",
@@ -42,6 +50,8 @@ OBJECTIVES = {
     "ForConditionalGeneration": "seq2seq",
 }
 """Training objectives by the suffix of a transformers class. Other classes need rows with `labels`."""
+
+TOKEN_OBJECTIVES = ("causal", "masked", "tagging")  # with one label per input token
 
 
 def get_objective(class_name: str) -> str:
@@ -101,7 +111,7 @@ class HuggingFaceTask(Task):
         Returns:
             The model, with `id2label`, `num_labels` and `problem_type` inferred from the labels unless given.
         Raises:
-            ValueError: `config` contradicts the labels.
+            ValueError: `config` contradicts the labels, or `head` is causal but the checkpoint is not.
         """
         inferred = self.label_config
         if "id2label" in config:
@@ -112,6 +122,12 @@ class HuggingFaceTask(Task):
             config.setdefault("label2id", {name: index for index, name in config["id2label"].items()})
             config.setdefault("num_labels", len(config["id2label"]))
         config = {**{key: value for key, value in inferred.items() if key != "names"}, **config}
+        is_regression = inferred.get("problem_type") == config.get("problem_type") == "regression"
+        if is_regression and config["num_labels"] != inferred["num_labels"]:
+            raise ValueError(
+                f"the labels are floats, which means regression with {inferred['num_labels']} output(s), but the model "
+                f"has {config['num_labels']} classes; convert the labels to integers, or remove num_labels and classes"
+            )
         if config.keys() <= {"id2label", "label2id", "num_labels", "problem_type"}:
             config["ignore_mismatched_sizes"] = True  # replaces a head that was trained on other classes
         if "torch_dtype" not in config:
@@ -119,6 +135,8 @@ class HuggingFaceTask(Task):
         with silence_transformers(warnings=self._has_reported_loading):
             model: Any = self._head_class.from_pretrained(self.checkpoint, **config)
         self._has_reported_loading = True
+        if self._objective == "causal":
+            self._require_causal(model.config)
         if self.head.endswith("ForSequenceClassification") and "pad_token_id" not in config:
             model.config.pad_token_id = self.tokenizer.pad_token_id  # a decoder finds the last token by it
         module: nn.Module = model
@@ -140,30 +158,36 @@ class HuggingFaceTask(Task):
 
         This is saved with the model, so that loading the model does not depend on the data.
         """
+        if not all(isinstance(name, str) for name in self.classes):
+            raise ValueError(f"classes is {list(self.classes)}, but must hold strings; read the labels as strings too")
         config: dict[str, Any] = {"names": list(self.classes)} if self.classes else {}
         if self._objective not in ("classification", "tagging"):
             return config
         try:
-            rows: Any = self.data(Split.TRAIN)
+            with seed_rngs(torch.initial_seed(), torch.device("cpu")):  # a random split must not change the weights
+                rows: Any = self.data(Split.TRAIN)
             first = next(label for index in range(len(rows)) if (label := self._get_label(rows[index])) != [])
         except Exception:  # this machine may have no data; where data is needed, the error is raised again
             return config
         several = isinstance(first, list)
-        if isinstance(first[0] if several else first, str):
-            if not config:
-                labels = (self._get_label(rows[index]) for index in range(len(rows)))
-                found = {name for label in labels for name in (label if several else [label]) if name}
-                known = [name for _, name in sorted(getattr(self._config, "id2label", {}).items())]
-                config["names"] = known if found <= set(known) else sorted(map(str, found))
-            if self._objective == "classification":
-                config["problem_type"] = "single_label_classification"
-        elif self._objective == "classification" and several and not config:
-            config["num_labels"] = len(first)
-        elif self._objective == "classification" and isinstance(first, float):
-            config |= {"num_labels": 1, "problem_type": "regression"}
-        if self._objective == "classification" and several:
-            config["problem_type"] = "multi_label_classification"
+        if not isinstance(first[0] if several else first, str):
+            return config | self._infer_from_numbers(rows, first)
+        if not config:
+            labels = (self._get_label(rows[index]) for index in range(len(rows)))
+            found = {name for label in labels for name in (label if several else [label]) if name}
+            known = [name for _, name in sorted(getattr(self._config, "id2label", {}).items())]
+            config["names"] = known if found <= set(known) else sorted(map(str, found))
+            require_distinct(found - set(known))
+        if self._objective == "classification":
+            config["problem_type"] = "multi_label_classification" if several else "single_label_classification"
         return config
+
+    def _infer_from_numbers(self, rows: Any, first: Any) -> dict[str, Any]:
+        """Return `num_labels` and `problem_type` for numeric labels, of which `first` is one."""
+        labels = [first]
+        if "input_ids" in rows[0] or self.text[0] in rows[0]:  # images and audio are too slow to load
+            labels += [self._get_label(rows[index]) for index in range(0, len(rows), 1 + len(rows) // SAMPLED_LABELS)]
+        return infer_numeric_config(labels, self._objective, getattr(self._config, "num_labels", 2))
 
     def collate(self, samples: list[Any]) -> dict[str, Any]:
         """Tokenize, truncate and pad the samples on the right, and build the labels that `head` needs.
@@ -176,12 +200,19 @@ class HuggingFaceTask(Task):
             ValueError: A column is missing, or a label or text is invalid.
         """
         first = samples[0]
+        if isinstance(self.text, str) or len(self.text) > 2:
+            raise ValueError(f"text is {self.text!r}, but must be a tuple of one or two columns, such as ('text',)")
         if "input_ids" not in first and self.text[0] not in first:
             inputs = {name: value for name, value in first.items() if name not in self._label_columns}
             if column := next((name for name, value in inputs.items() if isinstance(value, str)), ""):
                 raise ValueError(
                     f"there is no column {self.text[0]!r}; if the column {column!r} holds the text, set text = "
                     f"({column!r},) in the task"
+                )
+            if self._objective in ("causal", "masked") and "messages" in first:
+                raise ValueError(
+                    f"there is no column {self.text[0]!r}; turn the column 'messages' into text with "
+                    "self.tokenizer.apply_chat_template(messages, tokenize=False)"
                 )
             return dict(default_collate([{name: row[name] for name in inputs} | self._encode(row) for row in samples]))
         rows = [self._tokenize(row) for row in samples]
@@ -241,7 +272,7 @@ class HuggingFaceTask(Task):
         """
         config, labels = _get_config(model), batch.get(LABELS)
         if labels is not None and self._class_ids:
-            labels = _renumber(labels, list(self._class_ids), config.id2label)
+            labels = renumber(labels, list(self._class_ids), config.id2label)
         inputs = {name: value for name, value in batch.items() if name not in (LABELS, *SPAN)}
         return predict_batch(self, model, config, inputs, labels)
 
@@ -282,6 +313,11 @@ class HuggingFaceTask(Task):
         return tokenizer
 
     @cached_property
+    def _is_byte_level(self) -> bool:
+        backend = getattr(self.tokenizer, "backend_tokenizer", None)
+        return "ByteLevel" in str(getattr(backend, "pre_tokenizer", ""))
+
+    @cached_property
     def _input_columns(self) -> frozenset[str]:
         """The columns that the model's `forward` names. As in transformers' Trainer, others are dropped."""
         model_class = getattr(self._head_class, "_model_mapping", {}).get(type(self._config), self._head_class)
@@ -291,6 +327,17 @@ class HuggingFaceTask(Task):
     @cached_property
     def _class_ids(self) -> Mapping[str, int]:
         return {name: index for index, name in enumerate(self.label_config.get("names", ()))}
+
+    def _require_causal(self, config: Any) -> None:
+        """Reject models that would learn to copy: encoders see later tokens, and BART's kin do not shift labels."""
+        is_encoder = type(config) in import_module("transformers").MODEL_FOR_MASKED_LM_MAPPING
+        if getattr(self._config, "is_encoder_decoder", False):
+            fix = 'head = "AutoModelForSeq2SeqLM" in the task'
+        elif is_encoder and not getattr(config, "is_decoder", True):
+            fix = 'head = "AutoModelForMaskedLM" in the task, or is_decoder: true under `model` in the spec'
+        else:
+            return
+        raise ValueError(f"{self.checkpoint} is not a causal model, and would learn to copy its input; set {fix}")
 
     def _check_classes(self, id2label: Mapping[int, str], num_labels: int | None) -> None:
         names, given = list(self._class_ids), [name for _, name in sorted(id2label.items())]
@@ -316,7 +363,7 @@ class HuggingFaceTask(Task):
         if self._objective not in ("classification", "tagging"):
             return next(({LABELS: row[name]} for name in self._label_columns if name in row), {})
         label = self._get_label(row)
-        if label is None or label == "":
+        if label is None or label == "" or label != label:  # NaN is pandas' missing value
             raise ValueError(
                 f"a row has no label in the column {self._label_columns[0]!r}; its columns are {list(row)}. Remove "
                 "unlabeled rows, or name the label column with `target` in the task"
@@ -328,6 +375,11 @@ class HuggingFaceTask(Task):
             return {LABELS: ids}
         if all(isinstance(one, str) for one in label):
             ids = [index in ids for index in range(len(self._class_ids))]
+        elif any(isinstance(one, int) and one not in (0, 1) for one in label) and float not in map(type, label):
+            raise ValueError(
+                f"a row has the labels {label}, which may be class ids or regression targets; give class names, a 0 "
+                "or 1 for each class, or floats for regression"
+            )
         return {LABELS: torch.tensor(ids, dtype=torch.float32)}
 
     def _get_class_id(self, label: Any) -> Any:
@@ -340,16 +392,25 @@ class HuggingFaceTask(Task):
 
     def _tokenize(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the unpadded model inputs and labels of a row."""
+        if self._objective != "answering":  # its labels are positions
+            row = _strip_left_padding(row, () if self._objective in TOKEN_OBJECTIVES else self._label_columns)
         label = self._encode(row).get(LABELS)
         if "input_ids" not in row:
             texts = [row[column] for column in self.text]
             if wrong := [column for column in self.text if not isinstance(row[column], str | list)]:
                 raise ValueError(f"the column {wrong[0]!r} has the value {row[wrong[0]]!r}, but must hold text")
             words = isinstance(texts[0], list)
+            if words and self._is_byte_level:  # in running text, a word's first token includes the space before it
+                texts = [[*text[:1], *(f" {word}" for word in text[1:])] for text in texts]
             tokens = self.tokenizer(*texts, truncation=True, is_split_into_words=words)
             if words and self._objective == "tagging" and label is not None:
-                label = _align_word_labels(label, tokens.word_ids(), len(texts[0]))
+                label = align_word_labels(label, tokens.word_ids(), len(texts[0]))
             row = {**row, **tokens}
+        elif self.max_length and len(row["input_ids"]) > self.max_length:
+            raise ValueError(
+                f"a row has {len(row['input_ids'])} input_ids, but max_length is {self.max_length}; truncate the texts "
+                "when you tokenize them, or remove max_length"
+            )
         inputs = {name: _to_python(value) for name, value in row.items() if name in self._input_columns}
         is_plain_text = self._objective == "causal" and not self.target  # its tokens are its labels
         if self._is_unlabeled(row) and not is_plain_text:
@@ -364,7 +425,7 @@ class HuggingFaceTask(Task):
     def _make_token_labels(self, inputs: dict[str, Any], label: Any) -> Any:
         """Return the labels of a tokenized row; None lets the collator mask it. A completion is added to `inputs`."""
         ids = inputs["input_ids"]
-        if self._objective in ("causal", "masked", "tagging") and isinstance(label, list):
+        if self._objective in TOKEN_OBJECTIVES and isinstance(label, list):
             if len(label) != len(ids):
                 raise ValueError(f"a row has {len(label)} labels for {len(ids)} tokens; give one label per token")
             return label
@@ -397,7 +458,7 @@ class HuggingFaceTask(Task):
         if labels is None:
             raise ValueError(f"{self.head} needs labels, but the batch has only {list(batch)}")
         if self._class_ids:
-            labels = _renumber(labels, list(self._class_ids), _get_config(model).id2label)
+            labels = renumber(labels, list(self._class_ids), _get_config(model).id2label)
         outputs = model(**{**batch, LABELS: labels})
         predicted = labels[:, 1:] if self._objective == "causal" else labels
         return Weighted(outputs.loss, count_cross_entropy_targets(predicted, len(labels))), outputs, labels
@@ -408,24 +469,15 @@ def _get_config(model: nn.Module) -> Any:
     return next(module.config for module in model.modules() if hasattr(module, "config"))
 
 
+def _strip_left_padding(row: Mapping[str, Any], kept: Sequence[str]) -> Mapping[str, Any]:
+    """Remove a tokenized row's leading padding from its columns with one value per token, except those in `kept`."""
+    mask = _to_python(row.get("attention_mask"))
+    if not mask or mask[0] or 1 not in mask:
+        return row
+    values = {name: _to_python(value) for name, value in row.items() if name not in kept and "decoder" not in name}
+    per_token = {name: value for name, value in values.items() if isinstance(value, list) and len(value) == len(mask)}
+    return {**row, **{name: value[mask.index(1) :] for name, value in per_token.items()}}
+
+
 def _to_python(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else value
-
-
-def _align_word_labels(labels: Any, word_ids: Sequence[int | None], words: int) -> list[int]:
-    """Give each word's label to its first token. Other tokens are ignored by the loss."""
-    if not isinstance(labels, list) or len(labels) != words:
-        raise ValueError(f"a row has {words} words, but its labels are {labels}; give one label per word")
-    previous = [None, *word_ids]
-    return [IGNORE_INDEX if word in (None, previous[at]) else labels[word or 0] for at, word in enumerate(word_ids)]
-
-
-def _renumber(labels: Tensor, names: Sequence[str], id2label: Mapping[int, str]) -> Tensor:
-    """Convert class ids or multi-hot rows from the order of `names` to the model's, which the spec may have set."""
-    ids = {name: index for index, name in id2label.items()}
-    if list(ids.items()) == [(name, index) for index, name in enumerate(names)] or not ids.keys() >= set(names):
-        return labels
-    mapping = torch.tensor([ids[name] for name in names], device=labels.device)
-    if labels.is_floating_point():
-        return labels.new_zeros(len(labels), len(ids)).index_copy(1, mapping, labels)
-    return torch.where(labels == IGNORE_INDEX, labels, mapping[labels.clamp(min=0)])

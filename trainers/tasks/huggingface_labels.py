@@ -1,0 +1,57 @@
+"""Inference, validation and conversion of the labels of a `HuggingFaceTask`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+from unicodedata import normalize
+
+import torch
+from torch import Tensor
+
+from ripieno.trainers.tasks.metrics import IGNORE_INDEX
+
+
+def infer_numeric_config(labels: Sequence[Any], objective: str, known_classes: int) -> dict[str, Any]:
+    """Return `num_labels` and `problem_type` for numeric labels, given the checkpoint's number of classes."""
+    first = labels[0]
+    values = {one for label in labels for one in (label if isinstance(label, list) else [label])}
+    numbers = {value for value in values if isinstance(value, int | float) and value != IGNORE_INDEX}
+    if objective == "classification" and isinstance(first, list):
+        kind = "multi_label_classification" if all(0 <= number <= 1 for number in numbers) else "regression"
+        return {"num_labels": len(first), "problem_type": kind}
+    if objective == "classification" and isinstance(first, float):
+        return {"num_labels": 1, "problem_type": "regression"}
+    count = max(numbers, default=0) + 1
+    are_ids = isinstance(count, int) and count <= 2 * len(numbers)  # and not, say, prices
+    return {"num_labels": count} if are_ids and count > known_classes > 1 else {}
+
+
+def require_distinct(names: set[Any]) -> None:
+    """Reject class names that differ only in case, surrounding spaces or Unicode form."""
+    spellings: dict[str, str] = {}
+    for name in sorted(map(str, names)):
+        if (other := spellings.setdefault(normalize("NFKC", name).casefold().strip(), name)) != name:
+            raise ValueError(
+                f"the labels {other!a} and {name!a} would be two classes; spell them alike, or list all class names "
+                "as `classes` in the task"
+            )
+
+
+def align_word_labels(labels: Any, word_ids: Sequence[int | None], words: int) -> list[int]:
+    """Give each word's label to its first token. Other tokens are ignored by the loss."""
+    if not isinstance(labels, list) or len(labels) != words:
+        raise ValueError(f"a row has {words} words, but its labels are {labels}; give one label per word")
+    previous = [None, *word_ids]
+    return [IGNORE_INDEX if word in (None, previous[at]) else labels[word or 0] for at, word in enumerate(word_ids)]
+
+
+def renumber(labels: Tensor, names: Sequence[str], id2label: Mapping[int, str]) -> Tensor:
+    """Convert class ids or multi-hot rows from the order of `names` to the model's, which the spec may have set."""
+    ids = {name: index for index, name in id2label.items()}
+    if list(ids.items()) == [(name, index) for index, name in enumerate(names)] or not ids.keys() >= set(names):
+        return labels
+    mapping = torch.tensor([ids[name] for name in names], device=labels.device)
+    if labels.is_floating_point():
+        return labels.new_zeros(len(labels), len(ids)).index_copy(1, mapping, labels)
+    return torch.where(labels == IGNORE_INDEX, labels, mapping[labels.clamp(min=0)])
