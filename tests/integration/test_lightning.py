@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, RandomSampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, RandomSampler, WeightedRandomSampler, random_split
 
 import ripieno
 from ripieno import Split
@@ -16,13 +18,16 @@ from ripieno.lightning import LightningTask
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context
+from ripieno.trainers.randomness import seed_rngs
 from tests.support.digits_runs import inline
 
 RUN: dict[str, Any] = {
     "train": {"workers": 2, "batch_size": 50, "epochs": 1, "optimizer": {"name": "sgd", "lr": 0.1}},
     "tracking": {"enabled": False},
 }
+QUIET: Any = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
 
 
 @pytest.mark.parametrize("wrapped", ["FromLightning", "FromFunctions"])
@@ -52,8 +57,7 @@ def test_weights_and_metrics_equal_those_of_the_trainer(tmp_path: Path) -> None:
 
     torch.manual_seed(0)
     module, data = Elaborate(8), SampledData()
-    quiet: Any = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    trainer = lightning.Trainer(max_epochs=3, accelerator="cpu", num_sanity_val_steps=0, **quiet)
+    trainer = lightning.Trainer(max_epochs=3, accelerator="cpu", num_sanity_val_steps=0, **QUIET)
     trainer.fit(module, data)
     torch.testing.assert_close(ripieno.load(outcome.run, state=tmp_path).state_dict(), module.state_dict())
     (validated,), (tested,) = trainer.validate(module, data, verbose=False), trainer.test(module, data, verbose=False)
@@ -107,3 +111,99 @@ def test_a_counter_that_would_be_lost_is_refused() -> None:
     task = make_task(seen=0, validation_step=validation_step, on_validation_epoch_end=lambda self: None)
     with pytest.raises(ValueError, match=r"self\.seen"):
         task.metrics(task.model(), (torch.ones(2, 64), None))
+
+
+def make_buffer_module() -> torch.nn.Module:
+    module = torch.nn.Module()
+    module.register_buffer("total", torch.zeros(()))
+    return module
+
+
+def make_metrics_dict() -> dict[str, Any]:
+    import torchmetrics
+
+    return {"mean": torchmetrics.MeanMetric()}
+
+
+@pytest.mark.parametrize(
+    ("make", "update"),
+    [
+        (lambda: 0, lambda module: setattr(module, "_state", module._state + 1)),
+        (lambda: np.zeros(3), lambda module: np.add.at(module._state, 1, 1)),
+        (lambda: [0, 0], lambda module: module._state.__setitem__(1, 1)),
+        (lambda: [[], []], lambda module: module._state[0].append(1)),
+        (set, lambda module: module._state.add(1)),
+        (lambda: SimpleNamespace(total=0), lambda module: setattr(module._state, "total", 1)),
+        (make_buffer_module, lambda module: module._state.total.add_(1)),
+        (make_metrics_dict, lambda module: module._state["mean"].update(1.0)),
+    ],
+)
+def test_state_that_the_epoch_end_hook_would_miss_is_refused(make: Any, update: Any) -> None:
+    def report(self: Any) -> Any:
+        return self._state
+
+    def on_validation_epoch_end(self: Any) -> None:
+        self.report()
+
+    hooks = {"report": report, "on_validation_epoch_end": on_validation_epoch_end}
+    task = make_task(validation_step=lambda self, batch: update(self), **hooks)
+    model = task.model()
+    model._state = make()
+    with pytest.raises(ValueError, match=r"self\._state"):
+        task.metrics(model, (torch.ones(2, 64), None))
+
+
+@pytest.mark.parametrize("name", ["validation_epoch_end", "training_step_end"])
+def test_a_hook_of_lightning_1_is_refused(name: str) -> None:
+    methods: Any = {name: lambda self, outputs: None}
+    with pytest.raises(ValueError, match=name):
+        make_task(**methods).model()
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_frozen_backbone_and_repeated_logs_equal_those_of_the_trainer(tmp_path: Path) -> None:
+    import lightning
+
+    from tests.support.lightning_tasks import FrozenBackbone, StagedData
+
+    train = {**RUN["train"], "workers": 1, "batch_size": 200, "epochs": 2}
+    spec = {**RUN, "task": "tests.support.lightning_tasks:Transfer", "state": str(tmp_path), "train": train}
+    outcome = start(check({**spec, "evaluation_batch_size": 70}), open_pool=inline)
+    assert outcome.outcome == "done", outcome.reason
+
+    torch.manual_seed(0)
+    module, data = FrozenBackbone(), StagedData()
+    trainer = lightning.Trainer(max_epochs=2, accelerator="cpu", num_sanity_val_steps=0, **QUIET)
+    trainer.fit(module, data)
+    torch.testing.assert_close(ripieno.load(outcome.run, state=tmp_path).state_dict(), module.state_dict())
+    (tested,) = trainer.test(module, data, verbose=False)
+    assert {name: outcome.metrics[name] for name in tested} == pytest.approx(tested, rel=1e-4)
+
+    with pytest.raises(SpecInvalid, match=r"train\.model\.bias"):
+        check({**spec, "train": {**train, "model": {"bias": "no"}}})
+
+
+def test_two_values_under_one_reported_name_are_refused() -> None:
+    batch = (torch.ones(2, 64), None)
+    task = make_task(validation_step=lambda self, batch: self.log_dict({"val_loss": 1.0, "val/loss": 1.0}))
+    assert task.metrics(task.model(), batch) == {"loss": 1.0}
+    task = make_task(validation_step=lambda self, batch: self.log_dict({"val_loss": 1.0, "loss": 2.0}))
+    with pytest.raises(ValueError, match="'val_loss' and 'loss'"):
+        task.metrics(task.model(), batch)
+
+
+def test_a_random_split_is_disjoint_and_does_not_depend_on_what_is_built_first() -> None:
+    from tests.support.lightning_tasks import DigitsData
+
+    def setup(self: Any, stage: str) -> None:
+        self.stage, self.parts = stage, dict(zip(Split, random_split(range(30), [10] * 3), strict=True))  # type: ignore[arg-type]
+
+    found = []
+    for model_first in (False, True):
+        task = make_task(setup=lambda self, stage: None)
+        task.data_module = type("Data", (DigitsData,), {"setup": setup})
+        with seed_rngs(0, torch.device("cpu")):
+            task.model() if model_first else task.data(Split.TRAIN)
+        found.append([index for split in Split for index in task.data(split).indices])
+    assert found[0] == found[1]
+    assert sorted(found[0]) == list(range(30))

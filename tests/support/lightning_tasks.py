@@ -9,7 +9,7 @@ import torch
 import torchmetrics
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, default_collate
+from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler, default_collate
 
 from ripieno import Split, Task
 from ripieno.data import digits
@@ -139,3 +139,37 @@ class SampledData(lightning.LightningDataModule):
 class Sampled(LightningTask):
     module = Elaborate
     data_module = SampledData
+
+
+class FrozenBackbone(LitDigits):
+    """Keeps a frozen BatchNorm in eval mode, and logs once per sample."""
+
+    def __init__(self, bias: bool = True) -> None:
+        super().__init__()
+        self.layers.insert(2, nn.BatchNorm1d(16).requires_grad_(False).eval())
+
+    def test_step(self, batch: Any, batch_idx: int) -> None:
+        for scores in self(batch[0]):
+            self.log("test_top", scores.max(), batch_size=1)
+            self.log("test_total", scores.max(), reduce_fx="sum")
+            self.log("test_least", scores.max(), reduce_fx="min")
+        for part in (batch[0], batch[0] + 1):
+            self.log("test_pixel", part.mean())
+
+
+class StagedData(lightning.LightningDataModule):
+    """Keeps the data of the current stage in one attribute."""
+
+    def setup(self, stage: str) -> None:
+        self.rows = Subset(digits(Split.TRAIN), range(200) if stage == "fit" else range(200, 350))
+
+    def train_dataloader(self) -> DataLoader[Any]:
+        return DataLoader(self.rows, 200)
+
+    def test_dataloader(self) -> DataLoader[Any]:
+        return DataLoader(self.rows, 50)
+
+
+class Transfer(LightningTask):
+    module = FrozenBackbone
+    data_module = StagedData

@@ -28,6 +28,11 @@ OTHER_HOOKS = (
 )
 """Hooks whose names do not start with "on_". None is supported."""
 
+REMOVED_HOOKS = tuple(
+    f"{stage}_{part}_end" for stage in ("training", "validation", "test") for part in ("step", "epoch")
+)
+"""Hooks of Lightning 1, which Lightning 2 does not define."""
+
 NOT_NEEDED = ("configure_optimizers", "teardown", "on_exception", "predict_", "on_predict_")
 """Prefixes of the methods that the spec replaces, or that do not affect training and evaluation."""
 
@@ -74,13 +79,30 @@ def find_unsupported(owner: type) -> list[tuple[str, str]]:
             if not inspect.isfunction(function) or name.startswith(NOT_NEEDED):
                 continue
             is_hook = name in library and (name.startswith("on_") or name in OTHER_HOOKS)
-            if is_hook and name not in (*TRANSFER_HOOKS, *EPOCH_HOOKS):
+            if name in REMOVED_HOOKS or (is_hook and name not in (*TRANSFER_HOOKS, *EPOCH_HOOKS)):
                 found.append((name, name))
                 continue
             with suppress(OSError, SyntaxError):  # without source, `TrainerView` still raises on use
                 tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
                 found += [(used, name) for used in _find_trainer_state(tree, name in STEPS)]
     return found
+
+
+@cache
+def list_used_names(owner: type, method: str) -> frozenset[str]:
+    """Return the attributes and variables that a method, or a method that it calls, mentions in the user's classes."""
+    pending, names, seen = [method], set[str](), set[str]()
+    while pending:
+        seen.add(name := pending.pop())
+        for member in (vars(base).get(name) for base in _list_user_classes(owner)):
+            function = member.fget if isinstance(member, property) else member
+            if inspect.isfunction(function):
+                with suppress(OSError, SyntaxError):
+                    nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))))
+                    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+                    names |= attributes | {node.id for node in nodes if isinstance(node, ast.Name)}
+                    pending += attributes - seen
+    return frozenset(names)
 
 
 def _find_trainer_state(tree: ast.Module, is_step: bool) -> Iterator[str]:

@@ -10,11 +10,15 @@ from __future__ import annotations
 import json
 import re
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
-from typing import Any
+from itertools import islice
+from typing import Any, cast
+from zlib import crc32
 
+import numpy as np
 import torch
 from safetensors.torch import load, save
 from torch import Tensor, nn
@@ -26,11 +30,12 @@ from ripieno.trainers.tasks.metrics import Each, MetricValue, Total, Weighted
 RECORDS, STATE = "lightning.records", "lightning.state."
 SPLIT_PREFIX = re.compile(r"^(val|valid|validation|test)[_/]")
 REDUCTIONS = {"mean": "mean", "avg": "mean", "sum": "sum", "max": "max", "min": "min"}
+MAX_DEPTH, MAX_ITEMS = 4, 1_000  # of an attribute that is searched for changes
 _LENGTHS = struct.Struct("<QQ")
 
 
 class Logs:
-    """The values that a module logs in one call.
+    """The values that a module logs in one call. As in Lightning, a name that is logged again is reduced.
 
     Attributes:
         means: Values that are averaged over the split.
@@ -39,18 +44,26 @@ class Logs:
         at_epoch_end: Computed values are final, because the state is that of the whole split.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, batch: Any = None) -> None:
         self.means: dict[str, MetricValue] = {}
         self.reduced: dict[str, tuple[str, float]] = {}
         self.objects: dict[str, str] = {}
         self.at_epoch_end = False
         self._module = module
+        self._samples = next((len(leaf) for leaf in tree_leaves(batch) if isinstance(leaf, Tensor) and leaf.dim()), 1)
+        self._first: dict[str, tuple[str, Any]] = {}  # the full name and the value, by name without prefix
 
     def log(
         self, name: str, value: Any, *args: Any, reduce_fx: Any = "mean", batch_size: int | None = None, **options: Any
     ) -> None:
         """Stand in for `LightningModule.log`."""
-        name = SPLIT_PREFIX.sub("", name)
+        full_name, name = name, SPLIT_PREFIX.sub("", name)
+        first_name, first_value = self._first.setdefault(name, (full_name, value))
+        if first_name != full_name:
+            one, other = (id(it) if isinstance(it, nn.Module) else str(float(it)) for it in (value, first_value))
+            if one == other:
+                return
+            raise ValueError(f"{first_name!r} and {full_name!r} would both be reported as {name!r}; rename one")
         for path, metric in find_metrics(self._module).items():
             computed = value is metric._computed and value is not None and not self.at_epoch_end
             if value is metric or computed:
@@ -59,10 +72,15 @@ class Logs:
         reduction = REDUCTIONS.get(getattr(reduce_fx, "__name__", str(reduce_fx)).lower())
         if reduction is None:
             raise ValueError(f"{name!r} is logged with reduce_fx={reduce_fx!r}; use mean, sum, max or min")
-        if reduction == "mean":
+        if reduction != "mean":
+            values = [float(value), *self.reduced.get(name, ())[1:]]
+            self.reduced[name] = (reduction, getattr(np, reduction)(values).item())
+        elif (earlier := self.means.get(name)) is None:
             self.means[name] = value if batch_size is None else Weighted(value, batch_size)
         else:
-            self.reduced[name] = (reduction, float(value))
+            mean, weight = cast(Any, earlier if isinstance(earlier, Weighted) else (earlier, self._samples))
+            added = self._samples if batch_size is None else batch_size
+            self.means[name] = Weighted.of_sums(float(mean) * weight + float(value) * added, weight + added)
 
     def log_dict(self, dictionary: Any, *args: Any, **options: Any) -> None:
         """Stand in for `LightningModule.log_dict`, which also takes a MetricCollection."""
@@ -93,23 +111,49 @@ def reset_metrics(module: nn.Module) -> None:
             metric.reset()
 
 
-def snapshot_attributes(module: nn.Module) -> dict[str, list[tuple[Any, int]]]:
-    """Return the leaves of the module's buffers and of its attributes other than lists, with tensor versions."""
-    plain = {name: value for name, value in vars(module).items() if name[0] != "_" and not isinstance(value, list)}
+def snapshot_attributes(module: nn.Module, searched: Collection[str] = ()) -> dict[str, Any]:
+    """Return a fingerprint of each buffer and of each public attribute other than lists.
+
+    Args:
+        module: The LightningModule.
+        searched: Attributes that are also searched inside, even if they are private, lists or helper modules.
+    """
+    public = {name: value for name, value in vars(module).items() if name[0] != "_" and not isinstance(value, list)}
+    public |= dict(module.named_buffers(recurse=False))
+    helpers = {
+        name: child
+        for name, child in module.named_children()
+        if name in searched and next(child.parameters(), None) is None and not find_metrics(child)
+    }
+    deep = {name: value for name, value in {**vars(module), **helpers}.items() if name in searched}
     return {
-        name: [(leaf, leaf._version if isinstance(leaf, Tensor) else 0) for leaf in tree_leaves(value)]
-        for name, value in {**plain, **dict(module.named_buffers(recurse=False))}.items()
+        **{name: [_fingerprint(leaf, 0) for leaf in tree_leaves(value)] for name, value in public.items()},
+        **{name: _fingerprint(value, MAX_DEPTH) for name, value in deep.items()},
     }
 
 
-def require_unchanged(module: nn.Module, before: Mapping[str, Sequence[tuple[Any, int]]], method: str) -> None:
-    """Raise ValueError if `method` changed an attribute since `snapshot_attributes`."""
-    for name, leaves in snapshot_attributes(module).items():
-        if [(id(leaf), n) for leaf, n in leaves] != [(id(leaf), n) for leaf, n in before.get(name, ())]:
+def _fingerprint(value: Any, depth: int) -> Any:
+    if isinstance(value, Tensor):
+        return id(value), value._version
+    if isinstance(value, int | float | str | np.generic):
+        return repr(value)
+    if not depth:
+        return id(value)
+    if isinstance(value, np.ndarray):
+        return crc32(value.tobytes())
+    content = value if isinstance(value, dict | list | tuple | set | deque) else getattr(value, "__dict__", {})
+    items = content.values() if isinstance(content, Mapping) else content
+    return [len(items), *(_fingerprint(item, depth - 1) for item in islice(items, MAX_ITEMS))] if items else []
+
+
+def require_unchanged(before: Mapping[str, Any], after: Mapping[str, Any], method: str) -> None:
+    """Raise ValueError if `method` changed an attribute between two calls of `snapshot_attributes`."""
+    for name, fingerprint in after.items():
+        if fingerprint != before.get(name, []):
             raise ValueError(
-                f"{method} changes self.{name}, but only torchmetrics objects and lists are carried from batch to "
-                "batch, and nothing from epoch to epoch. Use a torchmetrics object, a list, or self.log with "
-                "reduce_fx"
+                f"{method} changes self.{name}, but only torchmetrics submodules and items appended to lists are "
+                "carried from batch to batch, and nothing from epoch to epoch. Use a torchmetrics object, a list, or "
+                "self.log with reduce_fx"
             )
 
 

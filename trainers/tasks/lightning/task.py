@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from functools import cached_property
 from typing import Any, ClassVar, Self
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
@@ -24,9 +26,16 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from ripieno.trainers.randomness import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.lightning import logged_metrics
-from ripieno.trainers.tasks.lightning.hooks import TRANSFER_HOOKS, TrainerView, find_unsupported, overrides
+from ripieno.trainers.tasks.lightning.hooks import (
+    TRANSFER_HOOKS,
+    TrainerView,
+    find_unsupported,
+    list_used_names,
+    overrides,
+)
 from ripieno.trainers.tasks.metrics import MetricValue, Weighted
 from ripieno.trainers.tasks.predictions import Targets, make_default_columns
 from ripieno.trainers.tasks.task import Task
@@ -66,10 +75,13 @@ class LightningTask(Task):
         self._require_supported(module)
         vars(module)["_ripieno_arguments"] = arguments
         if any(overrides(module, name) for name in ("prepare_data", "setup", "configure_model")):
+            with seed_rngs(torch.initial_seed(), torch.device("cpu")):  # so that a random split is that of `data`
+                _ = self._datamodule
             with self._attach(module, Split.TRAIN):
                 module.prepare_data()
                 module.setup("fit")
                 module.configure_model()
+        vars(module)["_ripieno_eval_modules"] = _list_frozen_eval_modules(module)
         built: nn.Module = module
         return built
 
@@ -148,6 +160,8 @@ class LightningTask(Task):
         Returns:
             The step's loss. If the step returns None, the batch has weight 0.
         """
+        for child in vars(model).get("_ripieno_eval_modules", ()):
+            child.training = False
         with self._attach(model, Split.TRAIN), logged_metrics.replace_log(model, None):
             result = self._run_step(model, "training_step", batch)
         logged_metrics.reset_metrics(model)
@@ -166,18 +180,18 @@ class LightningTask(Task):
             The logged means, and the state from which `summary` computes the other metrics.
         """
         stage = "test" if self._split is Split.TEST and overrides(model, "test_step") else "validation"
-        logs, has_end = logged_metrics.Logs(model), self._has_hook(model, f"on_{stage}_epoch_end")
+        logs, has_end = logged_metrics.Logs(model, batch), self._has_hook(model, f"on_{stage}_epoch_end")
+        searched = list_used_names(type(model), f"on_{stage}_epoch_end")
         with self._attach(model, Split(stage)), logged_metrics.replace_log(model, logs):
             self._call_hook(model, f"on_{stage}_epoch_start")
-            lengths, before = (
-                logged_metrics.list_lengths(model),
-                logged_metrics.snapshot_attributes(model) if has_end else None,
-            )
+            lengths = logged_metrics.list_lengths(model)
+            before = logged_metrics.snapshot_attributes(model, searched) if has_end else {}
             try:
                 self._run_step(model, f"{stage}_step", batch)
-                if before is not None:
-                    logged_metrics.require_unchanged(model, before, f"{stage}_step")
                 lists = logged_metrics.take_appended(model, lengths)
+                if has_end:
+                    after = logged_metrics.snapshot_attributes(model, searched)
+                    logged_metrics.require_unchanged(before, after, f"{stage}_step")
                 if not (has_end or logs.objects or logs.reduced):
                     return logs.means
                 record = {"stage": stage, "arguments": vars(model).get("_ripieno_arguments", {})}
@@ -208,7 +222,7 @@ class LightningTask(Task):
             logs.at_epoch_end, before = True, logged_metrics.snapshot_attributes(module)
             updates = {path: metric.update_count for path, metric in logged_metrics.find_metrics(module).items()}
             self._call_hook(module, hook)
-            logged_metrics.require_unchanged(module, before, hook)
+            logged_metrics.require_unchanged(before, logged_metrics.snapshot_attributes(module), hook)
         for path, metric in logged_metrics.find_metrics(module).items():
             if metric.update_count > updates[path]:
                 raise ValueError(
@@ -252,14 +266,22 @@ class LightningTask(Task):
         view._split = split
         return view
 
-    @cached_property
+    @property
     def _datamodule(self) -> Any:
+        return self._datamodules[Split.TEST]
+
+    @cached_property
+    def _datamodules(self) -> dict[Split, Any]:
+        """The data module as each split needs it: `setup("test")` may replace attributes that `setup("fit")` set."""
         datamodule = self.data_module()
         datamodule.trainer = TrainerView(datamodule, Split.TRAIN, self.ignore)
         datamodule.prepare_data()
         datamodule.setup("fit")
+        fitted, rng_state = copy(datamodule), _get_rng_state()
         datamodule.setup("test")
-        return datamodule
+        if _get_rng_state() != rng_state or "stage" not in list_used_names(type(datamodule), "setup"):
+            fitted = datamodule  # it may have split the data again, and two different splits overlap
+        return {Split.TRAIN: fitted, Split.VALIDATION: fitted, Split.TEST: datamodule}
 
     @cached_property
     def _loaders(self) -> dict[Split, Any]:
@@ -269,9 +291,9 @@ class LightningTask(Task):
     def _get_loader(self, split: Split) -> Any:
         """Return the split's DataLoader, or None if the data module defines none."""
         if split not in self._loaders:
-            name = LOADERS[split]
-            defined = overrides(self._datamodule, name) or name in vars(self._datamodule)
-            loader = getattr(self._datamodule, name)() if defined else None
+            name, datamodule = LOADERS[split], self._datamodules[split]
+            defined = overrides(datamodule, name) or name in vars(datamodule)
+            loader = getattr(datamodule, name)() if defined else None
             if isinstance(loader, list | tuple) and len(loader) == 1 and split is not Split.TRAIN:
                 (loader,) = loader
             if defined and not isinstance(loader, DataLoader):
@@ -324,3 +346,16 @@ class LightningTask(Task):
         batch = batch if after is None else after(batch, 0)
         step = getattr(module, name)
         return step(batch) if inspect.unwrap(step).__code__.co_argcount == 2 else step(batch, 0)
+
+
+def _get_rng_state() -> tuple[Any, ...]:
+    return torch.get_rng_state().tolist(), random.getstate(), [np.ravel(it).tolist() for it in np.random.get_state()]
+
+
+def _list_frozen_eval_modules(module: nn.Module) -> tuple[nn.Module, ...]:
+    """Return the layers of frozen submodules that are in eval mode, where Lightning's Trainer leaves them."""
+    layers: dict[nn.Module, None] = {}
+    for child in module.modules():
+        if not child.training and {parameter.requires_grad for parameter in child.parameters()} == {False}:
+            layers |= dict.fromkeys(layer for layer in child.modules() if not layer.training)
+    return tuple(layers)
