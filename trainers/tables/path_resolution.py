@@ -29,7 +29,7 @@ COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 SIDE_FILES = (".json", ".csv", ".tsv")
 """Suffixes that are taken for metadata in a folder that also has data in another format."""
 
-SPLIT_NAME = re.compile(r"(?<![a-z])(train|test|val|valid|dev|eval)(?:ing|ation|uation)?(?![a-z])")
+SPLIT_NAME = re.compile(r"(?<![a-z])(train|test|val|valid|dev|eval)(?:ing|ation|uation)?(?:data|set)*(?![a-z])")
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 
@@ -101,7 +101,8 @@ def _walk_partitions(folder: Path) -> Iterator[Path]:
 
 
 def _require_one_split(where: str, names: Sequence[Path]) -> None:
-    examples = {frozenset(SPLIT_NAME.findall(str(name).lower())): name for name in reversed(names)}
+    words = {name: re.sub(r"(?<=[a-z])(?=[A-Z])", "_", str(name)).lower() for name in reversed(names)}  # from camelCase
+    examples = {frozenset(SPLIT_NAME.findall(text)): name for name, text in words.items()}
     examples.pop(frozenset(), None)
     if len(examples) > 1:
         found = ", ".join(sorted(map(str, examples.values())))

@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.errors import DataInvalid, suggest_name
 from ripieno.trainers.tables.column_types import conform_batch, list_data_columns, select_schema, simplify_type
 from ripieno.trainers.tables.csv_reader import read_delimited
 from ripieno.trainers.tables.json_records import read_json_records
@@ -39,6 +39,9 @@ def read_table(path: Paths, columns: Sequence[str] = (), strings: Collection[str
             schema, batches = read_batches(file, strings)
             tables[file.path] = pa.Table.from_batches(list(batches), schema)
     schemas = {name: table.schema for name, table in tables.items()}
+    known = [name for schema in schemas.values() for name in schema.names]
+    if unknown := next((name for name in strings if name not in known), None):
+        raise DataInvalid(str(path), f"strings names the unknown column {unknown!r}{suggest_name(unknown, known)}")
     schema = select_schema(schemas, columns or list_data_columns(schemas[files[0].path]))
     parts = [conform_batch(batch, schema, file.path) for file in files for batch in tables[file.path].to_batches()]
     return pa.Table.from_batches(parts, schema)

@@ -108,6 +108,7 @@ def test_values_keep_their_meaning(tmp_path: Path, name: str, content: str, expe
         ("a.csv", 'x,y\n"1,200",a\n', "line 2.*'1,200'"),
         ("a.csv", "x,y\n1,a\n#DIV/0!,b\n3,c\n", "'x'.*line 3.*#DIV/0!"),
         ("a.csv", "x,y\na,1\nb,2\nTotal,3\n", "line 4"),
+        ("a.csv", "text,label\na,b\ntext,label\nc,d\n", "line 3.*header"),
         ("a.csv", "x,x\n1,2\n", "'x' twice"),
         ("a.csv", "5.1,3.5,setosa\n4.9,3.0,setosa\n", "header"),
         ("a.csv", "x,y\n1,a\n2,Привет\n".encode("cp1251"), "line 3.*UTF-8"),
@@ -137,6 +138,8 @@ def test_a_mixed_column_can_be_skipped_or_read_as_strings(tmp_path: Path, name: 
     file = write(tmp_path / name, content)
     assert read_table(file, ["y"]).to_pydict() == {"y": [0, 1, 0]}
     assert read_table(file, strings=["id"]).to_pydict() == {"id": ["1", "2", "b7"], "y": [0, 1, 0]}
+    with pytest.raises(DataInvalid, match="'ids'"):
+        read_table(file, ["y"], strings=["ids"])
 
 
 def test_a_partitioned_folder_equals_what_pyarrow_reads(tmp_path: Path) -> None:
@@ -150,7 +153,15 @@ def test_a_pandas_index_is_a_column_only_by_name(tmp_path: Path) -> None:
     assert read_table(tmp_path, ["id"]).to_pydict() == {"id": [7, 3, 5]}
 
 
-@pytest.mark.parametrize("names", [("train-0.csv", "test-0.csv"), ("split=train/0.csv", "split=validation/0.csv")])
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("train-0.csv", "test-0.csv"),
+        ("split=train/0.csv", "split=validation/0.csv"),
+        ("trainset.csv", "testset.csv"),
+        ("irisTrainData.csv", "irisTestData.csv"),
+    ],
+)
 def test_splits_are_joined_only_from_a_list(tmp_path: Path, names: tuple[str, ...]) -> None:
     files = [write(tmp_path / name, PLAIN) for name in names]
     for path in (tmp_path, tmp_path / "**" / "*.csv"):

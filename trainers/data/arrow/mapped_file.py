@@ -15,7 +15,7 @@ from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tables.path_resolution import DataFile
 from ripieno.trainers.tables.reader import detect_format, open_ipc, read_batches, translate_arrow_errors
 
-READER_VERSION = 3
+READER_VERSION = 4
 """Increase this when a reader returns something else for the same file, to invalidate the cache."""
 
 
