@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from functools import cached_property
 from importlib import import_module
+from math import isnan
 from typing import Any, ClassVar
 
 import torch
@@ -354,7 +355,8 @@ class HuggingFaceTask(Task):
     def _get_label(self, row: Mapping[str, Any]) -> Any:
         """Return a row's label as Python values, or None."""
         label = next((row[name] for name in self._label_columns if name in row), None)
-        return list(label) if isinstance(label, tuple) else _to_python(label)
+        label = list(label) if isinstance(label, tuple) else _to_python(label)
+        return None if isinstance(label, float) and isnan(label) else label  # pandas' missing value
 
     def _encode(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the labels of a row, with class names replaced by ids."""
@@ -363,7 +365,7 @@ class HuggingFaceTask(Task):
         if self._objective not in ("classification", "tagging"):
             return next(({LABELS: row[name]} for name in self._label_columns if name in row), {})
         label = self._get_label(row)
-        if label is None or label == "" or label != label:  # NaN is pandas' missing value
+        if label is None or label == "":
             raise ValueError(
                 f"a row has no label in the column {self._label_columns[0]!r}; its columns are {list(row)}. Remove "
                 "unlabeled rows, or name the label column with `target` in the task"

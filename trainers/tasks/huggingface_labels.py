@@ -18,8 +18,11 @@ def infer_numeric_config(labels: Sequence[Any], objective: str, known_classes: i
     values = {one for label in labels for one in (label if isinstance(label, list) else [label])}
     numbers = {value for value in values if isinstance(value, int | float) and value != IGNORE_INDEX}
     if objective == "classification" and isinstance(first, list):
-        kind = "multi_label_classification" if all(0 <= number <= 1 for number in numbers) else "regression"
-        return {"num_labels": len(first), "problem_type": kind}
+        is_regression = any(isinstance(number, float) and not 0 <= number <= 1 for number in numbers)
+        return {
+            "num_labels": len(first),
+            "problem_type": "regression" if is_regression else "multi_label_classification",
+        }
     if objective == "classification" and isinstance(first, float):
         return {"num_labels": 1, "problem_type": "regression"}
     count = max(numbers, default=0) + 1

@@ -88,9 +88,14 @@ def find_unsupported(owner: type) -> list[tuple[str, str]]:
     return found
 
 
-@cache
-def list_used_names(owner: type, method: str) -> frozenset[str]:
+def list_used_names(owner: Any, method: str) -> frozenset[str]:
     """Return the attributes and variables that a method, or a method that it calls, mentions in the user's classes."""
+    kind: type = type(owner)
+    return _list_used_names(kind, method)
+
+
+@cache
+def _list_used_names(owner: type, method: str) -> frozenset[str]:
     pending, names, seen = [method], set[str](), set[str]()
     while pending:
         seen.add(name := pending.pop())

@@ -181,7 +181,7 @@ class LightningTask(Task):
         """
         stage = "test" if self._split is Split.TEST and overrides(model, "test_step") else "validation"
         logs, has_end = logged_metrics.Logs(model, batch), self._has_hook(model, f"on_{stage}_epoch_end")
-        searched = list_used_names(type(model), f"on_{stage}_epoch_end")
+        searched = list_used_names(model, f"on_{stage}_epoch_end")
         with self._attach(model, Split(stage)), logged_metrics.replace_log(model, logs):
             self._call_hook(model, f"on_{stage}_epoch_start")
             lengths = logged_metrics.list_lengths(model)
@@ -279,7 +279,7 @@ class LightningTask(Task):
         datamodule.setup("fit")
         fitted, rng_state = copy(datamodule), _get_rng_state()
         datamodule.setup("test")
-        if _get_rng_state() != rng_state or "stage" not in list_used_names(type(datamodule), "setup"):
+        if _get_rng_state() != rng_state or "stage" not in list_used_names(datamodule, "setup"):
             fitted = datamodule  # it may have split the data again, and two different splits overlap
         return {Split.TRAIN: fitted, Split.VALIDATION: fitted, Split.TEST: datamodule}
 
