@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn, optim
 
-from ripieno.trainers.errors import OptimizerInvalid
+from ripieno.trainers.errors import OptimizerInvalid, suggest_name
 from ripieno.trainers.optimizing.optimizers import (
     GROUPS,
     MATCH,
@@ -64,6 +65,7 @@ def check_optimizer(settings: Mapping[str, Any]) -> None:
             _take_steps({**main, **options}, {}, steps=1)
         return
     _check_interface(main[NAME])
+    _reject_ignored_options(main, overrides)
     every_option = {key: value for options in overrides for key, value in options.items()}
     for options in [{**every_option, **options} for options in overrides] or [{}]:  # as if all groups overlapped
         _check_resume({**main, **options}, options)
@@ -82,6 +84,28 @@ def _check_interface(name: str) -> None:
     if callable(getattr(kind, "eval", None)):
         reason = "the optimizer swaps in other weights in eval(), so Ripieno would evaluate and save the wrong ones"
         raise OptimizerInvalid(name, f"is not supported: {reason}. To average weights, use train.average")
+
+
+def _reject_ignored_options(settings: Mapping[str, Any], groups: Sequence[Mapping[str, Any]]) -> None:
+    """Reject options that the source of a custom class shows to have no effect."""
+    name, kind = settings[NAME], resolve_class(settings[NAME])
+    own = [base for base in kind.__mro__ if issubclass(base, optim.Optimizer) and base is not optim.Optimizer]
+    try:
+        constructor, source = inspect.getsource(kind.__init__), "".join(map(inspect.getsource, own if groups else ()))
+    except (OSError, TypeError):
+        return
+    signature = get_signature(kind)
+    named = {option for option, found in signature.items() if found.kind is not found.VAR_KEYWORD}
+    drops_others = any(len(re.findall(rf"\b({rest}|locals)\b", constructor)) == 1 for rest in signature.keys() - named)
+    if drops_others and (unknown := sorted(extract_options(settings).keys() - named - {"lr"})):
+        raise OptimizerInvalid(name, f"has no option {unknown[0]!r}{suggest_name(unknown[0], named - {'params'})}")
+    for option in sorted({option for group in groups for option in group} & named - {"lr"}):
+        stored, passed = (
+            re.search(rf"self\.{option}\b", source),
+            re.search(rf"['\"]{option}['\"]|\b{option}={option}", source),
+        )
+        if stored and not passed:
+            raise OptimizerInvalid(name, f"has one value of {option!r} for all parameters; set it outside `groups`")
 
 
 def _check_resume(settings: Mapping[str, Any], group: Mapping[str, Any]) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from torch import nn
+from torch import nn, optim
 
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
@@ -15,6 +15,11 @@ from tests.support.invalid_tasks import Good
 
 SGD = "name: sgd, lr: 0.1, momentum: 0.9"
 ONE_CYCLE = "name: OneCycleLR, max_lr: 0.1, total_steps: 100"
+
+
+class Forwarding(optim.SGD):
+    def __init__(self, params: Any, **options: Any) -> None:
+        super().__init__(params, **options)
 
 
 class Switched(Good):
@@ -39,6 +44,7 @@ def list_rejected(verb: str, section: str, folder: Path) -> list[str]:
         ("train.model.bias", "model: {bias: flase}"),
         ("train.model.norm", "model: {norm: Off}"),
         ("train.optimizer.nesterov", f"optimizer: {{{SGD}, nesterov: no}}"),
+        ("train.optimizer.maximize", f"optimizer: {{name: '{__name__}:Forwarding', lr: 0.1, maximize: no}}"),
         ("train.optimizer.foreach", f"optimizer: {{{SGD}, foreach: None}}"),
         ("train.optimizer.groups.0.nesterov", f"optimizer: {{{SGD}, groups: [{{match: '*bias', nesterov: no}}]}}"),
         ("train.outer_optimizer.nesterov", f"local_steps: 2, outer_optimizer: {{{SGD}, nesterov: 'false'}}"),

@@ -255,6 +255,12 @@ REJECTED = {
 }
 
 
+class Lenient(torch.optim.SGD):
+    def __init__(self, params: Any, lr: float, weight_decay: float = 0.0, fixed: bool = False, **kwargs: Any) -> None:
+        super().__init__(params, lr, weight_decay=weight_decay)
+        self.fixed = fixed
+
+
 class Rateless(_Base):
     def __init__(self, params: Any) -> None:
         Optimizer.__init__(self, params, {})
@@ -269,6 +275,17 @@ def test_a_typo_is_not_swallowed_by_keyword_arguments() -> None:
     pytest.importorskip("pytorch_optimizer")
     with pytest.raises(OptimizerInvalid, match=r"'weight_decy'.*'weight_decay'"):
         check_optimizer({"name": "pytorch_optimizer:Lion", "lr": 0.1, "weight_decy": 0.1})
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [({"momentum": 0.5}, "'momentum'"), ({"groups": [{"match": "*", "fixed": True}]}, "'fixed'")],
+)
+def test_an_option_that_the_class_would_ignore_is_rejected(options: dict[str, Any], named: str) -> None:
+    settings = {"name": name_of(Lenient), "lr": 0.1}
+    check_optimizer({**settings, "fixed": True, "groups": [{"match": "*", "weight_decay": 0.1}]})
+    with pytest.raises(OptimizerInvalid, match=named):
+        check_optimizer({**settings, **options})
 
 
 def test_a_schedule_scales_the_groups_of_a_class_that_sets_their_learning_rates_itself() -> None:
