@@ -100,11 +100,8 @@ def _reject_ignored_options(settings: Mapping[str, Any], groups: Sequence[Mappin
     if drops_others and (unknown := sorted(extract_options(settings).keys() - named - {"lr"})):
         raise OptimizerInvalid(name, f"has no option {unknown[0]!r}{suggest_name(unknown[0], named - {'params'})}")
     for option in sorted({option for group in groups for option in group} & named - {"lr"}):
-        stored, passed = (
-            re.search(rf"self\.{option}\b", source),
-            re.search(rf"['\"]{option}['\"]|\b{option}={option}", source),
-        )
-        if stored and not passed:
+        is_in_groups = re.search(rf"['\"]{option}['\"]|\b{option}={option}", source)
+        if not is_in_groups and re.search(rf"self\.{option}\b", source):
             raise OptimizerInvalid(name, f"has one value of {option!r} for all parameters; set it outside `groups`")
 
 
