@@ -52,7 +52,7 @@ class _Source:
         if request.files:
             with context.for_work(0).randomness():
                 dataset = load_new_files(context.task, request.files)
-            self.caches = {"_datasets": {self.split: dataset}, "_loaders": {}, "_likenesses": {}}
+            self.caches = {"_datasets": {self.split: dataset}, "_loaders": {}, "_fingerprints": {}}
         context = self.enter(context)
         dataset, self.samples = context.dataset(self.split), context.samples(self.split)
         name = ", ".join(request.files) or f"{type(context.task).__name__}.data({self.split})"
