@@ -107,15 +107,15 @@ class RunFailed(RipienoError):
 
     Attributes:
         reason: The cause, in one sentence.
-        story: The events that led to the failure, oldest first.
+        recent_events: The events that led to the failure, oldest first.
         traceback: Traceback of the user's code, or "".
     """
 
     exit_code = 1
 
-    def __init__(self, reason: str, story: tuple[str, ...] = (), traceback: str = "") -> None:
-        super().__init__(reason, story, traceback)
-        self.reason, self.story, self.traceback = reason, story, traceback
+    def __init__(self, reason: str, recent_events: tuple[str, ...] = (), traceback: str = "") -> None:
+        super().__init__(reason, recent_events, traceback)
+        self.reason, self.story, self.traceback = reason, recent_events, traceback
 
     def __str__(self) -> str:
         return "\n".join([*([self.traceback.rstrip()] if self.traceback else []), self.reason, *self.story])

@@ -33,15 +33,15 @@ def format_amount(number: float) -> str:
     return f"{round(number, 2):,}" if number >= 0.1 else f"{number:.2g}"
 
 
-def format_count(number: float, things: str) -> str:
+def format_count(number: float, noun: str) -> str:
     """Format a quantity with its unit, given in the plural: 1 epoch, 2.5 epochs, 1,434 rounds."""
     text = format_amount(number)
-    return f"{text} {LAST_S.sub('', things, count=1) if text == '1' else things}"
+    return f"{text} {LAST_S.sub('', noun, count=1) if text == '1' else noun}"
 
 
-def format_progress(done: float, total: float, things: str) -> str:
+def format_progress(done: float, total: float, noun: str) -> str:
     """Format progress: 0.29 of 5 epochs."""
-    return f"{format_amount(done)} of {format_count(total, things)}"
+    return f"{format_amount(done)} of {format_count(total, noun)}"
 
 
 def format_task(spec: Mapping[str, Any]) -> str:
@@ -87,13 +87,13 @@ def did_you_mean(word: str, candidates: Iterable[str]) -> str:
     return format_suggestion(find_nearest(word, candidates))
 
 
-def format_suggestion(near: str) -> str:
-    """Return the end of a sentence that suggests `near`, or "." if it is empty."""
-    return f"; did you mean {near!r}?" if near else "."
+def format_suggestion(nearest: str) -> str:
+    """Return the end of a sentence that suggests `nearest`, or "." if it is empty."""
+    return f"; did you mean {nearest!r}?" if nearest else "."
 
 
 def find_nearest(word: str, candidates: Iterable[str]) -> str:
     """Return the most similar candidate, ignoring case, or ""."""
     by_lower = {candidate.lower(): candidate for candidate in candidates}
-    near = get_close_matches(word.lower(), by_lower, n=1) if len(word) <= MAX_WORD_LENGTH else ()
-    return by_lower[near[0]] if near else ""
+    matches = get_close_matches(word.lower(), by_lower, n=1) if len(word) <= MAX_WORD_LENGTH else ()
+    return by_lower[matches[0]] if matches else ""

@@ -52,8 +52,8 @@ class Registry(Mapping[str, T], Generic[T]):
     Plug-ins are imported on first access, so that they can import the module that defines the registry.
     """
 
-    def __init__(self, kind: str, ours: Mapping[str, T]) -> None:
-        self._kind, self._ours = kind, ours
+    def __init__(self, kind: str, built_in: Mapping[str, T]) -> None:
+        self._kind, self._ours = kind, built_in
 
     @cached_property
     def _all(self) -> Mapping[str, T]:

@@ -89,11 +89,11 @@ def run(
         require_callback(callback)
     if debug:
         return _debug(spec, callbacks)
-    with Prestart(ray_address) as ahead:
-        wanted = check(spec, (), make_capacity_check(ahead), ahead.begin, ahead)
+    with Prestart(ray_address) as prestart:
+        checked_spec = check(spec, (), make_capacity_check(prestart), prestart.begin, prestart)
         from ripieno.orchestrator.running.launch import launch_run
 
-        return launch_run(wanted, ahead, callbacks=callbacks)
+        return launch_run(checked_spec, prestart, callbacks=callbacks)
 
 
 def _debug(spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Callback]) -> Outcome:
@@ -136,9 +136,11 @@ def resume(
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     before = read_run(find_run_anywhere(run, Path(state)))
-    here = override_resources(before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"])
-    with Prestart(ray_address) as ahead:
-        return resume_run(before._replace(spec=here), ahead)
+    resumed_spec = override_resources(
+        before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"]
+    )
+    with Prestart(ray_address) as prestart:
+        return resume_run(before._replace(spec=resumed_spec), prestart)
 
 
 @_preserve_process_state()

@@ -141,7 +141,9 @@ def release(state: State = RUNS) -> None:
 def users(state: State = RUNS, json: Json = False) -> None:
     """List the users who were given an access file."""
     records, rows = _connect(state).users(), []
-    for user, role, projects, expires_s in ((one.user, one.role, one.projects, one.expires_s) for one in records):
+    for user, role, projects, expires_s in (
+        (record.user, record.role, record.projects, record.expires_s) for record in records
+    ):
         expiry = f"{_format_time(expires_s)}{' (expired)' * (expires_s < time.time())}" if expires_s else "never"
         rows.append([user, role, ", ".join(projects) or "-", expiry])
     _print_table(records, ["user", "role", "projects", "expires"], rows, "no users; add one: ripieno access USER", json)
@@ -155,7 +157,7 @@ def audit(
 ) -> None:
     """Show who submitted, changed or deleted what, and which requests were refused."""
     records = _connect(state).audit(last, name=name)
-    rows = ([_format_time(one.at_s), one.user, one.action, one.about, one.refused] for one in records)
+    rows = ([_format_time(entry.at_s), entry.user, entry.action, entry.about, entry.refused] for entry in records)
     _print_table(records, ["time", "user", "action", "about", "refused"], rows, "no entries", json)
 
 
@@ -165,8 +167,8 @@ def _connect(state: Path) -> Client:
     return Client(state)
 
 
-def _format_time(at_s: float) -> str:
-    return f"{datetime.fromtimestamp(at_s):%Y-%m-%d %H:%M:%S}"
+def _format_time(time_s: float) -> str:
+    return f"{datetime.fromtimestamp(time_s):%Y-%m-%d %H:%M:%S}"
 
 
 def _print_table(

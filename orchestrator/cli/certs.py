@@ -50,15 +50,15 @@ def init(
     from ripieno.cluster.certificates import CertificateInvalid, init_certificates
 
     try:
-        made = init_certificates(folder, hosts or (), sites, days)
+        files = init_certificates(folder, hosts or (), sites, days)
     except CertificateInvalid as error:
         raise CertificatesNotCreated(str(error)) from None
     except OSError as error:
         raise CertificatesNotCreated(
             f"cannot write to {error.filename or folder} ({error.strerror}); use a writable folder"
         ) from None
-    for path in made.kept:
+    for path in files.kept:
         print(f"kept {path}: it already exists")
-    for path in made.new:
+    for path in files.new:
         print(f"created {path}: copy it only to {'the server' if path.name == 'server' else 'that site'}")
     print(f"keep {folder / 'ca-key.pem'} secret: anyone who has it can impersonate any site")

@@ -125,13 +125,13 @@ def controller(
             "--listen 0.0.0.0:7300"
         )
     database = take_database_password(database)  # before any process is started
-    most = _parse_grows_to(grows_to or (), local)
+    max_capacity = _parse_grows_to(grows_to or (), local)
     if local:
         os.environ.pop("RAY_ADDRESS", None)  # engines inherit the environment and must stay local too
     elif "RAY_ADDRESS" not in os.environ:
         raise typer.BadParameter("set RAY_ADDRESS to use a Ray cluster, or pass --local to use this machine")
     options = ControllerOptions(
-        os.environ.get("RAY_ADDRESS"), address, policy, limits, most, task or (), tracking, engines_on_ray
+        os.environ.get("RAY_ADDRESS"), address, policy, limits, max_capacity, task or (), tracking, engines_on_ray
     )
     _run_until_interrupted(options, state, database, metrics_address, stop_engines=stop_engines)
 
@@ -182,23 +182,23 @@ for command in (
     service.command()(command)
 
 
-def _parse_named_numbers(given: Sequence[str], number: Callable[[str], T], what: str) -> Mapping[str, T]:
+def _parse_named_numbers(texts: Sequence[str], number: Callable[[str], T], option: str) -> Mapping[str, T]:
     found = {}
-    for text in given:
+    for text in texts:
         user, _, value = text.rpartition("=")
         try:
             found[user] = number(value)
         except ValueError:
             user = ""
         if not user or not 0 < found[user] <= MAX_LIMIT:
-            raise typer.BadParameter(f"{text!r} is not a valid NAME=NUMBER: {what}")
+            raise typer.BadParameter(f"{text!r} is not a valid NAME=NUMBER: {option}")
     return found
 
 
-def _parse_grows_to(given: Sequence[str], local: bool) -> Mapping[str, int]:
+def _parse_grows_to(texts: Sequence[str], local: bool) -> Mapping[str, int]:
     from ripieno.orchestrator.controller.node_pools import KINDS, get_resource_kind
 
-    grows_to = _parse_named_numbers(given, int, "--grows-to takes a positive number of CPUs or GPUs, such as GPU=80")
+    grows_to = _parse_named_numbers(texts, int, "--grows-to takes a positive number of CPUs or GPUs, such as GPU=80")
     if others := [kind for kind in grows_to if get_resource_kind(kind) not in KINDS]:
         raise typer.BadParameter(f"--grows-to {others[0]!r} must be CPU, GPU, or a GPU type such as 'GPU H100=80'")
     if grows_to and local:

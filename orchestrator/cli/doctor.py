@@ -82,30 +82,30 @@ def _can_run(program: str) -> bool:
 
 def _check_packages() -> Iterator[Finding]:
     try:
-        wanted = [Requirement(line) for line in requires("ripieno") or ()]
+        requirements = [Requirement(line) for line in requires("ripieno") or ()]
     except PackageNotFoundError:
         yield Finding("ripieno", "not installed; running from a working tree")
         return
     yield Finding("ripieno", version("ripieno"))
     right: list[str] = []
-    for requirement in (line for line in wanted if line.marker is None or line.marker.evaluate({"extra": ""})):
+    for requirement in (line for line in requirements if line.marker is None or line.marker.evaluate({"extra": ""})):
         try:
-            have = version(requirement.name)
+            installed = version(requirement.name)
         except PackageNotFoundError:
             yield Finding(requirement.name, "not installed", f"Install {requirement}.")
             continue
-        if have in requirement.specifier:
-            right.append(f"{requirement.name} {have}")
+        if installed in requirement.specifier:
+            right.append(f"{requirement.name} {installed}")
         else:
-            yield Finding(requirement.name, have, f"Ripieno needs {requirement}.")
+            yield Finding(requirement.name, installed, f"Ripieno needs {requirement}.")
     yield Finding("packages", ", ".join(right))
 
 
 def _check_plugins() -> Iterator[Finding]:
     """Report the installed plug-ins, and those that failed to load."""
     found = [plugin for kind in KINDS for plugin in plugins(kind)]
-    if well := [f"{each.name} ({each.kind}, {each.package})" for each in found if not each.problem]:
-        yield Finding("plug-ins", ", ".join(well))
+    if loaded := [f"{each.name} ({each.kind}, {each.package})" for each in found if not each.problem]:
+        yield Finding("plug-ins", ", ".join(loaded))
     for each in found:
         if each.problem:
             yield Finding("plug-in", f"{each.name} ({each.kind}, {each.package})", f"Not loaded: {each.problem}.")
@@ -149,9 +149,9 @@ def _check_disk(state: Path) -> Finding:
 
 
 def _check_open_files() -> Finding:
-    limit, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     advice = (
-        f"Ray needs a higher limit on open files. Run `ulimit -n {min(most, 65536)}` before starting Ray."
+        f"Ray needs a higher limit on open files. Run `ulimit -n {min(hard_limit, 65536)}` before starting Ray."
         if limit < 4096
         else ""
     )

@@ -29,11 +29,11 @@ METHOD_KEYS: tuple[Keys, ...] = (("merge", "method"), ("compress", "method"))
 
 
 class NoSuchKey(BadInput):
-    """The key is not in the spec's schema. `near` is a similar key, or ""."""
+    """The key is not in the spec's schema. `suggestion` is a similar key, or ""."""
 
-    def __init__(self, key: str, near: str) -> None:
-        super().__init__(key, near)
-        self.key, self.near = key, near
+    def __init__(self, key: str, suggestion: str) -> None:
+        super().__init__(key, suggestion)
+        self.key, self.near = key, suggestion
 
     def __str__(self) -> str:
         hint = format_suggestion(self.near) if self.near else "; `ripieno explain` lists the top-level keys."

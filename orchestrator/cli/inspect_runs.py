@@ -36,12 +36,12 @@ def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
     from ripieno.orchestrator.replay.weight_verification import replay as do_again
 
     log_to_stderr("warning")
-    same = True
+    identical = True
     for part in list_stage_folders(find_run_or_bundle(run, state)):
         result = do_again(part)
         print_text_or_json(result, render_replay(result), json)
-        same &= result.same
-    raise typer.Exit(0 if same else 1)
+        identical &= result.same
+    raise typer.Exit(0 if identical else 1)
 
 
 def bundle(
@@ -119,9 +119,9 @@ def diff(run: RunName, other: RunName, state: State = RUNS, json: Json = False) 
     from ripieno.orchestrator.cli.render_runs import render_diff
     from ripieno.orchestrator.replay.run_diff import diff_runs
 
-    one, two = find_run_or_bundle(run, state), find_run_or_bundle(other, state)
-    found = list(diff_runs(one, two))
-    print_text_or_json(found, render_diff(one.name, two.name, found), json)
+    first, second = find_run_or_bundle(run, state), find_run_or_bundle(other, state)
+    found = list(diff_runs(first, second))
+    print_text_or_json(found, render_diff(first.name, second.name, found), json)
 
 
 def list_(
@@ -167,12 +167,12 @@ def list_(
         queued = queue_commands.list_submitted(state, 0 if every or json else queue_commands.MAX_QUEUED_SHOWN)
     names = {run.run for run in queued}
     folders = [folder for folder in list_run_folders(state) if folder.name not in names]
-    most = None if every or json else MAX_LISTED
-    runs = [read_status_or_damage(folder) for folder in (folders if best or where else folders[:most])]
+    max_shown = None if every or json else MAX_LISTED
+    runs = [read_status_or_damage(folder) for folder in (folders if best or where else folders[:max_shown])]
     runs = filter_runs(runs, conditions) if where else runs
     known = sorted({name for run in runs for name in run.metrics}) if best else []
     runs = rank_runs(runs, best) if best else runs
-    more = len(runs if best or where else folders) - len(runs[:most])
+    hidden = len(runs if best or where else folders) - len(runs[:max_shown])
     if json:
         for found in [*queued, *runs]:
             print(encode_json(found))
@@ -185,9 +185,9 @@ def list_(
         note = [f"only {limit} queued runs are shown, started ones and yours first; use --all"] if is_cut else []
         print_blocks(render_queue(queued, time.time()), *note, *([""] if runs else []))
     if runs:
-        print_blocks(render_runs(runs[:most], best))
-    if runs and more:
-        print(f"and {more:,} more; use --all to list them")
+        print_blocks(render_runs(runs[:max_shown], best))
+    if runs and hidden:
+        print(f"and {hidden:,} more; use --all to list them")
     if (best or where) and not (runs or queued):
         print(
             f"no run has the metric {best!r}; available: {', '.join(known)}" if known else f"no run in {state} matches"
@@ -206,13 +206,13 @@ def _parse_conditions(conditions: Sequence[str]) -> Mapping[str, object]:
         return {}  # without importing the spec, which is slow
     from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 
-    wanted = {}
+    parsed = {}
     for condition in conditions:
         key, equals, value = condition.partition("=")
         if not equals:
             raise typer.BadParameter(f"--where {condition} must have the form KEY=VALUE, such as train.workers=8.")
-        wanted[key] = apply_overrides(Source({}), [f"value={value}"]).data["value"]
-    return wanted
+        parsed[key] = apply_overrides(Source({}), [f"value={value}"]).data["value"]
+    return parsed
 
 
 def show(
@@ -265,8 +265,8 @@ def show(
     bundled = [
         (f"ripieno {verb} {run}", purpose) for verb, purpose in (("show --why", "decisions"), ("replay", "reproduce"))
     ]
-    more = () if queued is None else list_queue_facts(queued, time.time())
-    print_text_or_json(found, render_run(found, more, bundled if is_bundle(run) else None), json)
+    queue_facts = () if queued is None else list_queue_facts(queued, time.time())
+    print_text_or_json(found, render_run(found, queue_facts, bundled if is_bundle(run) else None), json)
 
 
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:

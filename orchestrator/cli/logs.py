@@ -28,7 +28,7 @@ def logs(
     from ripieno.orchestrator.client.client import Client
 
     if follow:
-        watch_run(Client(state), run, state, drawn=False)
+        watch_run(Client(state), run, state, live=False)
     print_log(partial(Client(state).read, run))
 
 

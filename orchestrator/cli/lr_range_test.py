@@ -38,39 +38,41 @@ def range_test(
 
     log_to_stderr("warning")
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
-    with Prestart(os.environ.get("RAY_ADDRESS") or None) as ahead:
-        wanted = check(spec, overrides or (), make_capacity_check(ahead), ahead.begin, ahead)
+    with Prestart(os.environ.get("RAY_ADDRESS") or None) as prestart:
+        checked_spec = check(spec, overrides or (), make_capacity_check(prestart), prestart.begin, prestart)
         with Interrupts() as stop, Progress(*columns, console=Console(stderr=True), transient=True) as progress:
             task = progress.add_task("training", total=1.0)
             found = range_test(
-                wanted,
-                lambda tested, seen: launch_run(tested, ahead, watch=lambda _, runner: runner([seen], seen)),
+                checked_spec,
+                lambda tested, observer: launch_run(
+                    tested, prestart, watch=lambda _, runner: runner([observer], observer)
+                ),
                 stop,
                 lambda share: progress.update(task, completed=share),
             )
     if found is None:
         raise typer.Exit(INTERRUPTED)
     draw(found, to)
-    _print_result(found, None if wanted.search else spec, to, json)
+    _print_result(found, None if checked_spec.search else spec, to, json)
 
 
-def _print_result(found: RangeTestResult, training: Path | None, picture: Path, json: bool) -> None:
+def _print_result(found: RangeTestResult, training: Path | None, plot_file: Path, json: bool) -> None:
     """Print the suggested learning rate. `training` is the spec file, or None if the spec is a search."""
     from ripieno.orchestrator.cli.output import print_blocks
     from ripieno.orchestrator.cli.render_runs import render_commands, render_pairs
     from ripieno.orchestrator.lr_range_test.plot import render_curve
 
-    least, best, most = (f"{value:.2g}" for value in (found.least, found.best, found.most))
+    low, best, high = (f"{value:.2g}" for value in (found.least, found.best, found.most))
     if json:
         curve = [point._asdict() for point in found.points]
         print(json_.dumps({"least": found.least, "best": found.best, "most": found.most, "curve": curve}))
         return
     rows = [
-        ("learning rate", f"{best} (usable from {least} to {most}; at higher learning rates the loss rises)"),
-        ("plot", str(picture)),
+        ("learning rate", f"{best} (usable from {low} to {high}; at higher learning rates the loss rises)"),
+        ("plot", str(plot_file)),
     ]
-    lines = [(f"optimizer.lr: {{log: [{found.least_searched:.2g}, {most}]}}", "search.space")]
+    lines = [(f"optimizer.lr: {{log: [{found.least_searched:.2g}, {high}]}}", "search.space")]
     if training is not None:
-        again = f"ripieno run {shlex.quote(str(training))} --set train.optimizer.lr={best}"
-        lines = [(f"lr: {best}", "optimizer"), *lines, (again, "try it")]
+        command = f"ripieno run {shlex.quote(str(training))} --set train.optimizer.lr={best}"
+        lines = [(f"lr: {best}", "optimizer"), *lines, (command, "try it")]
     print_blocks(render_curve(found), "", render_pairs(rows), "", render_commands(lines))

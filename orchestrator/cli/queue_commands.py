@@ -173,14 +173,14 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[Submitted]:
     ]
 
 
-def filter_submitted(state: Path, wanted: Mapping[str, object]) -> Sequence[Submitted]:
+def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[Submitted]:
     """Return the local controller's runs that match conditions, among those whose state only the queue knows."""
     from ripieno.orchestrator.client.access_file import is_remote
     from ripieno.orchestrator.replay.run_listing import get_spec_value
     from ripieno.orchestrator.spec.stored_specs import parse_stored
 
-    facts = {key: value for key, value in wanted.items() if key in ("status", "name")}
-    keys = wanted.keys() - facts.keys()
+    facts = {key: value for key, value in conditions.items() if key in ("status", "name")}
+    keys = conditions.keys() - facts.keys()
 
     def is_candidate(run: Submitted) -> bool:
         folder_agrees = run.status == "running" or (run.outcome is not None and run.outcome.outcome == run.status)
@@ -193,7 +193,7 @@ def filter_submitted(state: Path, wanted: Mapping[str, object]) -> Sequence[Subm
             spec = parse_stored(run.spec).model_dump(mode="json")  # with the defaults
         except ValueError:
             return False
-        return all(get_spec_value(spec, key) == wanted[key] for key in keys)
+        return all(get_spec_value(spec, key) == conditions[key] for key in keys)
 
     def select(client: Client) -> Sequence[Submitted]:
         runs = [*filter(is_candidate, client.runs(MAX_FINISHED_SEARCHED))]
@@ -244,7 +244,7 @@ def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: boo
     return None
 
 
-def _print_confirmation(run: Submitted, told: str) -> None:
+def _print_confirmation(run: Submitted, message: str) -> None:
     from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 
-    print(f"{run.run} has already ended: {run.status}" if run.status in FINISHED_STATUSES else f"{run.run} {told}")
+    print(f"{run.run} has already ended: {run.status}" if run.status in FINISHED_STATUSES else f"{run.run} {message}")

@@ -27,7 +27,7 @@ def forward_if_remote(
     from ripieno.orchestrator.client.errors import NotSubmitted
 
     try:
-        code = forward(command, runs, [f"--{name}" for name, given in flags.items() if given], state, target)
+        code = forward(command, runs, [f"--{name}" for name, is_set in flags.items() if is_set], state, target)
     except (NotSubmitted, NobodyServes) as error:
         if may_use_local_runs(error, runs, state):
             return

@@ -48,9 +48,9 @@ def render_queue(runs: Iterable[Submitted], now_s: float) -> RenderableType:
         table.add_column(name, justify="right" if name == "since" else "left", no_wrap=name != "task")
     table.add_column("")
     for run in runs:
-        came_to = format_headline(run.outcome.metrics) if run.outcome is not None else format_queued_progress(run)
+        headline = format_headline(run.outcome.metrics) if run.outcome is not None else format_queued_progress(run)
         task = run.task.rpartition(":")[2]
-        table.add_row(run.run, render_status(run.status), run.user, task, _format_age(run, now_s), run.why or came_to)
+        table.add_row(run.run, render_status(run.status), run.user, task, _format_age(run, now_s), run.why or headline)
     return table
 
 
@@ -71,27 +71,27 @@ def render_submitted(run: Submitted, folder: Path, now_s: float) -> RenderableTy
     rows = [*list_queue_facts(run, now_s), *describe_stored_spec(run.spec)]
     if run.status in FINISHED_STATUSES:
         return render_finished(run, folder, rows)
-    again = [("resume {}", "resume")] if run.status is Status.PAUSED else []
-    commands = build_commands(folder, [*again, ("watch {}", "watch"), ("cancel {}", "cancel")])
+    resume_command = [("resume {}", "resume")] if run.status is Status.PAUSED else []
+    commands = build_commands(folder, [*resume_command, ("watch {}", "watch"), ("cancel {}", "cancel")])
     return Group(render_heading(run.run, run.status), "", render_pairs(rows), "", render_commands(commands))
 
 
-def render_finished(run: Submitted, folder: Path, more: Sequence[tuple[str, str]] = ()) -> RenderableType:
-    """Render a finished run's outcome, files and suggested commands. `more` holds extra rows."""
-    again = [] if run.status is Status.DONE else [("resume {}", "resume")]
-    commands = build_commands(folder, [*again, ("logs {}", "logs")])
+def render_finished(run: Submitted, folder: Path, extra_rows: Sequence[tuple[str, str]] = ()) -> RenderableType:
+    """Render a finished run's outcome, files and suggested commands. `extra_rows` holds extra rows."""
+    resume_command = [] if run.status is Status.DONE else [("resume {}", "resume")]
+    commands = build_commands(folder, [*resume_command, ("logs {}", "logs")])
     if run.outcome is None:
         why = [("why", run.why)] if run.why else []
         return Group(
-            render_heading(run.run, run.status), "", render_pairs([*why, *more]), "", render_commands(commands)
+            render_heading(run.run, run.status), "", render_pairs([*why, *extra_rows]), "", render_commands(commands)
         )
     if folder.exists():
-        return render_outcome(run.outcome, more)
+        return render_outcome(run.outcome, extra_rows)
     if run.outcome.model_file is not None:
         commands[:0] = build_commands(folder, [("download {} FOLDER", "model"), ("report {}", "report")])
     if run.outcome.tracking_uri.startswith("http"):
         commands.insert(0, (run.outcome.tracking_uri, "curves"))
-    return render_outcome(run.outcome, [("files", "on the controller's machine"), *more], commands)
+    return render_outcome(run.outcome, [("files", "on the controller's machine"), *extra_rows], commands)
 
 
 def explain_status(run: Submitted) -> str:

@@ -62,12 +62,12 @@ STATUS_COLORS = {
 
 
 def render_outcome(
-    outcome: Outcome, more: Sequence[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
+    outcome: Outcome, extra_rows: Sequence[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
 ) -> RenderableType:
     """Render a run's outcome, files and suggested commands.
 
     Args:
-        more: Extra (label, value) rows.
+        extra_rows: Extra (label, value) rows.
         commands: (command, label) pairs. Default: those for a run whose files are on this machine.
     """
     head = render_heading(outcome.run, outcome.outcome, _format_extent(outcome))
@@ -103,7 +103,7 @@ def render_outcome(
         *why,
         head,
         "",
-        render_pairs([*rows, *more]),
+        render_pairs([*rows, *extra_rows]),
         *workers,
         "",
         render_commands(_suggest_commands(outcome) if commands is None else commands),
@@ -152,12 +152,12 @@ def render_replay(result: Replayed) -> RenderableType:
     return Group(head, "", render_pairs(rows))
 
 
-def render_diff(one: str, other: str, differences: Sequence[Difference]) -> RenderableType:
+def render_diff(first: str, other: str, differences: Sequence[Difference]) -> RenderableType:
     """Render a table with one row per difference between two runs."""
     if not differences:
-        return Text(f"no recorded differences between {one} and {other}")
+        return Text(f"no recorded differences between {first} and {other}")
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="bold")
-    for name in ("", one, other):
+    for name in ("", first, other):
         table.add_column(name, overflow="fold")
     for name, *values in differences:
         table.add_row(Text(name, style="dim"), *(Text(_format_value(value)) for value in values))
@@ -197,26 +197,28 @@ def render_sites(sites: Iterable[SiteStatus]) -> RenderableType:
     for name in ("site", "", "since", "updates", "last update"):
         table.add_column(name, justify="right" if name in ("since", "updates", "last update") else "left")
     for site in sites:
-        since, last = ("" if at_s is None else format_duration(at_s) for at_s in (site.since_s, site.last_s))
+        since, last = ("" if time_s is None else format_duration(time_s) for time_s in (site.since_s, site.last_s))
         status = f"{site.status}: {site.why}" if site.why else site.status
         table.add_row(site.name, status, since, f"{site.updates:,}" if site.updates else "", last)
     return table
 
 
 def render_run(
-    run: Run, more: Iterable[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
+    run: Run, extra_rows: Iterable[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
 ) -> RenderableType:
-    """Render the details of one run. `more` and `commands` are as in `render_outcome`."""
+    """Render the details of one run. `extra_rows` and `commands` are as in `render_outcome`."""
     from ripieno.orchestrator.verbs.spec_summary import describe_stored_spec
 
     started = datetime.fromtimestamp(run.started_s).strftime("%Y-%m-%d %H:%M:%S")
-    rows = [*more, ("started", started), *describe_stored_spec(run.spec)]
+    rows = [*extra_rows, ("started", started), *describe_stored_spec(run.spec)]
     rows.extend(("damaged", problem) for problem in run.problems)
     if run.outcome is not None and run.status == run.outcome.outcome:
         return render_outcome(run.outcome, rows, commands)
     rows.append(("journal", _shorten_path(RunFolder(run.folder).journal)))
-    again = [("resume {}", "resume")] if run.status == "stopped" or run.problems else []
-    suggestions = build_commands(run.folder, [*again, ("show {} --why", "decisions")]) if commands is None else commands
+    resume = [("resume {}", "resume")] if run.status == "stopped" or run.problems else []
+    suggestions = (
+        build_commands(run.folder, [*resume, ("show {} --why", "decisions")]) if commands is None else commands
+    )
     return Group(render_heading(run.name, run.status), "", render_pairs(rows), "", render_commands(suggestions))
 
 
@@ -268,8 +270,10 @@ def render_commands(commands: Iterable[tuple[str, str]]) -> RenderableType:
 def build_commands(folder: Path, verbs: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
     """Build (command, label) pairs for a run, replacing {} by its name and adding --state if needed."""
     state = folder.parent
-    where = "" if state.absolute() == DEFAULT_STATE.absolute() else f" --state {shlex.quote(_shorten_path(state))}"
-    return [(f"ripieno {verb.format(folder.name)}{where}", purpose) for verb, purpose in verbs]
+    state_option = (
+        "" if state.absolute() == DEFAULT_STATE.absolute() else f" --state {shlex.quote(_shorten_path(state))}"
+    )
+    return [(f"ripieno {verb.format(folder.name)}{state_option}", purpose) for verb, purpose in verbs]
 
 
 def _format_extent(outcome: Outcome) -> str:
@@ -286,15 +290,15 @@ def _format_time_saved(saved: TimeSaved) -> str:
     The comparison for the same data is the fair one. The one for the same number of rounds is what papers report.
     """
     same_data, same_rounds = 1 - saved.actual_s / saved.same_data_s, 1 - saved.actual_s / saved.full_s
-    least = "at least " if saved.unfinished else ""
+    prefix = "at least " if saved.unfinished else ""
     source = f"estimated from the timings of {format_count(saved.workers, 'workers')}"
     if saved.unfinished:
         source += f", {saved.unfinished} with an unfinished gradient"
     actual, full = format_duration(saved.actual_s), format_duration(saved.same_data_s)
     if same_data < 0.005:  # would be shown as 0%
-        return f"none: gradients took {actual}, vs. {least}{full} if every round had waited for all workers; {source}"
+        return f"none: gradients took {actual}, vs. {prefix}{full} if every round had waited for all workers; {source}"
     return (
-        f"{least}{same_data:.0%} vs. waiting for all workers ({actual} instead of {full} for the same data; "
+        f"{prefix}{same_data:.0%} vs. waiting for all workers ({actual} instead of {full} for the same data; "
         f"{same_rounds:.0%} for the same number of rounds); {source}"
     )
 

@@ -45,12 +45,12 @@ class TolerantStream:
 
     def _redirect_to_null(self) -> None:
         """Redirect the stream to /dev/null, including buffered output and writes by native code."""
-        nowhere = os.open(os.devnull, os.O_WRONLY)
+        devnull = os.open(os.devnull, os.O_WRONLY)
         if self._stream.closed:
-            self._stream = os.fdopen(nowhere, "w")
+            self._stream = os.fdopen(devnull, "w")
         else:
-            os.dup2(nowhere, self._stream.fileno())
-            os.close(nowhere)
+            os.dup2(devnull, self._stream.fileno())
+            os.close(devnull)
 
 
 def wrap_stream(stream: TextIO) -> TextIO:

@@ -39,20 +39,21 @@ def replay(
 
     if policy is not None:
         require_policy(policy)
-    noted = list(DecisionLog(Queue(state.resolve(), database)).all())
+    logged = list(DecisionLog(Queue(state.resolve(), database)).all())
     others = []
-    for at_s, kind, decision in noted:
+    for time_s, kind, decision in logged:
         placed = POLICIES[policy]().place(decision.state) if policy else decision.again()
         if placed != decision.placed:
             others.append(
-                f"{datetime.fromtimestamp(at_s):%b %d %H:%M:%S} {kind}: {_describe_difference(decision.placed, placed)}"
+                f"{datetime.fromtimestamp(time_s):%b %d %H:%M:%S} {kind}: "
+                f"{_describe_difference(decision.placed, placed)}"
             )
     for sentence in others[:MAX_DIFFERENCES_SHOWN]:
         print(sentence)
     if len(others) > MAX_DIFFERENCES_SHOWN:
         print(f"and {len(others) - MAX_DIFFERENCES_SHOWN:,} more")
     verdict = "all identical" if not others else f"{len(others):,} different"
-    print(f"replayed {format_count(len(noted), 'decisions')}{f' with {policy}' if policy else ''}: {verdict}")
+    print(f"replayed {format_count(len(logged), 'decisions')}{f' with {policy}' if policy else ''}: {verdict}")
     raise typer.Exit(1 if others and policy is None else 0)
 
 

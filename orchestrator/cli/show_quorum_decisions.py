@@ -69,8 +69,8 @@ def encode_span(span: Span) -> str:
     )
 
 
-def _is_same_decision(one: DecisionRecord, other: DecisionRecord) -> bool:
-    return (one.eligible, one.present, one.decision.wait_for) == (
+def _is_same_decision(first: DecisionRecord, other: DecisionRecord) -> bool:
+    return (first.eligible, first.present, first.decision.wait_for) == (
         other.eligible,
         other.present,
         other.decision.wait_for,

@@ -117,7 +117,7 @@ def simulate(
     from ripieno.orchestrator.storage.run_lookup import find_run
 
     add_import_paths(Path.cwd(), spec.absolute().parent)
-    given = Assumptions(
+    assumptions = Assumptions(
         latency=latency,
         trace=find_run(state, trace) if trace else None,
         step_seconds=step_seconds,
@@ -133,11 +133,11 @@ def simulate(
         hosts=hosts,
         parameters=parameters,
     )
-    wanted = check(spec, overrides or ())
-    _print_result(_simulate_with_progress(wanted, given, workers), out, json)
+    checked_spec = check(spec, overrides or ())
+    _print_result(_simulate_with_progress(checked_spec, assumptions, workers), out, json)
 
 
-def _simulate_with_progress(spec: Spec, given: Assumptions, workers: int | None) -> Simulated:
+def _simulate_with_progress(spec: Spec, assumptions: Assumptions, workers: int | None) -> Simulated:
     from ripieno.orchestrator.simulation import simulate_quorums
 
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
@@ -145,9 +145,9 @@ def _simulate_with_progress(spec: Spec, given: Assumptions, workers: int | None)
         task = progress.add_task("measuring", total=1.0)
         return simulate_quorums(
             spec,
-            given,
+            assumptions,
             workers=workers,
-            telling=lambda what, share: progress.update(task, description=what, completed=share),
+            on_progress=lambda label, share: progress.update(task, description=label, completed=share),
         )
 
 

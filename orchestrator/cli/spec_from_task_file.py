@@ -38,13 +38,13 @@ class DefaultSpec(NamedTuple):
     folder: Path
 
 
-def build_default_spec(given: Path) -> DefaultSpec | None:
-    """Return the default spec for FILE.py or FILE.py:Class, or None if `given` is neither.
+def build_default_spec(path: Path) -> DefaultSpec | None:
+    """Return the default spec for FILE.py or FILE.py:Class, or None if `path` is neither.
 
     The file is parsed, not imported, so that workers can start while its imports load. Raises NotOneTask.
     """
-    name, _, task = given.name.partition(":")
-    file = given.with_name(name)
+    name, _, task = path.name.partition(":")
+    file = path.with_name(name)
     if file.suffix != ".py" or not file.is_file():
         return None
     found = (task,) if task else tuple(_find_tasks(file))
@@ -57,8 +57,8 @@ def build_default_spec(given: Path) -> DefaultSpec | None:
 
 def format_spec(spec: Spec) -> str:
     """Format a spec as YAML, omitting unset keys."""
-    given = json.loads(spec.model_dump_json(exclude_unset=True), parse_float=_parse_number)
-    return yaml.safe_dump(given, sort_keys=False, default_flow_style=None, width=120)
+    explicit = json.loads(spec.model_dump_json(exclude_unset=True), parse_float=_parse_number)
+    return yaml.safe_dump(explicit, sort_keys=False, default_flow_style=None, width=120)
 
 
 def _parse_number(text: str) -> float:

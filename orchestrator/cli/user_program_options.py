@@ -41,16 +41,16 @@ class TrailingCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if "--" in args:
-            own, words = args[: args.index("--")], args[args.index("--") + 1 :]
-            if not _is_spec(own, words):
-                args, ctx.meta[ARGUMENTS] = own, words
+            options, words = args[: args.index("--")], args[args.index("--") + 1 :]
+            if not _is_spec(options, words):
+                args, ctx.meta[ARGUMENTS] = options, words
         return super().parse_args(ctx, args)
 
 
-def _is_spec(own: list[str], words: list[str]) -> bool:
+def _is_spec(options: list[str], words: list[str]) -> bool:
     """Return whether `--` only precedes the name of a spec, which no one could execute."""
     flags = {"--nodes", "--gpus", "--cpus", "--nproc-per-node", "--retries"}
-    if len(words) != 1 or flags & {word.partition("=")[0] for word in own}:
+    if len(words) != 1 or flags & {word.partition("=")[0] for word in options}:
         return False
     return Path(words[0]).is_file() and not os.access(words[0], os.X_OK)
 

@@ -37,17 +37,17 @@ _CONTROLS = re.compile(rb"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f
 T = TypeVar("T")
 
 
-def watch_run(client: Client, run: str, state: Path, *, drawn: bool = True) -> NoReturn:
+def watch_run(client: Client, run: str, state: Path, *, live: bool = True) -> NoReturn:
     """Watch a run until it ends and exit with its status. Ctrl-C stops watching, not the run.
 
-    If `drawn` is False, print the log even in a terminal. Raises NobodyServes after `UNREACHABLE_TIMEOUT_S` without a
+    If `live` is False, print the log even in a terminal. Raises NobodyServes after `UNREACHABLE_TIMEOUT_S` without a
     controller.
     """
     console = Console(highlight=False, markup=False, emoji=False)
     try:
         now = (
             _watch_in_terminal(client, run, state, console)
-            if drawn and console.is_terminal
+            if live and console.is_terminal
             else _follow_log(client, run)
         )
     except KeyboardInterrupt:

@@ -226,7 +226,10 @@ class Client(AdminCalls):
             The capacity of each node pool and each run's allocation.
         """
         found = self._call_with_failover("Share", pb.ClusterUsageRequest())
-        holders = [Holder(one.run, one.part, one.size, one.workers, one.more, dict(one.hosts)) for one in found.holders]
+        holders = [
+            Holder(holder.run, holder.part, holder.size, holder.workers, holder.more, dict(holder.hosts))
+            for holder in found.holders
+        ]
         return Cluster(dict(found.parts), holders, found.dashboard)
 
     def pause(self, name: str) -> Submitted:
@@ -333,5 +336,5 @@ class Client(AdminCalls):
             )
         return name
 
-    def _change(self, name: str, **wanted: Any) -> Submitted:
-        return parse_run_info(self._call_with_failover("Change", pb.ChangeRunRequest(run=name, **wanted)))
+    def _change(self, name: str, **fields: Any) -> Submitted:
+        return parse_run_info(self._call_with_failover("Change", pb.ChangeRunRequest(run=name, **fields)))

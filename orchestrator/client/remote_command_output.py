@@ -30,9 +30,9 @@ def receive_output(
     """
     with ExitStack() as stack:
         received = file = None
-        held = b""  # stdout announces the files, so it is written after they are stored
+        buffered = b""  # stdout announces the files, so it is written after they are stored
         for response in responses:
-            held += response.stdout if target else b""
+            buffered += response.stdout if target else b""
             write(b"" if target else response.stdout, response.stderr)
             if response.file:
                 if target is None or Path(response.file).is_absolute() or ".." in Path(response.file).parts:
@@ -51,6 +51,6 @@ def receive_output(
                 if file is not None and received is not None and target is not None:
                     file.close()
                     (Path.rename if received.is_dir() else shutil.copyfile)(received, target)
-                write(held, b"")
+                write(buffered, b"")
                 return response.exit_code
     raise TransferFailed("ended early")

@@ -28,17 +28,17 @@ class OutsidePackage(BadInput):
 
 
 def prepare_submission(
-    given: Mapping[str, Any] | Path | str, overrides: Sequence[str], *, upload: bool, local_checks: bool
+    spec_input: Mapping[str, Any] | Path | str, overrides: Sequence[str], *, upload: bool, local_checks: bool
 ) -> tuple[pb.SubmitRequest, bytes | None]:
     """Validate a spec. Return the request without the run's name and package, and the package if `upload` is set."""
-    source = read_source(given)
+    source = read_source(spec_input)
     spec = check_statically(source, overrides)
     if local_checks and not upload and _can_check_here(spec):
         spec = check(source, overrides)
     text = json.dumps(spec.model_dump(mode="json", exclude_unset=True))
     request = pb.SubmitRequest(spec=text.encode(), secrets=read_secrets(spec.environment.secrets, text))
     folder = Path.cwd()
-    spec_folder = folder if isinstance(given, Mapping) else Path(given).absolute().parent
+    spec_folder = folder if isinstance(spec_input, Mapping) else Path(spec_input).absolute().parent
     if not upload:
         request.folder, request.spec_folder = str(folder), str(spec_folder)
         return request, None

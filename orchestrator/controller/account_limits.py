@@ -36,37 +36,37 @@ class Limits:
     def get(self, account: str) -> AccountPolicy:
         if account not in self._resolved:
             flags = {"share": self.shares, "cpus": self.quotas, "gpus": self.quotas}
-            given = {
+            from_flags = {
                 key: by_account[account]
                 for key, by_account in {**flags, "cpu_hours": self.hours, "gpu_hours": self.hours}.items()
                 if account in by_account
             }
-            own = self.policy.accounts.get(account, AccountPolicy()).model_dump(exclude_unset=True)
-            self._resolved[account] = self.policy.default.model_copy(update=given | own)
+            from_policy = self.policy.accounts.get(account, AccountPolicy()).model_dump(exclude_unset=True)
+            self._resolved[account] = self.policy.default.model_copy(update=from_flags | from_policy)
         return self._resolved[account]
 
     def list_quotas(self, accounts: Iterable[str], kind: str) -> dict[str, int]:
         """Return the CPU or GPU quota of each account that has one."""
         return {account: quota for account in accounts if (quota := self.get(account).get_quota(kind)) is not None}
 
-    def explain_unschedulable(self, room: RunResources, account: str, available: float | None) -> str:
+    def explain_unschedulable(self, request: RunResources, account: str, available: float | None) -> str:
         """Return why an account's run cannot start, or "". `available` is the largest matching pool's size, if any."""
         if available is None:
-            return f"the run needs {describe_pool(room.kind)}, but the cluster has none"
-        quota = self.get(account).get_quota(get_resource_kind(room.kind))
-        return "" if quota is None else explain_excess(room, quota, f"the quota of {account} is {quota}")
+            return f"the run needs {describe_pool(request.kind)}, but the cluster has none"
+        quota = self.get(account).get_quota(get_resource_kind(request.kind))
+        return "" if quota is None else explain_excess(request, quota, f"the quota of {account} is {quota}")
 
 
 NO_LIMITS = Limits()
 
 
-def explain_excess(room: RunResources, most: float, so: str) -> str:
-    """Return a message if the request exceeds `most`, with a worker count that would fit; else ""."""
-    if (needed := room.size(room.least)) <= most:
+def explain_excess(request: RunResources, limit: float, consequence: str) -> str:
+    """Return a message if the request exceeds `limit`, with a worker count that would fit; else ""."""
+    if (needed := request.size(request.least)) <= limit:
         return ""
-    workers = max((count for count in range(1, room.least) if room.size(count) <= most), default=0)
-    hint = f"; {workers} worker{'' if workers == 1 else 's'} would fit" if workers and room.each else ""
-    return f"the run needs {needed} {describe_pool(room.kind)} at once, but {so}{hint}"
+    workers = max((count for count in range(1, request.least) if request.size(count) <= limit), default=0)
+    hint = f"; {workers} worker{'' if workers == 1 else 's'} would fit" if workers and request.each else ""
+    return f"the run needs {needed} {describe_pool(request.kind)} at once, but {consequence}{hint}"
 
 
 def apply_guarantees(entries: Sequence[Entry], limits: Limits) -> tuple[list[Entry], dict[str, str]]:

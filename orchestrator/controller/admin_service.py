@@ -71,34 +71,34 @@ class AdminService(GuardedService):
         token = self.users.admit(request.user, Role[request.role.upper()], request.projects, expires_s)
         return pb.AdmitResponse(token=token)
 
-    @require_role(Role.OPERATE, noted=False, action=lambda _: "list users")
+    @require_role(Role.OPERATE, audited=False, action=lambda _: "list users")
     def ListUsers(self, _: pb.ListUsersRequest, __: Caller) -> pb.ListUsersResponse:
         return pb.ListUsersResponse(
             users=[
-                pb.User(user=one.user, role=one.role.name.lower(), projects=one.projects, expires_s=one.expires_s)
-                for one in self.users.list_users()
+                pb.User(user=user.user, role=user.role.name.lower(), projects=user.projects, expires_s=user.expires_s)
+                for user in self.users.list_users()
             ]
         )
 
-    @require_role(Role.OPERATE, noted=False, action=lambda _: "read audit log")
+    @require_role(Role.OPERATE, audited=False, action=lambda _: "read audit log")
     def ReadAudit(self, request: pb.AuditRequest, _: Caller) -> pb.AuditResponse:
         entries = self.users.read_audit(min(request.last, MAX_AUDIT_ENTRIES), request.name)
         return pb.AuditResponse(entries=[pb.AuditEntry(**structs.asdict(entry)) for entry in entries])
 
-    @require_role(Role.VIEW, noted=False, action=lambda _: "read usage")
+    @require_role(Role.VIEW, audited=False, action=lambda _: "read usage")
     def GetUsage(self, request: pb.UsageRequest, _: Caller) -> pb.UsageResponse:
         _require_days(request.days, "the period")
         now_s, allocated = time.time(), self._queue.list_allocated()
         hours = sum_usage_h(self._queue, allocated, now_s - request.days * DAY_S, now_s)
-        held, rows = count_held(allocated), []
+        in_use, rows = count_held(allocated), []
         for user, account in sorted({consumer[:2] for consumer in hours}):
             cpu, gpu = Consumer(user, account, "CPU"), Consumer(user, account, "GPU")
-            row = pb.UsageRow(user=user, project="" if account == user else account, cpus=held[cpu], gpus=held[gpu])
+            row = pb.UsageRow(user=user, project="" if account == user else account, cpus=in_use[cpu], gpus=in_use[gpu])
             row.cpu_hours, row.gpu_hours = hours.get(cpu, 0.0), hours.get(gpu, 0.0)
             rows.append(row)
         return pb.UsageResponse(rows=rows)
 
-    @require_role(Role.VIEW, noted=False, action=lambda _: "read policy")
+    @require_role(Role.VIEW, audited=False, action=lambda _: "read policy")
     def GetPolicy(self, _: pb.GetPolicyRequest, caller: Caller) -> pb.Policy:
         return pb.Policy(json=load_setting(self._queue, TeamPolicy).dump(with_urls=caller.role is Role.OPERATE))
 
@@ -117,7 +117,7 @@ class AdminService(GuardedService):
         self._beats.asked.set()
         return request
 
-    @require_role(Role.SUBMIT, noted=False, action=lambda _: "delete")
+    @require_role(Role.SUBMIT, audited=False, action=lambda _: "delete")
     def Delete(self, request: pb.DeleteRequest, caller: Caller) -> pb.DeleteResponse:
         names, kept = [*dict.fromkeys(request.runs)], dict[str, str]()
         if len(names) > MAX_DELETED:
@@ -129,8 +129,8 @@ class AdminService(GuardedService):
                 self._require_own(self._get_entry(name), caller)
             except Refused as refusal:
                 kept[name] = str(refusal)
-        if own := [name for name in names if name not in kept]:
-            kept |= delete_runs(self._queue, own, check_registry=not request.without_mlflow)
+        if deletable := [name for name in names if name not in kept]:
+            kept |= delete_runs(self._queue, deletable, check_registry=not request.without_mlflow)
         action = "delete without checking MLflow" if request.without_mlflow else "delete"
         for name in names:
             self.users.note(caller.user, action, name, kept.get(name, ""))

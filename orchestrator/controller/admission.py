@@ -40,29 +40,35 @@ class AdmissionRules:
     memory_gb: Mapping[str, float] = field(default_factory=dict)
     node_memory_gb: Mapping[str, float] = field(default_factory=dict)
 
-    def admit_run(self, task: str, room: RunResources, user: str) -> RunResources:
+    def admit_run(self, task: str, resources: RunResources, user: str) -> RunResources:
         """Return the request as it is counted here. Raises Refused if the run is not allowed or could never start."""
         module = task.partition(":")[0]
         if self.tasks and not task:
             raise Refused(f"this controller allows only runs with a task from: {', '.join(self.tasks)}")
         if self.tasks and not any(f"{module}.".startswith(f"{allowed}.") for allowed in self.tasks):
             raise Refused(f"tasks from {module} are not allowed on this controller; allowed: {', '.join(self.tasks)}")
-        most = get_max_capacity(self.capacity, self.grows_to)
-        largest = get_largest_pool_size(room.kind, most)
+        max_capacity = get_max_capacity(self.capacity, self.grows_to)
+        largest = get_largest_pool_size(resources.kind, max_capacity)
         if (
             largest
             and not self.counts_cpus
-            and get_resource_kind(room.kind) == "CPU"
-            and room.size(room.least) > largest
+            and get_resource_kind(resources.kind) == "CPU"
+            and resources.size(resources.least) > largest
         ):
-            room = room._replace(base=float(largest), each=0.0, most=room.least)
-        why = self.limits.explain_unschedulable(room, user, largest)
+            resources = resources._replace(base=float(largest), each=0.0, most=resources.least)
+        why = self.limits.explain_unschedulable(resources, user, largest)
         if largest is None:
-            known = [describe_pool(part) for part in match_pools(get_resource_kind(room.kind), most) if most[part]]
+            known = [
+                describe_pool(part)
+                for part in match_pools(get_resource_kind(resources.kind), max_capacity)
+                if max_capacity[part]
+            ]
             why += f", only {' and '.join(known)}" if known else ""
-        for needed in (room, room.beside) if self.counts_cpus else (room,):
-            if not why and (largest := get_largest_pool_size(needed.kind, most)):  # an empty pool may get nodes later
-                scope = " in one node pool" if len(match_pools(needed.kind, most)) > 1 else ""
+        for needed in (resources, resources.beside) if self.counts_cpus else (resources,):
+            if not why and (
+                largest := get_largest_pool_size(needed.kind, max_capacity)
+            ):  # an empty pool may get nodes later
+                scope = " in one node pool" if len(match_pools(needed.kind, max_capacity)) > 1 else ""
                 why = explain_excess(
                     needed, largest, f"the cluster {'can grow to' if self.grows_to else 'has'} {largest}{scope}"
                 )
@@ -71,17 +77,17 @@ class AdmissionRules:
                     why = (
                         f"the run needs {on_one:g} {describe_pool(needed.kind)} on one node, but no node has that many"
                     )
-        if why := why or self._explain_memory_excess(room):
+        if why := why or self._explain_memory_excess(resources):
             raise Refused(why)
-        return room
+        return resources
 
-    def admit_schedule(self, schedule: Schedule, room: RunResources, user: str, account: str) -> None:
+    def admit_schedule(self, schedule: Schedule, resources: RunResources, user: str, account: str) -> None:
         """Raise Refused if the team's policy does not allow a spec's `schedule`."""
         self.admit_priority(schedule.priority, user)
         allowed, webhooks = self.limits.get(account), self.limits.policy.webhooks
-        guarantee = None if schedule.preemptible else allowed.get_guarantee(get_resource_kind(room.kind))
+        guarantee = None if schedule.preemptible else allowed.get_guarantee(get_resource_kind(resources.kind))
         if guarantee is not None and (
-            why := explain_excess(room, guarantee, f"{account} is guaranteed {guarantee} without preemption")
+            why := explain_excess(resources, guarantee, f"{account} is guaranteed {guarantee} without preemption")
         ):
             raise Refused(f"{why}. Remove schedule.preemptible: false, or ask an operator for a larger guarantee")
         if schedule.max_run_h and allowed.max_run_h and schedule.max_run_h > allowed.max_run_h:
@@ -96,17 +102,18 @@ class AdmissionRules:
 
     def admit_priority(self, priority: int, user: str) -> None:
         """Raise Refused if the priority is above the user's limit."""
-        if (most := self.limits.get(user).max_priority) is not None and priority > most:
+        if (limit := self.limits.get(user).max_priority) is not None and priority > limit:
             raise Refused(
-                f"priority {priority} is too high: {user} may use at most {most}. Ask an operator to raise max_priority"
+                f"priority {priority} is too high: {user} may use at most {limit}. "
+                "Ask an operator to raise max_priority"
             )
 
-    def _explain_memory_excess(self, room: RunResources) -> str:
+    def _explain_memory_excess(self, resources: RunResources) -> str:
         for needed_gb, by_pool, where in (
-            (room.memory_each / room.hosts, self.node_memory_gb, "on one node, but the largest has"),
-            (room.memory_each * room.least, self.memory_gb, "at once, but the cluster has"),
+            (resources.memory_each / resources.hosts, self.node_memory_gb, "on one node, but the largest has"),
+            (resources.memory_each * resources.least, self.memory_gb, "at once, but the cluster has"),
         ):
-            most_gb = max((by_pool[part] for part in match_pools(room.kind, by_pool)), default=0.0)
-            if 0 < most_gb < needed_gb:
-                return f"the run needs {needed_gb:g} GB of memory {where} {most_gb:.1f}; lower per_worker.memory_gb"
+            limit_gb = max((by_pool[part] for part in match_pools(resources.kind, by_pool)), default=0.0)
+            if 0 < limit_gb < needed_gb:
+                return f"the run needs {needed_gb:g} GB of memory {where} {limit_gb:.1f}; lower per_worker.memory_gb"
         return ""

@@ -14,7 +14,7 @@ from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 def get_max_capacity(available: Mapping[str, int], grows_to: Mapping[str, int]) -> Mapping[str, int]:
     """Return the maximum size of each node pool. `grows_to` maps pool selectors to CPU or GPU limits."""
     return {
-        part: max([count, *(most for words, most in grows_to.items() if match_pools(words, [part]))])
+        part: max([count, *(limit for words, limit in grows_to.items() if match_pools(words, [part]))])
         for part, count in available.items()
     }
 
@@ -23,51 +23,53 @@ class Autoscaling:
     """Client of the cluster's autoscaler.
 
     Args:
-        to: Limits by pool selector; empty disables autoscaling.
+        limits: Limits by pool selector; empty disables autoscaling.
         ask: Replaces the standing resource request, and returns whether that succeeded.
     """
 
     def __init__(
-        self, to: Mapping[str, int] = {}, ask: Callable[[Sequence[ResourceRequest]], bool] = lambda _: True
+        self, limits: Mapping[str, int] = {}, ask: Callable[[Sequence[ResourceRequest]], bool] = lambda _: True
     ) -> None:
-        self.to, self._ask = to, ask
+        self.to, self._ask = limits, ask
         self._asked: Sequence[ResourceRequest] | None = None
 
-    def serve(self, wanted: Mapping[str, Sequence[Entry]], available: Mapping[str, int], at_it: Set[str]) -> None:
+    def serve(self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int], running: Set[str]) -> None:
         """Request the capacity that runs lack. The request stays until they use it, or the idle nodes would be removed.
 
         Args:
-            wanted: By node pool, the runs that are within their quotas.
+            entries: By node pool, the runs that are within their quotas.
             available: Current size of each pool.
-            at_it: Runs that have made progress.
+            running: Runs that have made progress.
         """
         if not self.to:
             return
-        most = get_max_capacity(available, self.to)
-        lacking = [
+        max_capacity = get_max_capacity(available, self.to)
+        unmet = [
             need
-            for part, runs in wanted.items()
-            for need in _list_unmet_needs(runs, available[part], most[part], at_it)
+            for part, runs in entries.items()
+            for need in _list_unmet_needs(runs, available[part], max_capacity[part], running)
         ]
-        if lacking != self._asked and self._ask(lacking):
-            self._asked = lacking
+        if unmet != self._asked and self._ask(unmet):
+            self._asked = unmet
 
     def invalidate_request(self) -> None:
         """Send the request again next time, because an unreachable cluster may have lost it."""
         self._asked = None
 
 
-def _list_unmet_needs(runs: Sequence[Entry], available: int, most: int, at_it: Set[str]) -> Sequence[ResourceRequest]:
+def _list_unmet_needs(
+    runs: Sequence[Entry], available: int, limit: int, running: Set[str]
+) -> Sequence[ResourceRequest]:
     """Return all that these runs need of a pool, up to its maximum, or () if they are all making progress.
 
     Elastic runs count with their minimum number of workers.
     """
     size, counted = 0, list[Entry]()
     for run in sorted(runs, key=lambda run: not has_allocation(run)):
-        if size + run.size(run.least) <= most:
+        if size + run.size(run.least) <= limit:
             size += run.size(run.least)
             counted.append(run)
-    if size <= available and all(run.run in at_it for run in counted):
+    if size <= available and all(run.run in running for run in counted):
         return ()
     return [need for run in counted for need in _list_bundles(run)]
 

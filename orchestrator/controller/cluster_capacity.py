@@ -85,8 +85,8 @@ def get_local_capacity() -> Capacity:
     return Capacity(total, total, memory_gb, memory_gb)
 
 
-def make_autoscaling(address: str, to: Mapping[str, int]) -> Autoscaling:
-    """Return the autoscaling client of a Ray cluster. `to` is empty if it has no autoscaler."""
+def make_autoscaling(address: str, limits: Mapping[str, int]) -> Autoscaling:
+    """Return the autoscaling client of a Ray cluster. `limits` is empty if it has no autoscaler."""
 
     def ask(needs: Sequence[ResourceRequest]) -> bool:
         try:
@@ -98,7 +98,7 @@ def make_autoscaling(address: str, to: Mapping[str, int]) -> Autoscaling:
         return True
 
     return (
-        Autoscaling(to, ask) if to else Autoscaling()
+        Autoscaling(limits, ask) if limits else Autoscaling()
     )  # without a limit, leave other users' autoscaler requests alone
 
 

@@ -60,11 +60,11 @@ class Packages:
             with part.open("ab") as file:
                 if file.tell() == offset:
                     file.write(data[: size - offset])
-                there = file.tell()
-            if there == size:
+                received = file.tell()
+            if received == size:
                 self._unpack(part, name)
                 self.claim(name)
-            return there
+            return received
 
     def find(self, name: str) -> Path | None:
         """Return the folder of a completely uploaded package, or None."""

@@ -141,9 +141,9 @@ def take_database_password(database: str) -> str:
     except (ArgumentError, ValueError):  # SQLite by default, or reported by the queue
         return database
     if url.get_backend_name() == "postgresql":
-        given = {key: value for name, key in LIBPQ_VARIABLES.items() if (value := os.environ.pop(name, ""))}
-        inherited = given.pop("password", None)
-        url = url.update_query_dict({**given, **{key: str(url.query[key]) for key in given if key in url.query}})
+        secrets = {key: value for name, key in LIBPQ_VARIABLES.items() if (value := os.environ.pop(name, ""))}
+        inherited = secrets.pop("password", None)
+        url = url.update_query_dict({**secrets, **{key: str(url.query[key]) for key in secrets if key in url.query}})
         if not url.password and "password" not in url.query and inherited:
             url = url.set(password=inherited) if url.username else url.update_query_dict({"password": inherited})
     if password := url.password or str(url.query.get("password", "")):

@@ -142,7 +142,7 @@ class LocalEngines:
         words, environment = self._build_command(entry)
         with (
             private_files(),
-            Path(os.devnull).open() as nothing,
+            Path(os.devnull).open() as devnull,
             get_log_path(self._folder, entry.run).open("ab") as output,
         ):
             try:
@@ -152,7 +152,7 @@ class LocalEngines:
                     path=environment["PYTHONPATH"].split(os.pathsep),
                     environment=environment,
                     folder=entry.cwd,
-                    streams=(nothing.fileno(), output.fileno(), output.fileno()),
+                    streams=(devnull.fileno(), output.fileno(), output.fileno()),
                     outlives=True,
                 ) as child:
                     return _identify_process(psutil.Process(child.pid))
@@ -239,9 +239,9 @@ def _identify_process(process: psutil.Process) -> Process:
 def find_local_engine(entry: Entry) -> psutil.Process | None:
     """Find a run's engine by its recorded pid, or by the journal lock if the controller died before recording it."""
     with suppress(psutil.NoSuchProcess):
-        noted = psutil.Process(entry.pid)
-        if abs(noted.create_time() - entry.born_s) < STARTED_S and noted.status() != psutil.STATUS_ZOMBIE:
-            return noted
+        process = psutil.Process(entry.pid)
+        if abs(process.create_time() - entry.born_s) < STARTED_S and process.status() != psutil.STATUS_ZOMBIE:
+            return process
     with suppress(psutil.NoSuchProcess):
         if (holder := find_engine(_get_run_folder(entry))) is not None:
             return psutil.Process(holder.pid)

@@ -112,8 +112,8 @@ def serve_rpcs(queue: Queue, heartbeats: Heartbeats, settings: ServiceSettings, 
 
 
 def _describe_change(request: pb.ChangeRunRequest) -> str:
-    wish = ["resume" if request.wish == DesiredState.RUN else request.wish] if request.HasField("wish") else []
-    return ", ".join([*wish, *([f"priority {request.priority}"] if request.HasField("priority") else [])])
+    desired = ["resume" if request.wish == DesiredState.RUN else request.wish] if request.HasField("wish") else []
+    return ", ".join([*desired, *([f"priority {request.priority}"] if request.HasField("priority") else [])])
 
 
 class _Service(AdminService, CommandService):
@@ -133,28 +133,28 @@ class _Service(AdminService, CommandService):
             raise Refused(f"the spec has {len(request.spec):,} bytes; the limit is {SPEC_BYTES:,}")
         is_remote = bool(request.package) or not caller.local
         try:
-            given = {"behavior": BEHAVIOR, **json.loads(request.spec), "state": str(self._queue.state)}
+            data = {"behavior": BEHAVIOR, **json.loads(request.spec), "state": str(self._queue.state)}
             if (uri := self._tracking if is_remote else self._local_tracking) is not None:
-                given["tracking"] = {"uri": uri, **given.get("tracking", {})}
-            spec = Spec.model_validate(given)
-            json.dumps(given, ensure_ascii=False, allow_nan=False).encode()  # what every database and client can read
+                data["tracking"] = {"uri": uri, **data.get("tracking", {})}
+            spec = Spec.model_validate(data)
+            json.dumps(data, ensure_ascii=False, allow_nan=False).encode()  # what every database and client can read
         except (TypeError, ValueError, RecursionError) as error:
             raise Refused(f"the controller rejected the spec: {sanitize_text(str(error), MAX_SHOWN_CHARS)}") from None
         require_free_name(request.run, spec, self._queue)
         if is_remote:
             require_shared_storage(spec)
-            given = resolve_references(given, self._queue, caller.user, request.run)
+            data = resolve_references(data, self._queue, caller.user, request.run)
         with lock_name(request.run):
             if (known := self._queue.find(request.run)) is not None:
                 self._require_own(known, caller)
-            entry = self._admit(request, spec, given, known, caller)
+            entry = self._admit(request, spec, data, known, caller)
             secrets = read_secrets(spec.environment.secrets, request.spec, request.secrets)
             submit(self._queue, known, entry, Submission(sanitize_text(request.commit, MAX_SHOWN_CHARS), secrets))
         self._beats.asked.set()
         return self._describer.describe(entry if known is None else self._get_entry(request.run))
 
     def _admit(
-        self, request: pb.SubmitRequest, spec: Spec, given: Mapping[str, Any], known: Entry | None, caller: Caller
+        self, request: pb.SubmitRequest, spec: Spec, data: Mapping[str, Any], known: Entry | None, caller: Caller
     ) -> Entry:
         """Return a submission's entry. Raises Refused if the rules or the team's policy do not allow it."""
         account = _get_account(spec.schedule.project, caller)
@@ -169,7 +169,7 @@ class _Service(AdminService, CommandService):
         now_s = time.time()
         return Entry(
             run=request.run,
-            spec=given,
+            spec=data,
             cwd=str(folder),
             folder=str(spec_folder),
             submitted_s=now_s,
@@ -182,7 +182,7 @@ class _Service(AdminService, CommandService):
             **demand._asdict(),
         )
 
-    @require_role(Role.VIEW, noted=False)
+    @require_role(Role.VIEW, audited=False)
     def List(self, request: pb.ListRunsRequest, caller: Caller) -> pb.ListRunsResponse:
         if request.runs:
             return pb.ListRunsResponse(
@@ -215,7 +215,7 @@ class _Service(AdminService, CommandService):
         self._beats.asked.set()
         return self._describer.describe(self._get_entry(request.run))
 
-    @require_role(Role.VIEW, noted=False, metered=False)
+    @require_role(Role.VIEW, audited=False, metered=False)
     def Read(self, request: pb.ReadLogRequest, _: Caller) -> pb.ReadLogResponse:
         entry, text = (
             self._get_entry(request.run),
@@ -230,15 +230,15 @@ class _Service(AdminService, CommandService):
                 text = file.read(OUTPUT_BYTES)
         return pb.ReadLogResponse(text=text, run=self._describer.describe(entry))
 
-    @require_role(Role.SUBMIT, noted=False, metered=False)
+    @require_role(Role.SUBMIT, audited=False, metered=False)
     def Upload(self, request: pb.UploadRequest, _: Caller) -> pb.UploadResponse:
         return pb.UploadResponse(bytes=self._packages.take(request.package, request.size, request.offset, request.data))
 
-    @require_role(Role.OPERATE, noted=False, metered=False)
+    @require_role(Role.OPERATE, audited=False, metered=False)
     def Beat(self, request: pb.Progress, _: Caller) -> pb.HeartbeatResponse:
         return pb.HeartbeatResponse(workers=self._beats.heard(request), stop=self._beats.stopped(request.run))
 
-    @require_role(Role.VIEW, noted=False)
+    @require_role(Role.VIEW, audited=False)
     def Share(self, _: pb.ClusterUsageRequest, __: Caller) -> pb.ClusterUsage:
         return describe_usage(self._queue.list_allocated(), self._rules.capacity, self._beats, self._dashboard)
 
@@ -247,8 +247,12 @@ class _Service(AdminService, CommandService):
         return replace(self._rules, limits=replace(self._rules.limits, policy=load_setting(self._queue, TeamPolicy)))
 
     def _require_queue_space(self, rules: AdmissionRules, account: str) -> None:
-        if (most := rules.limits.get(account).max_queued) is not None and self._queue.count_unfinished(account) >= most:
-            raise Refused(f"{account} has reached its limit of {most:,} unfinished runs; wait for some, or cancel them")
+        if (limit := rules.limits.get(account).max_queued) is not None and self._queue.count_unfinished(
+            account
+        ) >= limit:
+            raise Refused(
+                f"{account} has reached its limit of {limit:,} unfinished runs; wait for some, or cancel them"
+            )
 
     def _resolve_folders(self, request: pb.SubmitRequest, caller: Caller) -> tuple[Path, Path]:
         """Return the two folders that the run's tasks are imported from."""
@@ -298,8 +302,8 @@ def _estimate_speedup(entry: Entry, capacity: int, rates: Mapping[int, float]) -
     )
     if following is None or not (found := predict_speeds(rates, (entry.workers, following))):
         return 0.0
-    now, then = found
-    return then / now
+    now, larger = found
+    return larger / now
 
 
 def _count_workers_by_host(heartbeat: HeartbeatState) -> Mapping[str, int]:

@@ -73,9 +73,9 @@ class Heartbeats:
 
     def of(self, run: str) -> HeartbeatState:
         with self._lock:
-            pace, latest = self._paces.get(run, ThroughputMeter()), self._latest.get(run)
+            meter, latest = self._paces.get(run, ThroughputMeter()), self._latest.get(run)
             reported = (latest.present, latest.doubled_speed) if latest else (0, 0.0)
-            return HeartbeatState(latest, add_expected_rate(pace.rates, *reported), pace.moved)
+            return HeartbeatState(latest, add_expected_rate(meter.rates, *reported), meter.moved)
 
     def begun(self, run: str) -> None:
         """Reset a run's target, stop flag and progress for a new engine."""

@@ -40,20 +40,20 @@ INTERVAL_S = 1.0
 def serve(
     queue: Queue,
     controller: Callable[[Queue, Heartbeats], Controller],
-    asked: ServiceSettings,
-    tell: Callable[[str], None],
+    settings: ServiceSettings,
+    notify: Callable[[str], None],
 ) -> NoReturn:
     """Run the controller until it is interrupted. Raises OSError if the address cannot be bound.
 
     Args:
         controller: Creates a fresh `Controller` for each term as leader.
-        tell: Called with a message on becoming the leader or a standby.
+        notify: Called with a message on becoming the leader or a standby.
     """
     gc.freeze()  # keep long-lived objects out of the garbage collections that decisions trigger
     sys.setswitchinterval(SWITCH_S)
     while True:
         try:
-            _serve_once(queue, controller, asked, tell)
+            _serve_once(queue, controller, settings, notify)
         except QueueUnusable as error:
             prometheus_metrics.DATABASE_ERRORS.inc()
             _log.error("queue_away", reason=error.reason)
@@ -63,38 +63,38 @@ def serve(
 def _serve_once(
     queue: Queue,
     controller: Callable[[Queue, Heartbeats], Controller],
-    asked: ServiceSettings,
-    tell: Callable[[str], None],
+    settings: ServiceSettings,
+    notify: Callable[[str], None],
 ) -> None:
     """Become the leader and serve until leadership is lost."""
     heartbeats = Heartbeats()
     with (
         acquire_leadership(
             queue,
-            lambda: tell(
+            lambda: notify(
                 "another controller is active for this queue; this controller waits and takes over if that one stops"
             ),
         ) as lead,
-        serve_rpcs(queue, heartbeats, asked, queue.folder / FILE) as address,
+        serve_rpcs(queue, heartbeats, settings, queue.folder / FILE) as address,
         run_background_tasks(queue),
         ExitStack() as leads,
     ):
-        tell(f"listening at {address}")
-        at_it = controller(lead.queue, heartbeats)
+        notify(f"listening at {address}")
+        reconciler = controller(lead.queue, heartbeats)
         leads.callback(prometheus_metrics.LEADS.set, 0)
         leads.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
         prometheus_metrics.LEADS.set(1)
         while lead.still():
-            began_s = time.thread_time()
+            start_s = time.thread_time()
             try:
-                at_it.reconcile(time.time())
+                reconciler.reconcile(time.time())
             except QueueUnusable as error:  # locked or out of disk space; engines continue, and the next pass retries
                 prometheus_metrics.DATABASE_ERRORS.inc()
                 _log.error("queue_away", reason=error.reason)
             except Exception:  # in a policy plug-in, for example; users can still cancel the run that causes it
                 prometheus_metrics.PASS_ERRORS.inc()
                 _log.exception("scheduling_failed")
-            time.sleep(min(MAX_SLEEP_S, SLEEP_FACTOR * (time.thread_time() - began_s)))
+            time.sleep(min(MAX_SLEEP_S, SLEEP_FACTOR * (time.thread_time() - start_s)))
             heartbeats.asked.wait(RECONCILE_S)
             heartbeats.asked.clear()
 

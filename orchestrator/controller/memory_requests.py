@@ -25,12 +25,12 @@ class FreeMemory:
     def get(self, part: str) -> float:
         return min(self._free_gb.get(pool, inf) for pool in (part, get_cpu_pool(part)))
 
-    def has(self, part: str, more_gb: float) -> bool:
-        return more_gb <= max(0.0, self.get(part)) + TOLERANCE_GB
+    def has(self, part: str, extra_gb: float) -> bool:
+        return extra_gb <= max(0.0, self.get(part)) + TOLERANCE_GB
 
-    def take(self, part: str, more_gb: float) -> None:
+    def take(self, part: str, extra_gb: float) -> None:
         for pool in {part, get_cpu_pool(part)} & self._free_gb.keys():
-            self._free_gb[pool] -= more_gb
+            self._free_gb[pool] -= extra_gb
 
 
 def get_reserved_gb(entry: Entry) -> float:
@@ -43,13 +43,13 @@ def limit_workers_by_memory(jobs: Sequence[Job], entries: Mapping[str, Entry], a
     Args:
         jobs: In order of precedence, so that a run of higher priority takes the memory of a preemptible one.
     """
-    most, left_gb = dict[str, int](), available_gb + TOLERANCE_GB
+    max_workers, left_gb = dict[str, int](), available_gb + TOLERANCE_GB
     for job in jobs:
         if (entry := entries[job.id]).memory_each:
-            most[job.id] = entry.least if job.keeps or entry.least * entry.memory_each <= left_gb else 0
-            left_gb -= most[job.id] * entry.memory_each
-    for entry in (entries[run] for run, workers in most.items() if workers):
-        more = int(max(0, min(entry.most - entry.least, left_gb / entry.memory_each)))
-        most[entry.run] += more
-        left_gb -= more * entry.memory_each
-    return most
+            max_workers[job.id] = entry.least if job.keeps or entry.least * entry.memory_each <= left_gb else 0
+            left_gb -= max_workers[job.id] * entry.memory_each
+    for entry in (entries[run] for run, workers in max_workers.items() if workers):
+        extra = int(max(0, min(entry.most - entry.least, left_gb / entry.memory_each)))
+        max_workers[entry.run] += extra
+        left_gb -= extra * entry.memory_each
+    return max_workers

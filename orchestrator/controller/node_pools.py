@@ -30,14 +30,14 @@ def count_pools(nodes: Iterable[ResourceRequest]) -> Mapping[str, int]:
     """Return the number of CPUs or GPUs in each pool."""
     totals = dict.fromkeys(KINDS, 0.0)
     for cpu, gpu, labels, _ in nodes:
-        own = {
+        pool_labels = {
             name: value
             for name, value in labels.items()
             if name == GPU_TYPE or not (name.startswith(RAY_LABEL_PREFIX) or HOST_LABEL.fullmatch(name))
         }
         for kind, amount in (("CPU", cpu), ("GPU", gpu)):
             if amount:
-                totals[make_pool_name(kind, own)] = totals.get(make_pool_name(kind, own), 0.0) + amount
+                totals[make_pool_name(kind, pool_labels)] = totals.get(make_pool_name(kind, pool_labels), 0.0) + amount
     return {part: int(amount) for part, amount in totals.items()}
 
 
@@ -65,7 +65,7 @@ def get_cpu_pool(part: str) -> str:
 def describe_pool(needed: str) -> str:
     """Describe a pool or selector in the plural: "H100 GPUs with zone=a"."""
     kind, *others = needed.split()
-    types, labels = ([word for word in others if ("=" in word) is labelled] for labelled in (False, True))
+    types, labels = ([word for word in others if ("=" in word) is labeled] for labeled in (False, True))
     return " ".join([*types, f"{kind}s", *(["with", " and ".join(labels)] if labels else [])])
 
 

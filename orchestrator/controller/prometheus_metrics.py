@@ -77,8 +77,8 @@ def update_gauges(entries: Iterable[Entry], capacity: Mapping[str, int], now_s: 
     by_status = Count(entry.status for entry in listed)
     for status in set(Status) - {*FINISHED_STATUSES}:
         RUNS.labels(status.value).set(by_status[status])
-    for part, most in capacity.items():
-        CAPACITY.labels(part).set(most)
-        USED.labels(part).set(sum(count_allocated(entry, most) for entry in listed if entry.part == part))
+    for part, total in capacity.items():
+        CAPACITY.labels(part).set(total)
+        USED.labels(part).set(sum(count_allocated(entry, total) for entry in listed if entry.part == part))
     waiting = (now_s - entry.submitted_s for entry in listed if entry.status is Status.WAITING and not entry.changed_s)
     OLDEST_WAIT.set(max(waiting, default=0.0))

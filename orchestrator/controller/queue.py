@@ -201,15 +201,15 @@ _OPEN, _WITH_ALLOCATION = _OLDEST.where(_UNFINISHED), _OLDEST.where(_ALLOCATED)
 
 
 def _select_first(*groups: ColumnElement[bool]) -> Select[Any]:
-    """Select up to `most` runs, taking the oldest of each group in turn. At most `most` of each group are read."""
-    number, most = _TABLE.c.number, bindparam("most", type_=Integer)
+    """Select up to `limit` runs, taking the oldest of each group in turn. At most `limit` of each group are read."""
+    number, limit = _TABLE.c.number, bindparam("most", type_=Integer)
     oldest = (
-        select(number, literal_column(str(rank)).label("rank")).where(group).order_by(number).limit(most).subquery()
+        select(number, literal_column(str(rank)).label("rank")).where(group).order_by(number).limit(limit).subquery()
         for rank, group in enumerate(groups)
     )
     ranked = union_all(*map(select, oldest)).subquery()
     first = select(ranked.c.number).group_by(ranked.c.number).order_by(func.min(ranked.c.rank), ranked.c.number)
-    return _OLDEST.where(number.in_(first.limit(most)))
+    return _OLDEST.where(number.in_(first.limit(limit)))
 
 
 _FIRST = _select_first(_ALLOCATED, _UNFINISHED & (_TABLE.c.user == bindparam("user")), _UNFINISHED)
@@ -282,9 +282,9 @@ class Queue:
         """Return all runs of a user in submission order."""
         return self._select(_OLDEST.where(_TABLE.c.user == user))
 
-    def list_first(self, user: str, most: int) -> Sequence[Entry]:
-        """Return up to `most` unfinished runs: started ones, then the user's, then the oldest of the others."""
-        return self._select_cached(_FIRST, user=user, most=most)
+    def list_first(self, user: str, limit: int) -> Sequence[Entry]:
+        """Return up to `limit` unfinished runs: started ones, then the user's, then the oldest of the others."""
+        return self._select_cached(_FIRST, user=user, most=limit)
 
     def count_unfinished(self, account: str) -> int:
         return int(self.execute(_COUNT, {"account": account})[0][0])
@@ -292,31 +292,31 @@ class Queue:
     def all(self) -> Sequence[Entry]:
         return self._select(_OLDEST)
 
-    def over(self, most: int) -> Sequence[Entry]:
-        """Return up to `most` finished runs, newest first."""
-        return self._select_cached(_LAST_FINISHED, most=most)
+    def over(self, limit: int) -> Sequence[Entry]:
+        """Return up to `limit` finished runs, newest first."""
+        return self._select_cached(_LAST_FINISHED, most=limit)
 
-    def wish(self, run: str, wish: DesiredState, now_s: float) -> None:
+    def wish(self, run: str, desired: DesiredState, now_s: float) -> None:
         """Set a run's requested state. Requesting RUN requeues a failed or cancelled run."""
         with self.begun() as connection:
-            connection.execute(change(_TABLE).where(_TABLE.c.run == run).values(wish=wish))
-            if wish is DesiredState.RUN:
+            connection.execute(change(_TABLE).where(_TABLE.c.run == run).values(wish=desired))
+            if desired is DesiredState.RUN:
                 ended = _TABLE.c.status.in_((Status.FAILED, Status.CANCELLED))
-                again = change(_TABLE).where(_TABLE.c.run == run, ended)
-                connection.execute(again.values(status=Status.WAITING, why="", deaths=0, ran_s=0, since_s=now_s))
+                requeue = change(_TABLE).where(_TABLE.c.run == run, ended)
+                connection.execute(requeue.values(status=Status.WAITING, why="", deaths=0, ran_s=0, since_s=now_s))
 
-    def change(self, run: str, *also: Executable, **values: Any) -> None:
+    def change(self, run: str, *extra: Executable, **values: Any) -> None:
         """Update a run's fields. A run that was resumed in the meantime is not set to cancelled.
 
         Users change only `wish` and `priority`; the controller changes the rest.
 
         Args:
-            also: Statements to execute in the same transaction, if the run is updated.
+            extra: Statements to execute in the same transaction, if the run is updated.
         """
         update = _UPDATE_IF_CANCELLED if values.get("status") is Status.CANCELLED else _UPDATE
         with self.begun() as connection:
             if connection.execute(update, {"name": run, **values}).rowcount:
-                for statement in also:
+                for statement in extra:
                     connection.execute(statement)
 
     @contextmanager
@@ -409,6 +409,6 @@ def _parse_row(row: Sequence[Any]) -> Entry:
     return msgspec.convert({**readable, "damage": damage if damaged else ""}, Entry)
 
 
-def is_same_spec(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+def is_same_spec(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
     """Compare specs, ignoring `behavior` so that a run can be resubmitted after an upgrade."""
-    return len({json.dumps({**spec, "behavior": None}, sort_keys=True) for spec in (one, other)}) == 1
+    return len({json.dumps({**spec, "behavior": None}, sort_keys=True) for spec in (first, other)}) == 1

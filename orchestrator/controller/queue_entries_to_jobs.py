@@ -39,13 +39,13 @@ class FreeCapacity:
     gpus: int
     by_user: dict[str, int]
 
-    def has(self, user: str, more: int) -> bool:
-        return more <= min(self.gpus, max(0, self.by_user.get(user, more)))
+    def has(self, user: str, count: int) -> bool:
+        return count <= min(self.gpus, max(0, self.by_user.get(user, count)))
 
-    def less(self, user: str, more: int) -> None:
-        self.gpus -= more
+    def less(self, user: str, count: int) -> None:
+        self.gpus -= count
         if user in self.by_user:
-            self.by_user[user] -= more
+            self.by_user[user] -= count
 
 
 def has_allocation(entry: Entry) -> bool:
@@ -54,16 +54,17 @@ def has_allocation(entry: Entry) -> bool:
 
 
 def assign_to_pools(
-    entries: Sequence[Entry], capacity: Mapping[str, int], most: Mapping[str, int]
+    entries: Sequence[Entry], capacity: Mapping[str, int], max_workers: Mapping[str, int]
 ) -> Mapping[str, Sequence[Entry]]:
     """Assign each run to the node pool where it runs or waits.
 
-    A run that matches several pools prefers one where it fits now, then one where it fits at the maximum size `most`,
-    then the one with the largest free fraction. Runs with fewer options choose first. A run whose engine died keeps its
+    A run that matches several pools prefers one where it fits now, then one where it fits at the maximum size
+    `max_workers`, then the one with the largest free fraction. Runs with fewer options choose first. A run whose engine
+    died keeps its
     pool while that is large enough.
     """
     fits = {kind: match_pools(kind, capacity) for kind in {entry.kind for entry in entries}}
-    where = {
+    pool_by_run = {
         entry.run: entry.part
         for entry in entries
         if has_allocation(entry)
@@ -71,10 +72,10 @@ def assign_to_pools(
     }
     left = dict(capacity)
     for entry in entries:
-        if where.get(entry.run) in capacity:
+        if pool_by_run.get(entry.run) in capacity:
             left[entry.part] -= count_allocated(entry, capacity[entry.part])
     for entry in sorted(entries, key=lambda entry: len(fits[entry.kind])):
-        if entry.run in where or not fits[entry.kind]:
+        if entry.run in pool_by_run or not fits[entry.kind]:
             continue
         size, part = entry.size(entry.least), fits[entry.kind][0]
         if len(fits[entry.kind]) > 1:
@@ -82,13 +83,13 @@ def assign_to_pools(
                 fits[entry.kind],
                 key=lambda part: (
                     size <= capacity[part],
-                    size <= most[part],
+                    size <= max_workers[part],
                     (left[part] - size) / max(1, capacity[part]),
                 ),
             )
-        where[entry.run] = part
+        pool_by_run[entry.run] = part
         left[part] -= size
-    return {part: [entry for entry in entries if where.get(entry.run) == part] for part in capacity}
+    return {part: [entry for entry in entries if pool_by_run.get(entry.run) == part] for part in capacity}
 
 
 def list_size_options(entry: Entry, capacity: int) -> Mapping[int, int]:
@@ -133,9 +134,9 @@ def make_job(entry: Entry, capacity: int, now_s: float, heartbeat: HeartbeatStat
     )
 
 
-def limit_job(job: Job, most: int) -> Job:
-    """Remove a job's sizes above `most`, except its smallest."""
-    count = max(1, sum(size <= most for size in job.sizes))
+def limit_job(job: Job, max_workers: int) -> Job:
+    """Remove a job's sizes above `max_workers`, except its smallest."""
+    count = max(1, sum(size <= max_workers for size in job.sizes))
     return structs.replace(job, sizes=job.sizes[:count], speeds=job.speeds[:count])
 
 

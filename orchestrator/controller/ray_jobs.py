@@ -60,5 +60,5 @@ class RayJobEngines(LocalEngines):
         self.stop(entry)
 
 
-def _make_job_id(run: str, born_s: float) -> str:
-    return f"{run}-{born_s:.3f}"
+def _make_job_id(run: str, created_s: float) -> str:
+    return f"{run}-{created_s:.3f}"

@@ -151,34 +151,34 @@ class Controller:
         )
         self._beats.keep({entry.run for entry in entries if has_allocation(entry)})
         prometheus_metrics.ENGINES.latest = self._beats.said()
-        wanting = [entry for entry in entries if entry.status not in INACTIVE_STATUSES]
+        active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES]
         maintenance = load_setting(self._queue, Maintenance)
         if maintenance.mode or self._away:
-            self._hold(wanting, maintenance, now_s)
+            self._hold(active, maintenance, now_s)
             return
-        wanting, deferred = apply_guarantees(wanting, self._limits)
+        active, deferred = apply_guarantees(active, self._limits)
         self._queue.explain(deferred)
-        self._memory = FreeMemory(self._memory_gb, wanting)
-        by_part = assign_to_pools(wanting, self._capacity, get_max_capacity(self._capacity, self._growth.to))
-        accounts = {entry.account for entry in wanting}
+        self._memory = FreeMemory(self._memory_gb, active)
+        by_part = assign_to_pools(active, self._capacity, get_max_capacity(self._capacity, self._growth.to))
+        accounts = {entry.account for entry in active}
         quotas = {kind: self._limits.list_quotas(accounts, kind) for kind in KINDS}  # remaining quotas
         gpu_run_cpus = Counter[str]()  # CPUs used by GPU runs
-        for entry in filter(has_allocation, wanting):
+        for entry in filter(has_allocation, active):
             gpu_run_cpus[get_cpu_pool(entry.part)] += entry.room.beside.size(entry.workers)
         free = {
-            part: FreeCapacity(most - gpu_run_cpus[part], quotas[get_resource_kind(part)])
-            for part, most in self._capacity.items()
+            part: FreeCapacity(total - gpu_run_cpus[part], quotas[get_resource_kind(part)])
+            for part, total in self._capacity.items()
         }
-        for part, wanted in by_part.items():
-            for entry in filter(has_allocation, wanted):
+        for part, pool_entries in by_part.items():
+            for entry in filter(has_allocation, pool_entries):
                 free[part].less(entry.account, count_allocated(entry, self._capacity[part]))
         may_have = {}
-        for part, wanted in by_part.items():
-            decided = self._decide(part, wanted, free[part], now_s)
-            self._apply_decision(part, wanted, decided, free[part], now_s)
-            may_have[part] = [entry for entry in wanted if entry.run in decided.allowed]
-        at_it = {entry.run for entry in filter(has_allocation, wanting) if self._beats.of(entry.run).moved}
-        self._growth.serve(may_have, self._capacity, at_it)
+        for part, pool_entries in by_part.items():
+            decided = self._decide(part, pool_entries, free[part], now_s)
+            self._apply_decision(part, pool_entries, decided, free[part], now_s)
+            may_have[part] = [entry for entry in pool_entries if entry.run in decided.allowed]
+        running = {entry.run for entry in filter(has_allocation, active) if self._beats.of(entry.run).moved}
+        self._growth.serve(may_have, self._capacity, running)
 
     def _hold(self, entries: Sequence[Entry], maintenance: Maintenance, now_s: float) -> None:
         """Start nothing, during maintenance or while the cluster is unreachable."""
@@ -256,39 +256,39 @@ class Controller:
     def _explain_overtime(self, entry: Entry, now_s: float) -> str:
         """Return the time limit that a run with an allocation has reached, or ""."""
         ran_h = (entry.ran_s + now_s - entry.changed_s) / 3600
-        for name, most_h in (
+        for name, limit_h in (
             ("schedule.max_run_h", entry.get_schedule("max_run_h")),
             (f"max_run_h of {entry.account}", self._limits.get(entry.account).max_run_h),
         ):
-            if most_h is not None and ran_h >= most_h:
-                return f"reached its time limit of {most_h:g} h ({name})"
+            if limit_h is not None and ran_h >= limit_h:
+                return f"reached its time limit of {limit_h:g} h ({name})"
         return ""
 
-    def _handle_engine_death(self, entry: Entry, now_s: float, said: str) -> Entry:
+    def _handle_engine_death(self, entry: Entry, now_s: float, last_error: str) -> Entry:
         """Requeue or fail a run whose engine died. Deferred while the cluster is unreachable."""
         if self._away:
             return entry
         prometheus_metrics.DEATHS.inc()
         deaths = entry.deaths + 1 if now_s - entry.since_s < HEALTHY_S else 1
-        last_output = f"last output: {said}"
+        last_output = f"last output: {last_error}"
         if deaths > entry.retries:
             times = "once" if deaths == 1 else f"{deaths} times"
             return self._set_status(entry, now_s, Status.FAILED, why=f"the engine died {times}; {last_output}")
         why = f"the engine died and will be restarted; {last_output}"
         return self._set_status(entry, now_s, Status.WAITING, deaths=deaths, why=why)
 
-    def _decide(self, part: str, here: Sequence[Entry], free: FreeCapacity, now_s: float) -> PoolDecision:
+    def _decide(self, part: str, pool_entries: Sequence[Entry], free: FreeCapacity, now_s: float) -> PoolDecision:
         """Return the pool's decision, recomputing it if its inputs changed or CYCLE_S has passed."""
         capacity = self._capacity[part]
-        jobs = self._jobs[part].make_jobs(here, capacity, now_s)
+        jobs = self._jobs[part].make_jobs(pool_entries, capacity, now_s)
         allocated = Counter[str]()
-        for entry in filter(has_allocation, here):
+        for entry in filter(has_allocation, pool_entries):
             allocated[entry.account] += count_allocated(entry, capacity)
         quotas = {user: left + allocated[user] for user, left in free.by_user.items()}  # excluding usage in other pools
         kept = sum(job.sizes[0] for job in jobs if job.keeps)
         capacity = min(capacity, max(free.gpus + allocated.total(), kept))  # CPU runs yield to the CPUs of GPU runs
         facts = ((job.id, job.held, job.sizes, job.priority, job.keeps, bool(job.speeds)) for job in jobs)
-        memory_gb = self._memory.get(part) + sum(get_reserved_gb(entry) for entry in here)
+        memory_gb = self._memory.get(part) + sum(get_reserved_gb(entry) for entry in pool_entries)
         inputs = [capacity, memory_gb, quotas, *facts]
         before = self._decided.get(part)
         if before is None or before.of != inputs or now_s - before.in_s >= CYCLE_S:
@@ -296,13 +296,13 @@ class Controller:
             order = sort_by_precedence(State(now_s, 1, capacity, jobs, shares))
             spent = self._find_exhausted_accounts(shares.keys(), get_resource_kind(part), now_s)
             allowed = {job.id: job for job in apply_quotas(order, {**quotas, **dict.fromkeys(spent, 0)})}
-            entries = {entry.run: entry for entry in here}
+            entries = {entry.run: entry for entry in pool_entries}
             fitting = [job for job in allowed.values() if job.sizes[0] <= capacity]
-            most = limit_workers_by_memory(fitting, entries, memory_gb)
+            max_workers = limit_workers_by_memory(fitting, entries, memory_gb)
             limited = {
-                job.id: limit_job(job, entries[job.id].size(most[job.id])) if job.id in most else job
+                job.id: limit_job(job, entries[job.id].size(max_workers[job.id])) if job.id in max_workers else job
                 for job in fitting
-                if most.get(job.id) != 0
+                if max_workers.get(job.id) != 0
             }
             fit = [limited[job.id] for job in jobs if job.id in limited]
             state = State(now_s, 1, capacity, fit, shares, RESIZE_COST_S)
@@ -310,14 +310,16 @@ class Controller:
                 placed = self._policy.place(state) if fit else {}
             self._decisions.note(part, self._policy, state, placed)
             self._decided[part] = PoolDecision(
-                inputs, now_s, [job.id for job in order], allowed.keys(), placed, spent, most
+                inputs, now_s, [job.id for job in order], allowed.keys(), placed, spent, max_workers
             )
         return self._decided[part]
 
     def _find_exhausted_accounts(self, accounts: Iterable[str], kind: str, now_s: float) -> Set[str]:
         """Return those of the accounts that have used up their CPU-hours or GPU-hours."""
         left_h = {
-            account: most_h for account in accounts if (most_h := self._limits.get(account).get_hours(kind)) is not None
+            account: limit_h
+            for account in accounts
+            if (limit_h := self._limits.get(account).get_hours(kind)) is not None
         }
         if left_h:
             used_h = sum_usage_h(self._queue, self._queue.list_allocated(), now_s - MONTH_S, now_s)
@@ -327,11 +329,11 @@ class Controller:
         return {account for account, hours in left_h.items() if hours <= 0}
 
     def _apply_decision(
-        self, part: str, here: Sequence[Entry], decided: PoolDecision, free: FreeCapacity, now_s: float
+        self, part: str, pool_entries: Sequence[Entry], decided: PoolDecision, free: FreeCapacity, now_s: float
     ) -> None:
         """Apply a decision as far as resources are free. A shrinking run holds its resources until it confirms."""
         capacity, kind = self._capacity[part], get_resource_kind(part)
-        entries, reasons, waiting = {entry.run: entry for entry in here}, dict[str, str](), 0
+        entries, reasons, waiting = {entry.run: entry for entry in pool_entries}, dict[str, str](), 0
         for run in decided.order:
             entry, size = entries[run], sum(decided.placed[run].values()) if run in decided.placed else 0
             if size or has_allocation(entry):
@@ -348,46 +350,48 @@ class Controller:
             elif decided.most.get(run) == 0:
                 why = f"needs {entry.least * entry.memory_each:g} GB of memory, which is not free"
             else:
-                ahead = None if size else waiting
-                why = explain_wait(entry, part, capacity, max(0, free.gpus), limits.get_quota(kind), ahead)
+                position = None if size else waiting
+                why = explain_wait(entry, part, capacity, max(0, free.gpus), limits.get_quota(kind), position)
             if why != entry.why:
                 reasons[run] = why
             waiting += 1
         self._queue.explain(reasons)
 
     def _apply_size(
-        self, entry: Entry, part: str, size: int, most: int | None, free: FreeCapacity, now_s: float
+        self, entry: Entry, part: str, size: int, max_workers: int | None, free: FreeCapacity, now_s: float
     ) -> tuple[Entry, bool]:
-        """Preempt, resize or start a run with at most `most` workers. Return its entry and whether it was started."""
+        """Preempt, resize or start a run with at most `max_workers` workers. Return its entry and whether it was
+        started.
+        """
         capacity = self._capacity[part]
         workers = list_size_options(entry, capacity).get(size, 0) if size else 0
-        workers = workers if most is None else min(workers, most)
-        more = size - count_allocated(entry, capacity)
-        more_gb = workers * entry.memory_each - get_reserved_gb(entry)
+        workers = workers if max_workers is None else min(workers, max_workers)
+        extra = size - count_allocated(entry, capacity)
+        extra_gb = workers * entry.memory_each - get_reserved_gb(entry)
         if entry.status is Status.RUNNING and not size:
             prometheus_metrics.PREEMPTIONS.inc()
             why = "preempted for other runs" if entry.size(entry.least) <= capacity else "the run lost its nodes"
             entry = self._stop(entry, now_s, why=why, evictions=entry.evictions + 1)
         elif entry.status is Status.RUNNING and entry.least < entry.most:
-            if workers > entry.workers and self._reserve(entry, part, free, more, more_gb):
+            if workers > entry.workers and self._reserve(entry, part, free, extra, extra_gb):
                 entry = self._set_workers(entry, now_s, workers)
             self._beats.order(entry.run, min(workers, entry.workers))
         elif (
             entry.status is Status.WAITING
             and size
             and now_s >= _get_restart_time_s(entry)
-            and self._reserve(entry, part, free, more, more_gb)
+            and self._reserve(entry, part, free, extra, extra_gb)
         ):
             self._start(structs.replace(entry, part=part), now_s, workers)
             return entry, True
         return entry, False
 
-    def _reserve(self, entry: Entry, part: str, free: FreeCapacity, more: int, more_gb: float) -> bool:
+    def _reserve(self, entry: Entry, part: str, free: FreeCapacity, extra: int, extra_gb: float) -> bool:
         """Take more CPUs or GPUs, and memory, if both are free."""
-        if not (free.has(entry.account, more) and self._memory.has(part, more_gb)):
+        if not (free.has(entry.account, extra) and self._memory.has(part, extra_gb)):
             return False
-        free.less(entry.account, more)
-        self._memory.take(part, more_gb)
+        free.less(entry.account, extra)
+        self._memory.take(part, extra_gb)
         return True
 
     def _explain_unschedulable(self, entry: Entry, now_s: float) -> str:
@@ -437,15 +441,15 @@ class Controller:
             )
         self._beats.begun(entry.run)
         try:
-            pid, born_s = self._engines.start(entry)
+            pid, created_s = self._engines.start(entry)
         except OSError as error:
             return self._handle_engine_death(entry, now_s, str(error))
         except QueueUnusable:
             raise
         except Exception as error:
             return self._fail_on_error(entry, now_s, error)
-        self._queue.change(entry.run, pid=pid, born_s=born_s)
-        return structs.replace(entry, pid=pid, born_s=born_s)
+        self._queue.change(entry.run, pid=pid, born_s=created_s)
+        return structs.replace(entry, pid=pid, born_s=created_s)
 
     def _set_workers(self, entry: Entry, now_s: float, workers: int) -> Entry:
         return self._update_entry(entry, workers=workers, **_accrue_usage(entry, now_s))
@@ -463,10 +467,10 @@ class Controller:
     def _update_entry(self, entry: Entry, **values: object) -> Entry:
         """Store an entry's changes together with the usage and the notifications that they cause."""
         changed = structs.replace(entry, **values)
-        also = [build_usage_record(entry, changed.changed_s)] if changed.served_s > entry.served_s else []
+        usage_records = [build_usage_record(entry, changed.changed_s)] if changed.served_s > entry.served_s else []
         if changed.status in FINISHED_STATUSES:
-            also += build_notifications(changed, self._limits.policy.webhooks)
-        self._queue.change(entry.run, *also, **values)
+            usage_records += build_notifications(changed, self._limits.policy.webhooks)
+        self._queue.change(entry.run, *usage_records, **values)
         return changed
 
 
@@ -482,8 +486,8 @@ def _accrue_usage(entry: Entry, now_s: float) -> dict[str, float]:
 
 def _get_start_deadline_s(entry: Entry) -> float:
     """Return the deadline for a run's first start."""
-    most_h = entry.get_schedule("max_wait_h")
-    return inf if most_h is None or entry.changed_s else entry.since_s + 3600 * most_h
+    limit_h = entry.get_schedule("max_wait_h")
+    return inf if limit_h is None or entry.changed_s else entry.since_s + 3600 * limit_h
 
 
 def _get_restart_time_s(entry: Entry) -> float:

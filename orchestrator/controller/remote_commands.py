@@ -126,7 +126,7 @@ class CommandService(GuardedService):
                 finally:
                     timer.cancel()
 
-    @require_role(Role.VIEW, noted=False, action=lambda request: request.command[:20])
+    @require_role(Role.VIEW, audited=False, action=lambda request: request.command[:20])
     def _execute(self, request: pb.ExecuteRequest, caller: Caller) -> Generator[pb.ExecuteResponse, None, None]:
         command = COMMANDS.get(request.command)
         if command is None or any(word.partition("=")[0] not in command.options for word in request.options):

@@ -92,12 +92,12 @@ class GuardedService(ControllerServicer):
 
 
 def require_role(
-    least: Role, *, noted: bool = True, metered: bool = True, action: Callable[[Any], str] | None = None
+    minimum: Role, *, audited: bool = True, metered: bool = True, action: Callable[[Any], str] | None = None
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Decorate an RPC of a `GuardedService` that requires the role `least`. Errors become the status details.
+    """Decorate an RPC of a `GuardedService` that requires the role `minimum`. Errors become the status details.
 
     Args:
-        noted: Write every call to the audit log. Rejected calls always are, unless they exceed the rate limit.
+        audited: Write every call to the audit log. Rejected calls always are, unless they exceed the rate limit.
         metered: Count the call toward the rate limit. Rejected calls always count.
         action: Describes a request for the audit log. Default: the RPC's name.
     """
@@ -112,10 +112,10 @@ def require_role(
                 user, counted = caller.user, metered
                 if metered and not caller.local and not self.rate_limit.take(user, time.monotonic()):
                     raise _RateExceeded
-                if caller.role < least:
+                if caller.role < minimum:
                     raise Refused(
                         f"permission denied: {user} has role {caller.role.name.lower()}, "
-                        f"but this call needs {least.name.lower()}"
+                        f"but this call needs {minimum.name.lower()}"
                     )
                 response = method(self, request, caller)
             except _RateExceeded:
@@ -134,7 +134,7 @@ def require_role(
                 _log.exception("request_failed", call=method.__name__, user=user)
                 error = f"the controller failed with {type(failure).__name__}: {failure}"
             error = sanitize_text(error, 2 * MAX_SHOWN_CHARS)  # gRPC drops status details above 8 kB
-            if (counted or self.rate_limit.take(user, time.monotonic())) if error else noted:
+            if (counted or self.rate_limit.take(user, time.monotonic())) if error else audited:
                 subject = getattr(request, "run", "") or getattr(request, "user", "")
                 with suppress(QueueUnusable):
                     self.users.note(user, action(request) if action else method.__name__.lower(), subject, error)

@@ -57,7 +57,7 @@ class DecisionLog:
     def note(self, kind: str, policy: Policy, state: State, placed: Mapping[str, Gpus]) -> None:
         if placed == {job.id: job.held for job in state.jobs if job.held}:
             return
-        name = next(name for name, made in POLICIES.items() if made is type(policy))
+        name = next(name for name, policy_type in POLICIES.items() if policy_type is type(policy))
         record = compress(msgspec.msgpack.encode(Decision(name, msgspec.to_builtins(policy), state, placed)), level=1)
         with self._queue.begun() as connection:
             connection.execute(insert(_TABLE).values(at_s=time.time(), kind=kind, record=record))

@@ -71,7 +71,7 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
         nullcontext() if options.engines_on_ray else start_warm_fork_server() as fork_server,
     ):
 
-        def make_controller(fenced: Queue, beats: Heartbeats) -> Controller:
+        def make_controller(fenced: Queue, heartbeats: Heartbeats) -> Controller:
             engines = (
                 RayJobEngines(queue.folder, RayJobs(address), capacity.total, ray)
                 if fork_server is None
@@ -79,7 +79,7 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
             )
             policy, autoscaling = POLICIES[options.policy](), make_autoscaling(address, options.grows_to)
             return Controller(
-                fenced, engines, beats, capacity.total, policy, options.limits, autoscaling, capacity.memory_gb
+                fenced, engines, heartbeats, capacity.total, policy, options.limits, autoscaling, capacity.memory_gb
             )
 
         dashboard = "" if is_local else get_dashboard_address(address)

@@ -90,10 +90,10 @@ def _plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
         cwd = known.cwd if known.folder == new.folder else new.cwd  # relative paths to data stay valid
         return {} if (known.folder, known.spec) == (new.folder, spec) else code | {"spec": spec, "cwd": cwd}
     if _is_uploaded(queue.folder, new) and (files := _list_changed_files(Path(known.cwd), Path(new.cwd))):
-        more = f" and {len(files) - MAX_FILES_SHOWN} more" if len(files) > MAX_FILES_SHOWN else ""
+        suffix = f" and {len(files) - MAX_FILES_SHOWN} more" if len(files) > MAX_FILES_SHOWN else ""
         stop = "" if known.status is Status.DONE else f", or stop it first with `ripieno pause {known.run}`"
         raise Refused(
-            f"run {known.run} is {known.status} with different code: {', '.join(files[:MAX_FILES_SHOWN])}{more} "
+            f"run {known.run} is {known.status} with different code: {', '.join(files[:MAX_FILES_SHOWN])}{suffix} "
             f"changed. Choose another name{stop}."
         )
     return {}

@@ -36,16 +36,16 @@ def get_consumer(entry: Entry) -> Consumer:
 
 def build_usage_record(entry: Entry, now_s: float) -> Insert:
     """Return the statement that records a run's allocation from its last change until now."""
-    held = {"size": entry.size(entry.workers), "start_s": entry.changed_s, "end_s": now_s}
-    return insert(_TABLE).values(run=entry.run, **get_consumer(entry)._asdict(), **held)
+    allocation = {"size": entry.size(entry.workers), "start_s": entry.changed_s, "end_s": now_s}
+    return insert(_TABLE).values(run=entry.run, **get_consumer(entry)._asdict(), **allocation)
 
 
 def sum_usage_h(queue: Queue, entries: Iterable[Entry], since_s: float, now_s: float) -> Mapping[Consumer, float]:
     """Return the CPU- or GPU-hours since `since_s`, including current allocations. Raises QueueUnusable."""
     usage = _TABLE.c
     keys = usage.user, usage.account, usage.kind
-    held_s = usage.end_s - case((usage.start_s > since_s, usage.start_s), else_=since_s)
-    query = select(*keys, func.sum(usage.size * held_s)).where(usage.end_s > since_s).group_by(*keys)
+    allocated_s = usage.end_s - case((usage.start_s > since_s, usage.start_s), else_=since_s)
+    query = select(*keys, func.sum(usage.size * allocated_s)).where(usage.end_s > since_s).group_by(*keys)
     with queue.begun() as connection:
         hours = defaultdict(float, {Consumer(*row[:3]): row[3] / 3600 for row in connection.execute(query)})
     for entry in filter(has_allocation, entries):
@@ -55,7 +55,7 @@ def sum_usage_h(queue: Queue, entries: Iterable[Entry], since_s: float, now_s: f
 
 def count_held(entries: Iterable[Entry]) -> Counter[Consumer]:
     """Return the CPUs or GPUs that are allocated now."""
-    held = Counter[Consumer]()
+    allocated = Counter[Consumer]()
     for entry in filter(has_allocation, entries):
-        held[get_consumer(entry)] += entry.size(entry.workers)
-    return held
+        allocated[get_consumer(entry)] += entry.size(entry.workers)
+    return allocated

@@ -66,12 +66,12 @@ def deliver_notifications(queue: Queue, now_s: float) -> None:
             webhook = load_setting(queue, TeamPolicy).webhooks.get(name)  # the operator may have removed it
             errors[name] = _post(webhook.url, body) if webhook else ""
         with queue.begun() as connection:
-            this = _TABLE.c.number == number
+            this_row = _TABLE.c.number == number
             if errors[name] and attempts < len(RETRY_DELAYS_S):
                 retry = {"attempts": attempts + 1, "due_s": now_s + RETRY_DELAYS_S[attempts]}
-                connection.execute(update(_TABLE).where(this).values(retry))
+                connection.execute(update(_TABLE).where(this_row).values(retry))
                 continue
-            connection.execute(delete(_TABLE).where(this))
+            connection.execute(delete(_TABLE).where(this_row))
         if errors[name]:
             prometheus_metrics.WEBHOOK_FAILURES.inc()
     for name, error in errors.items():

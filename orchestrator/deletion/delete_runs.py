@@ -99,8 +99,8 @@ def _find_registered(graph: RunGraph, candidates: Collection[str]) -> Mapping[st
 
 def _complete_uri(uri: str, run: KnownRun) -> str:
     """Restore a stored tracking URI's credentials, and make a SQLite path absolute."""
-    given = (run.spec.get("tracking") or {}).get("uri") or ""
-    uri = given if redact_credentials(given) == uri else uri
+    configured = (run.spec.get("tracking") or {}).get("uri") or ""
+    uri = configured if redact_credentials(configured) == uri else uri
     return f"{SQLITE}{run.cwd / uri.removeprefix(SQLITE)}" if uri.startswith(SQLITE) else uri
 
 

@@ -48,16 +48,16 @@ def list_local_files(requirements: Sequence[str], folder: Path) -> Sequence[Path
     return sorted({Path(os.path.normpath(file)) for file in _find_files(requirements, folder, Path(), set())})
 
 
-def _find_files(lines: Sequence[str], folder: Path, parent: Path, seen: set[Path]) -> Iterator[Path]:
+def _find_files(lines: Sequence[str], folder: Path, parent: Path, visited: set[Path]) -> Iterator[Path]:
     """As in pip, options are relative to `parent`, the folder of the requirements file, but packages are not."""
     for line in (line.partition(" #")[0].strip() for line in lines if not line.lstrip().startswith("#")):
         if include := INCLUDE.fullmatch(line):
             name = parent / include["file"]
             file = folder / name
-            if os.path.isfile(file) and file.resolve() not in seen:  # noqa: PTH113 (Path raises for long names)
-                seen.add(file.resolve())
+            if os.path.isfile(file) and file.resolve() not in visited:  # noqa: PTH113 (Path raises for long names)
+                visited.add(file.resolve())
                 yield name
-                yield from _find_files(file.read_text("utf-8", "replace").splitlines(), folder, name.parent, seen)
+                yield from _find_files(file.read_text("utf-8", "replace").splitlines(), folder, name.parent, visited)
         elif location := LOCATION.match(line):
             name = parent / location["links"] if location["links"] else Path(location["path"].strip())
             path = folder / name
@@ -110,7 +110,7 @@ def _list_site_folders() -> Sequence[Path]:
 def _install(requirements: Sequence[str], root: Path, cwd: Path) -> Path:
     """Install into a new virtual environment. Return its site-packages, with the scripts in `bin`."""
     venv.create(root, clear=True, symlinks=True)
-    python, own = root / "bin" / "python", set((root / "bin").iterdir())
+    python, existing = root / "bin" / "python", set((root / "bin").iterdir())
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(root)}))
     base = packages / "ripieno-base.pth"
     base.write_text("".join(f"import site; site.addsitedir({str(path)!r})\n" for path in _list_site_folders()))
@@ -139,7 +139,7 @@ def _install(requirements: Sequence[str], root: Path, cwd: Path) -> Path:
             raise PackagesNotInstalled(f"they would replace the installed {name}. Remove that requirement.")
     base.unlink()
     (packages / "bin").mkdir(exist_ok=True)
-    for script in filter(Path.is_file, set((root / "bin").iterdir()) - own):
+    for script in filter(Path.is_file, set((root / "bin").iterdir()) - existing):
         moved = script.rename(packages / "bin" / script.name)
         if (content := moved.read_bytes()).startswith(b"#!"):
             moved.write_bytes(content.replace(bytes(python), os.fsencode(sys.executable), 1))

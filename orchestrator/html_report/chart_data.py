@@ -46,7 +46,7 @@ class History:
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
         now_s = self.elapsed_s = batch.now_s
-        if self.started_s is None and any(given.work.counts is Counts.QUORUM for given in actions.submit):
+        if self.started_s is None and any(assignment.work.counts is Counts.QUORUM for assignment in actions.submit):
             self.started_s = now_s
         timeline_s = 0.0 if self.started_s is None else now_s - self.started_s
         self.timeline.reach(timeline_s)

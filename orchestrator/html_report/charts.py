@@ -79,22 +79,22 @@ def chart_workers(history: History) -> Iterator[Chart]:
     caption = "what each worker spent most of its time on, from the first round on"
     if len(names) < len(history.there):
         caption += f"; showing the {len(names)} of {len(history.there)} workers that were late most often"
-    heat = Heatmap(x, names, z, list(STATES.values()), (0, len(STATES) - 1), list(STATES))
-    yield Chart("worker timeline", caption, heat, TIME, height=100 + 24 * len(names))
+    heatmap = Heatmap(x, names, z, list(STATES.values()), (0, len(STATES) - 1), list(STATES))
+    yield Chart("worker timeline", caption, heatmap, TIME, height=100 + 24 * len(names))
 
 
 def _compute_states(history: History, worker: str, started_s: float, cells: int) -> Sequence[float]:
     """Return the worker's dominant state in each time cell, or NaN where it was not connected."""
     timeline = history.timeline
-    there_s = [0.0] * cells
+    connected_s = [0.0] * cells
     for joined_s, left_s in history.there[worker]:
         start_s, end_s = max(joined_s - started_s, 0.0), min(left_s, history.elapsed_s) - started_s
         for cell, part_s in split_into_cells(start_s, end_s, timeline.cell_s):
-            there_s[cell] += part_s
-    nothing = [0.0] * cells
-    spent_s = [timeline.spent_s.get(worker, {}).get(verdict, nothing) for verdict in VERDICTS]
+            connected_s[cell] += part_s
+    zeros = [0.0] * cells
+    spent_s = [timeline.spent_s.get(worker, {}).get(verdict, zeros) for verdict in VERDICTS]
     states: list[float] = []
-    for present_s, *seconds in zip(there_s, *spent_s, strict=False):  # `spent_s` has spare cells
+    for present_s, *seconds in zip(connected_s, *spent_s, strict=False):  # `spent_s` has spare cells
         seconds.insert(0, max(0.0, present_s - sum(seconds)))
         states.append(nan if present_s < timeline.cell_s / 2 else max(range(len(STATES)), key=seconds.__getitem__))
     return states

@@ -31,10 +31,10 @@ class Curve:
     def add(self, point: Point) -> None:
         """Append a point. Points must arrive in time order."""
         if self._in_last < self._size and self._groups:
-            least, greatest = self._groups[-1]
+            lowest, highest = self._groups[-1]
             self._groups[-1] = (
-                point if point.value < least.value else least,
-                point if point.value > greatest.value else greatest,
+                point if point.value < lowest.value else lowest,
+                point if point.value > highest.value else highest,
             )
             self._in_last += 1
             return
@@ -53,8 +53,8 @@ class Curve:
         return [point for group in self._groups for point in sorted(set(group))]
 
 
-def _merge_groups(one: tuple[Point, Point], other: tuple[Point, Point]) -> tuple[Point, Point]:
-    return min(one[0], other[0], key=_get_value), max(one[1], other[1], key=_get_value)
+def _merge_groups(first: tuple[Point, Point], other: tuple[Point, Point]) -> tuple[Point, Point]:
+    return min(first[0], other[0], key=_get_value), max(first[1], other[1], key=_get_value)
 
 
 def _get_value(point: Point) -> float:

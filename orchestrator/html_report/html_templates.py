@@ -33,7 +33,7 @@ def encode_script_json(value: object) -> Markup:
 
 def _replace_non_finite(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {name: _replace_non_finite(one) for name, one in value.items()}
+        return {name: _replace_non_finite(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_replace_non_finite(one) for one in value]
+        return [_replace_non_finite(item) for item in value]
     return None if isinstance(value, float) and (value != value or abs(value) == float("inf")) else value

@@ -49,12 +49,19 @@ def _convert_series(series: Series, horizontal: bool) -> dict[str, Any]:
     return trace | {"mode": "lines+markers" if len(series.x) < 30 else "lines", "line": line}
 
 
-def _convert_heatmap(heat: Heatmap) -> dict[str, Any]:
-    trace = {"type": "heatmap", "x": heat.x, "y": heat.y, "z": heat.z, "zmin": heat.limits[0], "zmax": heat.limits[1]}
-    trace |= {"colorscale": _build_scale(heat.colors), "hoverongaps": False}
-    if not heat.states:
+def _convert_heatmap(heatmap: Heatmap) -> dict[str, Any]:
+    trace = {
+        "type": "heatmap",
+        "x": heatmap.x,
+        "y": heatmap.y,
+        "z": heatmap.z,
+        "zmin": heatmap.limits[0],
+        "zmax": heatmap.limits[1],
+    }
+    trace |= {"colorscale": _build_scale(heatmap.colors), "hoverongaps": False}
+    if not heatmap.states:
         return trace | {"hovertemplate": "%{y}, %{x}<extra>%{z:.3f}</extra>"}
-    text = [["" if isnan(state) else heat.states[int(state)] for state in row] for row in heat.z]
+    text = [["" if isnan(state) else heatmap.states[int(state)] for state in row] for row in heatmap.z]
     return trace | {"text": text, "hovertemplate": "%{y} %{text}<extra>%{x}</extra>", "ygap": 2, "showscale": False}
 
 

@@ -24,27 +24,30 @@ from ripieno.orchestrator.result_files.chart_types import Chart
 from ripieno.orchestrator.storage.run_folder import RunFolder
 
 
-def write_report(title: str, told: Mapping[Path, str], file: Path, *, compared: bool) -> None:
+def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compared: bool) -> None:
     """Write the report atomically.
 
     Args:
-        told: Summary text of each run, by folder.
+        summaries: Summary text of each run, by folder.
         compared: Draw the learning curves of all runs in shared charts.
 
     Raises JournalDamaged, DecidesOtherwise or OSError. Cost: that of `explain.decisions`, and 5 MB.
     """
-    runs = {folder: read_status(folder, whole=False) for folder in told}
-    followed = {folder: read_history(folder) for folder in told}
+    runs = {folder: read_status(folder, whole=False) for folder in summaries}
+    followed = {folder: read_history(folder) for folder in summaries}
     histories = {folder: follower.observer for folder, follower in followed.items()}
     parts = []
     if compared:
         curves = list(chart_learning({folder.name: history for folder, history in histories.items()}))
         parts.append(ReportSection("Side by side", "", {}, curves))
-    for folder, words in told.items():
+    for folder, words in summaries.items():
         run, history = runs[folder], histories[folder]
-        heading, text = folder.name if len(told) > 1 else "", f"{run.verb} {run.spec.get('task', '')}, {run.status}"
+        heading, text = (
+            folder.name if len(summaries) > 1 else "",
+            f"{run.verb} {run.spec.get('task', '')}, {run.status}",
+        )
         tables = load_tables(RunFolder(folder).results) or followed[folder].tables()
-        charts = build_run_charts(run, history, tables, learnt=not compared)
+        charts = build_run_charts(run, history, tables, with_learning=not compared)
         parts.append(
             ReportSection(heading, text, select_headline_metrics(run, history), charts, collect_details(run, words))
         )

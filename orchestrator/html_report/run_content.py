@@ -46,12 +46,12 @@ def load_tables(results: Path) -> Mapping[str, pa.Table]:
 
 
 def build_run_charts(
-    run: Run, history: History, tables: Mapping[str, pa.Table], *, learnt: bool = True
+    run: Run, history: History, tables: Mapping[str, pa.Table], *, with_learning: bool = True
 ) -> Sequence[Chart]:
     """Return all charts of a run. `tables` are its results so far; `learnt=False` omits the learning curves."""
     _, _, waited_for, _ = history.rounds.columns
     return [
-        *(chart_learning({run.name: history}) if learnt and run.verb in ONE_MODEL else ()),
+        *(chart_learning({run.name: history}) if with_learning and run.verb in ONE_MODEL else ()),
         *(chart for name, build in TABLE_CHARTS.items() if tables.get(name) for chart in build(tables[name])),
         *(chart_hooks(history) if run.verb in ONE_MODEL else ()),
         *chart_entropy(history),

@@ -46,7 +46,7 @@ class Timeline:
         while now_s > CELLS * self.cell_s:
             self.cell_s *= 2
             for cells in (cells for by_verdict in self.spent_s.values() for cells in by_verdict.values()):
-                joined = [one + other for one, other in zip(cells[::2], cells[1::2], strict=True)]
+                joined = [first + other for first, other in zip(cells[::2], cells[1::2], strict=True)]
                 cells[:] = joined + [0.0] * (CELLS // 2)
 
 

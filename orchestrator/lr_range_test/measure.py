@@ -40,9 +40,9 @@ class CannotTest(BadInput):
 class CurveRecorder:
     """Observer that records the loss curve and stops the run once the curve is complete."""
 
-    def __init__(self, stop: Stop, telling: Callable[[float], None]) -> None:
+    def __init__(self, stop: Stop, on_progress: Callable[[float], None]) -> None:
         self.curve, self._whole = RangeCurve(), False
-        self._stop, self._telling = stop, telling
+        self._stop, self._telling = stop, on_progress
 
     def __call__(self) -> bool:
         return self._whole or self._stop()
@@ -62,14 +62,14 @@ RunFunction: TypeAlias = Callable[[Spec, CurveRecorder], Outcome]
 
 
 def range_test(
-    spec: Spec, do: RunFunction, stop: Stop, telling: Callable[[float], None] = lambda share: None
+    spec: Spec, do: RunFunction, stop: Stop, on_progress: Callable[[float], None] = lambda share: None
 ) -> RangeTestResult | None:
     """Train for at most 100 steps in a temporary run. For a search, train one trial; see `_build_trial_spec`.
 
     Args:
         spec: A validated spec.
         do: Function that executes a spec, using its second argument as both observer and stop signal.
-        telling: Callback that receives the completed fraction.
+        on_progress: Callback that receives the completed fraction.
 
     Returns:
         The result, or None if interrupted.
@@ -88,7 +88,7 @@ def range_test(
             f"a range test needs a `train` or `search` spec with no further stages (`then`), but this spec is {kind}."
         )
     with TemporaryDirectory(prefix="range-test-") as folder:
-        measured = CurveRecorder(stop, telling)
+        measured = CurveRecorder(stop, on_progress)
         outcome = do(_build_test_spec(spec, folder), measured)
     curve = measured.curve
     if stop():
@@ -114,7 +114,7 @@ def _build_test_spec(spec: Spec, state: str) -> Spec:
     train = spec.train
     assert train is not None
     start = f"run:{train.continues}" if train.continues else train.start
-    given = locate_start(spec, start)
+    start_path = locate_start(spec, start)
     spec = replace_train_options(
         strip_metric_options(spec),
         optimizer=Optimizer.model_validate({**train.optimizer.model_dump(), "lr": LOW}),
@@ -126,7 +126,7 @@ def _build_test_spec(spec: Spec, state: str) -> Spec:
         overlap=False,
         outer_optimizer=None,
         quorum=Quorum.model_validate("full"),
-        start=str(given["start"]) if given else None,
+        start=str(start_path["start"]) if start_path else None,
         continues=None,
         epochs=1e6,  # the observer stops the run long before
         evaluate_every=EveryRounds(rounds=1_000_000_000),

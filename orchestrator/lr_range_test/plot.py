@@ -33,12 +33,12 @@ def draw(found: RangeTestResult, file: Path) -> None:
 def render_curve(found: RangeTestResult) -> RenderableType:
     """Render the curve as text, one column per step, green inside the suggested range."""
     losses = [point.loss for point in found.points]
-    least, most = min(losses), max(losses)
-    heights = [1 + round((loss - least) / (most - least or 1) * (ROWS * (len(BARS) - 1) - 1)) for loss in losses]
+    low, high = min(losses), max(losses)
+    heights = [1 + round((loss - low) / (high - low or 1) * (ROWS * (len(BARS) - 1) - 1)) for loss in losses]
     styles = ["green" if found.within(point.learning_rate) else "dim" for point in found.points]
     lines = []
     for row in reversed(range(ROWS)):
-        label = f"{most:>8.3g} " if row == ROWS - 1 else f"{least:>8.3g} " if not row else " " * 9
+        label = f"{high:>8.3g} " if row == ROWS - 1 else f"{low:>8.3g} " if not row else " " * 9
         line = Text(label, style="dim")
         for height, style in zip(heights, styles, strict=True):
             line.append(BARS[min(max(height - row * (len(BARS) - 1), 0), len(BARS) - 1)], style)

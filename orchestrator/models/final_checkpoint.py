@@ -63,10 +63,10 @@ def load_final_checkpoint(run: str, state: Path) -> FinalCheckpoint:
     if spec.get("train") is None:
         raise SourceMissing(run, "is not a training run")
     point = next(Snapshots(files.snapshots).points(journal))
-    at: Any = None if point.state is None else point.state[1]
-    if at is None or at["phase"] != "done":
+    strategy_state: Any = None if point.state is None else point.state[1]
+    if strategy_state is None or strategy_state["phase"] != "done":
         raise SourceMissing(run, f"has not finished. Finish it first: ripieno resume {files.run}")
-    if at["inner"]:
+    if strategy_state["inner"]:
         raise SourceMissing(
             run,
             "used local steps, so it has no single optimizer state to continue from. Use train.start to load only "
@@ -74,6 +74,8 @@ def load_final_checkpoint(run: str, state: Path) -> FinalCheckpoint:
         )
     values = PersistedValues(Storage(locate_part("values", spec["storage"], files)))
     values.vouch(point.checksums)
-    weights, optimizer = (_read(run, values, Ref(at[name])) for name in ("weights", "optimizer"))
-    epoch = (at["blocks"]["used"] - at["batches"]["surplus"]) / at["blocks"]["per_epoch"]
-    return FinalCheckpoint(files.run, weights, optimizer, epoch, spec, at, values)
+    weights, optimizer = (_read(run, values, Ref(strategy_state[name])) for name in ("weights", "optimizer"))
+    epoch = (strategy_state["blocks"]["used"] - strategy_state["batches"]["surplus"]) / strategy_state["blocks"][
+        "per_epoch"
+    ]
+    return FinalCheckpoint(files.run, weights, optimizer, epoch, spec, strategy_state, values)

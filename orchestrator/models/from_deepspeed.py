@@ -41,8 +41,8 @@ def load_deepspeed_weights(folder: Path) -> Mapping[str, Tensor]:
             found |= get_fp32_state_dict_from_zero_checkpoint(str(folder.parent), folder.name)
         shapes = {name: shape for group in states["param_shapes"] or () for name, shape in group.items()}
         for file in folder.glob("zero/*/fp32.pt"):  # the universal format
-            held, name = torch.load(file, map_location="cpu", weights_only=True), file.parent.name
-            tensor = held["param"] if isinstance(held, dict) else held  # flat if ZeRO-3 sharded it
+            contents, name = torch.load(file, map_location="cpu", weights_only=True), file.parent.name
+            tensor = contents["param"] if isinstance(contents, dict) else contents  # flat if ZeRO-3 sharded it
             found[name] = tensor.view(shapes.get(name, tensor.shape))
     return {name: tensor.float() if tensor.is_floating_point() else tensor for name, tensor in found.items()}
 
@@ -55,8 +55,8 @@ def main() -> None:
         save_file({name: tensor.clone() for name, tensor in load_deepspeed_weights(folder).items()}, part)
         part.replace(target)
     except UnpicklingError as error:
-        held = re.search(r"GLOBAL (\S+)", str(error))
-        problem = f"it contains {held[1] if held else 'pickled objects'}, which could execute code; {REMEDY}"
+        match = re.search(r"GLOBAL (\S+)", str(error))
+        problem = f"it contains {match[1] if match else 'pickled objects'}, which could execute code; {REMEDY}"
     except Exception as error:  # report any DeepSpeed error as one line
         problem = " ".join(str(error).split())[:500] or type(error).__name__
     else:

@@ -87,8 +87,8 @@ class MergeInputs:
 def find_merge_inputs(spec: Spec) -> MergeInputs:
     """Find the merge's models, downloading remote ones. Reads only headers."""
     merge, models = _get_section(spec), MergeInputs()
-    for number, given in enumerate(merge.sources):
-        models.sources.extend(_find_source(spec, (*SOURCES, number), given, models.problems))
+    for number, source in enumerate(merge.sources):
+        models.sources.extend(_find_source(spec, (*SOURCES, number), source, models.problems))
     if merge.base is not None:
         for named in _find_source(spec, BASE, merge.base, models.problems):
             models.base = named
@@ -134,9 +134,9 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     if problems:
         raise ModelsRefused(tuple(problem.message for problem in problems))
     arguments = get_common_arguments(merge, models.all)
-    unsaid = _get_default_arguments(merge, models)
-    base = None if models.base is None else _to_source_file(models.base.found, unsaid)
-    sources = [_to_source_file(named.found, unsaid) for named in models.sources]
+    defaults = _get_default_arguments(merge, models)
+    base = None if models.base is None else _to_source_file(models.base.found, defaults)
+    sources = [_to_source_file(named.found, defaults) for named in models.sources]
     return spec.model_copy(
         update={"merge": merge.model_copy(update={"sources": sources, "base": base, "model": arguments})}
     )
@@ -167,20 +167,20 @@ def _get_section(spec: Spec) -> Merge:
     return spec.merge
 
 
-def _find_source(spec: Spec, keys: Keys, given: str | SourceFile, problems: list[Violation]) -> Sequence[SpecModel]:
-    source = given if isinstance(given, str) else given.path
+def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: list[Violation]) -> Sequence[SpecModel]:
+    source = declared if isinstance(declared, str) else declared.path
     state = Path(spec.state).resolve()
     try:
         models = find_models(source, state, spec.tracking_uri(state))
     except SourceMissing as error:
         problems.append(reject(keys, f"{str(error).rstrip('.')}."))
         return ()
-    if isinstance(given, SourceFile):
+    if isinstance(declared, SourceFile):
         models = [
             model._replace(
-                name=given.name or model.name,
-                arguments=model.arguments if given.model is None else given.model,
-                run=given.run or model.run,
+                name=declared.name or model.name,
+                arguments=model.arguments if declared.model is None else declared.model,
+                run=declared.run or model.run,
             )
             for model in models
         ]
@@ -188,8 +188,8 @@ def _find_source(spec: Spec, keys: Keys, given: str | SourceFile, problems: list
 
 
 def _to_source_file(found: FoundModel, arguments: Mapping[str, Any]) -> SourceFile:
-    own = arguments if found.arguments is None else found.arguments
-    return SourceFile(path=str(found.path.resolve()), name=found.name, model=dict(own), run=found.run)
+    model_arguments = arguments if found.arguments is None else found.arguments
+    return SourceFile(path=str(found.path.resolve()), name=found.name, model=dict(model_arguments), run=found.run)
 
 
 def _check_methods(merge: Merge) -> Iterator[Violation]:
@@ -205,22 +205,24 @@ def _check_methods(merge: Merge) -> Iterator[Violation]:
             space, faults = build_option_space(options)
             for keys_, why in dict.fromkeys((_to_spec_keys(fault.keys), fault.why) for fault in faults):
                 yield reject((*keys, name, *keys_), why, METHOD)
-            tried: list[tuple[Keys, Any]] = [((option,), get_fixed_parts(value)) for option, value in options.items()]
-            tried += [
+            to_check: list[tuple[Keys, Any]] = [
+                ((option,), get_fixed_parts(value)) for option, value in options.items()
+            ]
+            to_check += [
                 (_to_spec_keys(place), _list_extremes(parameter.domain)) for place, parameter in walk_parameters(space)
             ]
-            yield from dict.fromkeys(_check_options(recipe, (*keys, name), tried))
+            yield from dict.fromkeys(_check_options(recipe, (*keys, name), to_check))
 
 
-def _check_options(recipe: Recipe, above: Keys, tried: Iterable[tuple[Keys, Any]]) -> Iterator[Violation]:
+def _check_options(recipe: Recipe, above: Keys, options: Iterable[tuple[Keys, Any]]) -> Iterator[Violation]:
     """Validate option values, each given singly or as a list."""
-    for place, given in tried:
-        for value in given if isinstance(given, list) else [given]:
+    for place, declared in options:
+        for value in declared if isinstance(declared, list) else [declared]:
             try:
                 recipe.options({str(place[-1]): value})
             except OptionInvalid as error:
-                where = (*above, *place)
-                yield Violation((where, METHOD), f"{format_keys(where)}: {error.problem.rstrip('.')}.")
+                path = (*above, *place)
+                yield Violation((path, METHOD), f"{format_keys(path)}: {error.problem.rstrip('.')}.")
 
 
 def _check_patterns(merge: Merge, tensors: Collection[str]) -> Iterator[Violation]:
@@ -255,9 +257,9 @@ def _check_parents(merge: Merge, task: Task | None) -> Iterator[Violation]:
         return
     yield from _check_patterns(merge, trained)
     headers = {name: Header(tuple(value.shape), value.dtype) for name, value in trained.items()}
-    for one, other, *_ in find_factors(trained):
-        if not _merges_product(merge, headers, (one, other)):
-            yield reject(METHOD, f"cannot merge this model: {SourcesFactored((one, other))}", PARENTS)
+    for first, other, *_ in find_factors(trained):
+        if not _merges_product(merge, headers, (first, other)):
+            yield reject(METHOD, f"cannot merge this model: {SourcesFactored((first, other))}", PARENTS)
             return
 
 
@@ -308,9 +310,9 @@ def _check_models(spec: Spec, models: MergeInputs, task: Task | None) -> Iterato
     if len(opened) < len(models.all):
         return
     if models.base is not None and any(recipe.needs_base for recipe in _list_recipes(merge)):
-        same = find_base_duplicates(opened[0], opened[1:])
-        yield from _to_validation_errors(models, opened, same)
-        if same:
+        duplicates = find_base_duplicates(opened[0], opened[1:])
+        yield from _to_validation_errors(models, opened, duplicates)
+        if duplicates:
             return
     yield from _check_patterns(merge, opened[0].headers)
     weights_are_merged = _merges_weights(merge)
@@ -377,8 +379,8 @@ def _to_validation_errors(
     """Convert merge errors to validation errors at the spec key of their source."""
     keys = {source.name: named.keys for source, named in zip(opened, models.all, strict=False)}
     for error in errors:
-        where = keys.get(str(getattr(error, "source", "")), SOURCES)
-        yield reject(where, f"cannot be merged: {error}", SOURCES)
+        path = keys.get(str(getattr(error, "source", "")), SOURCES)
+        yield reject(path, f"cannot be merged: {error}", SOURCES)
 
 
 def _check_arguments(merge: Merge, models: MergeInputs, differing: Set[str]) -> Iterator[Violation]:
@@ -388,9 +390,9 @@ def _check_arguments(merge: Merge, models: MergeInputs, differing: Set[str]) -> 
     """
     expected = get_common_arguments(merge, models.all)
     for named in models.all:
-        given = named.found.arguments
-        if named.found.name in differing and given is not None and dict(given) != dict(expected):
-            why = f"was built with arguments {dict(given)}, but the merge uses {dict(expected)}."
+        arguments = named.found.arguments
+        if named.found.name in differing and arguments is not None and dict(arguments) != dict(expected):
+            why = f"was built with arguments {dict(arguments)}, but the merge uses {dict(expected)}."
             fix = "Merging needs the same architecture. For different architectures, use method: ensemble."
             yield reject(named.keys, f"{why} {fix}", ("merge", "model"))
 
@@ -401,9 +403,9 @@ def _check_against_task(
     """Check that each file's tensors match the task's model."""
     if task is None:
         return
-    unsaid, merges = _get_default_arguments(merge, models), _merges_weights(merge)
+    defaults, merges = _get_default_arguments(merge, models), _merges_weights(merge)
     for named, source in zip(models.all, opened, strict=True):
-        arguments = unsaid if merges or named.found.arguments is None else named.found.arguments
+        arguments = defaults if merges or named.found.arguments is None else named.found.arguments
         if why := describe_model_mismatch(task, arguments, source):
             yield reject(named.keys, f"{why}. {REMEDY}", ("merge", "model"))
 

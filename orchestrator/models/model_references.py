@@ -185,9 +185,9 @@ def _read_metadata(name: str, path: Path, run: str, with_base: bool = True) -> F
         return FoundModel(name, path, None, "", run)
     try:
         source = open_source(name, path)
-        own = path / CHANGES if isinstance(source, Residual) else path
-        if own.is_file() and not isinstance(source, TorchFile):
-            with safe_open(own, "np") as file:  # "pt" fails on files larger than memory
+        weights_file = path / CHANGES if isinstance(source, Residual) else path
+        if weights_file.is_file() and not isinstance(source, TorchFile):
+            with safe_open(weights_file, "np") as file:  # "pt" fails on files larger than memory
                 metadata = file.metadata() or {}
         arguments = msgspec.json.decode(metadata.get(ARGUMENTS, "null"), type=dict[str, Any] | None)
     except SourceInvalid as error:
@@ -258,10 +258,10 @@ def _convert_deepspeed(source: str, folder: Path) -> Path | None:
 
 def _create_cached(source: str, name: str, action: str, program: str, *arguments: str) -> Path:
     """Return a cached file or folder. If it is missing, run `program` with its path as the last argument."""
-    made = _open_cache(source, action) / name
-    if not made.exists():
-        _run_module(source, action, program, *arguments, str(made))
-    return made
+    cached = _open_cache(source, action) / name
+    if not cached.exists():
+        _run_module(source, action, program, *arguments, str(cached))
+    return cached
 
 
 def _open_cache(source: str, action: str) -> Path:

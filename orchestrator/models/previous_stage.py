@@ -87,6 +87,11 @@ def _find_table_stage(files: RunFolder) -> RunFolder:
         return files
     chain = read_stored(file)
     runs = list_stage_names(chain, started.parent)
-    has_table = [chain.predict is not None, *(one.predict is not None or one.previous != "start" for one in chain.then)]
-    found = [run for run, has in zip(runs[: runs.index(files.run) + 1], has_table, strict=False) if has]
+    has_table = [
+        chain.predict is not None,
+        *(stage.predict is not None or stage.previous != "start" for stage in chain.then),
+    ]
+    found = [
+        run for run, writes_table in zip(runs[: runs.index(files.run) + 1], has_table, strict=False) if writes_table
+    ]
     return RunFolder(files.state / found[-1]) if found else files

@@ -76,7 +76,9 @@ def serve(connection: Connection) -> None:
         except BaseException as error:
             failed = _describe_error(error)
             places = re.findall(r'File "([^<].*)", (line \d+)', failed.traceback)[:1]
-            connection.send(failed._replace(message=failed.message + "".join(f" ({', '.join(at)})" for at in places)))
+            connection.send(
+                failed._replace(message=failed.message + "".join(f" ({', '.join(index)})" for index in places))
+            )
             return
         connection.send(Loaded())
         while True:

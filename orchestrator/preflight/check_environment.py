@@ -180,9 +180,10 @@ def _check_scheme(keys: Keys, uri: str, known: tuple[str, ...]) -> Iterator[Viol
     """Check a URI's scheme, which may be scheme+driver. A string without :// is a path."""
     scheme = uri.partition("://")[0].partition("+")[0] if "://" in uri else "file"
     if scheme not in known:
-        near = did_you_mean(scheme, known)
+        suggestion = did_you_mean(scheme, known)
         message = (
-            f"{format_keys(keys)}: {redact_credentials(uri)!r} has an unknown scheme{near} Allowed: {', '.join(known)}."
+            f"{format_keys(keys)}: {redact_credentials(uri)!r} has an unknown scheme{suggestion} Allowed: "
+            f"{', '.join(known)}."
         )
         yield Violation((keys,), message)
 
@@ -299,7 +300,7 @@ def check_deepspeed_config(spec: Spec) -> Iterator[Violation]:
             if error.title == zero:
                 yield reject((*keys, "zero_optimization", *found["loc"]), f"is rejected by DeepSpeed: {found['msg']}.")
             else:
-                where = ".".join(map(str, (error.title, *found["loc"])))
-                yield reject(keys, f"is rejected by DeepSpeed: {where}: {found['msg']}.")
+                location = ".".join(map(str, (error.title, *found["loc"])))
+                yield reject(keys, f"is rejected by DeepSpeed: {location}: {found['msg']}.")
     except Exception as error:  # DeepSpeed raises assertions and built-in errors too
         yield reject(keys, f"is rejected by DeepSpeed: {str(error).rstrip('.') or type(error).__name__}.")

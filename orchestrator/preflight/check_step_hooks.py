@@ -32,7 +32,7 @@ def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -
                     method,
                     ", ".join(arguments),
                 )
-        elif (conflict := find_hook_conflict(stage, of_steps=name == "after_step")) is not None:
+        elif (conflict := find_hook_conflict(stage, has_step_hooks=name == "after_step")) is not None:
             why = f"cannot be combined with the hook {method}. Remove {format_keys(conflict)} or the hook."
             yield reject((*prefix, *conflict), why, task_keys)
         elif name == "after_step":
@@ -61,7 +61,7 @@ def check_sparse_sources(spec: Spec, stage: Spec, context: Context) -> Iterator[
     if sparse is None or merge is None or not merge.sources:
         return
     stages: list[Spec | Stage] = [spec, *spec.then]
-    if any(one.train or one.federate or one.search or (one.merge and one.merge.parents) for one in stages):
+    if any(each.train or each.federate or each.search or (each.merge and each.merge.parents) for each in stages):
         return
     models = find_merge_inputs(stage)
     layout = context.model(get_common_arguments(merge, models.all)).layout

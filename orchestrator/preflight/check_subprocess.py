@@ -53,8 +53,8 @@ def check_in_child(fork_server: ForkServer, source: Source, spec: Spec) -> Seque
 def serve(_: str) -> None:
     """Receive a spec's data on stdin, and reply with its violations and the source files of its tasks."""
     connection = Connection(os.dup(0))
-    with Path(os.devnull).open() as nothing:
-        os.dup2(nothing.fileno(), 0)  # user code may read stdin
+    with Path(os.devnull).open() as devnull:
+        os.dup2(devnull.fileno(), 0)  # user code may read stdin
     connection.send_bytes(encode_value(_check(json.loads(connection.recv_bytes()))).encode())
 
 

@@ -11,7 +11,7 @@ from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 
 
-def make_capacity_check(ahead: Prestart) -> Callable[[Spec], Iterator[Violation]]:
+def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violation]]:
     """Return a check that reports why the cluster can never fit a spec's run."""
 
     def iter_violations(spec: Spec) -> Iterator[Violation]:
@@ -19,7 +19,7 @@ def make_capacity_check(ahead: Prestart) -> Callable[[Spec], Iterator[Violation]
         from ripieno.orchestrator.workers.federated_site_settings import check_site_address
 
         try:
-            _check_fits(spec, ahead)
+            _check_fits(spec, prestart)
         except CannotFit as error:
             yield Violation(((spec.verb, "workers"), ("resources", "per_worker")), f"{spec.verb}.workers: {error}")
         except ClusterError as error:
@@ -30,7 +30,7 @@ def make_capacity_check(ahead: Prestart) -> Callable[[Spec], Iterator[Violation]
     return iter_violations
 
 
-def require_capacity(spec: Spec, ahead: Prestart) -> Mapping[str, float]:
+def require_capacity(spec: Spec, prestart: Prestart) -> Mapping[str, float]:
     """Return the cluster's total resources, after checking that the run fits.
 
     Raises:
@@ -42,18 +42,18 @@ def require_capacity(spec: Spec, ahead: Prestart) -> Mapping[str, float]:
     if why := check_site_address(spec):
         raise NoPlace(why)
     try:
-        return _check_fits(spec, ahead)
+        return _check_fits(spec, prestart)
     except ClusterError as error:
         raise NoPlace(str(error)) from error
 
 
-def _check_fits(spec: Spec, ahead: Prestart) -> Mapping[str, float]:
+def _check_fits(spec: Spec, prestart: Prestart) -> Mapping[str, float]:
     """Check capacity. If a controller placed the run, absent nodes are ignored: the run waits for them."""
     if spec.of_files:  # merged in this process
         return {}
     from ripieno.cluster.launchers import check_fits
     from ripieno.orchestrator.workers.resources import NODES_VARIABLE, list_initial_resources
 
-    if ahead.address is not None:
-        ahead.wait()
-    return check_fits(ahead.address, () if NODES_VARIABLE in os.environ else list_initial_resources(spec))
+    if prestart.address is not None:
+        prestart.wait()
+    return check_fits(prestart.address, () if NODES_VARIABLE in os.environ else list_initial_resources(spec))

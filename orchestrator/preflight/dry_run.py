@@ -99,7 +99,7 @@ def _check_handover(spec: Spec, number: int, place: _Stage, contexts: Mapping[st
 
 
 def _dry_run_stage(place: _Stage, planned: StageDryRun, context: Context) -> Iterator[Violation]:
-    begun_s = monotonic()
+    start_s = monotonic()
     plan = replace(planned.plan, chosen_by=frozenset(chosen.metric for _, chosen in planned.metrics))
     findings, metrics = run_dry_run(context, plan, place.spec.deterministic)
     yield from (
@@ -113,7 +113,7 @@ def _dry_run_stage(place: _Stage, planned: StageDryRun, context: Context) -> Ite
         known = frozenset()
     yield from _check_metrics(place, planned, type(context.task).__name__, known)
     for label, plan in planned.more.items() if not findings else ():
-        if monotonic() - begun_s > BUDGET_S:
+        if monotonic() - start_s > BUDGET_S:
             return
         keys = place.at("space")
         for finding in run_dry_run(context, plan, place.spec.deterministic)[0]:
@@ -123,8 +123,8 @@ def _dry_run_stage(place: _Stage, planned: StageDryRun, context: Context) -> Ite
 
 def _check_metrics(place: _Stage, planned: StageDryRun, task: str, known: frozenset[str] | None) -> Iterator[Violation]:
     """Check the selection metrics against `known`, the validation metrics (empty: no data; None: unavailable)."""
-    for where, chosen in planned.metrics:
-        section, metric = (*place.prefix, *where), chosen.metric
+    for keys, chosen in planned.metrics:
+        section, metric = (*place.prefix, *keys), chosen.metric
         if known == frozenset():
             why = (
                 f"is {metric}, which needs validation data, but {task}.data(validation) is empty. Make that method "
@@ -132,8 +132,10 @@ def _check_metrics(place: _Stage, planned: StageDryRun, task: str, known: frozen
             )
             yield reject((*section, "metric"), why, place.task)
         elif known is not None and metric not in known:
-            near = did_you_mean(metric, known)
-            why = f"is {metric}, which {task}.metrics() does not return{near} Allowed: {', '.join(sorted(known))}."
+            suggestion = did_you_mean(metric, known)
+            why = (
+                f"is {metric}, which {task}.metrics() does not return{suggestion} Allowed: {', '.join(sorted(known))}."
+            )
             error = reject((*section, "metric"), why, place.task)
             yield error if "metric" in chosen.model_fields_set or LOSS not in known else error._replace(instead=LOSS)
         elif chosen.mode is None and infer_direction(metric) is None:

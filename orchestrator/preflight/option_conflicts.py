@@ -55,11 +55,11 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
 
 def _validate_stages(spec: Spec) -> Iterator[Violation]:
     """Validate each later stage as it will run, with a placeholder for the previous run's name."""
-    unclear = [number for number, stage in enumerate(spec.then) if len(stage.given) != 1]
-    for number in unclear:
+    ambiguous = [number for number, stage in enumerate(spec.then) if len(stage.given) != 1]
+    for number in ambiguous:
         why = f"has {_join_verbs(spec.then[number].given)}; give each stage one of {', '.join(VERBS)}."
         yield reject(("then", number), why)
-    if unclear:
+    if ambiguous:
         return
     yield from validate_chain(spec)
     for number in range(1, len(spec.then) + 1):
@@ -84,8 +84,8 @@ def _reject_verbs(spec: Spec) -> Violation:
             "train: {workers: 2}.",
         )
     first, *others = spec.given
-    then = ", ".join(f"{verb}: …" for verb in others)
-    fix = "Remove one." if spec.command else f"To run them in sequence, write {first}: …, then: [{then}]."
+    example = ", ".join(f"{verb}: …" for verb in others)
+    fix = "Remove one." if spec.command else f"To run them in sequence, write {first}: …, then: [{example}]."
     return Violation(
         related,
         f"one run cannot do {_join_verbs(spec.given)}. {fix}",

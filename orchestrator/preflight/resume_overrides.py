@@ -30,9 +30,9 @@ def override_resources(spec: Spec, overrides: Sequence[str]) -> Spec:
             f"{names[override]}: cannot change after the run has started. Only keys under `{RESOURCES}` can be changed."
         )
         problems.append(Problem(f"--set {override}", (names[override],), why))
-    for complaint in () if problems else run_guarded(spec.given[:1], validate_spec, changed):
-        keys = complaint.about[0]
-        problems.append(Problem(source.place(keys), keys, collapse_lines(complaint.message)))
+    for violation in () if problems else run_guarded(spec.given[:1], validate_spec, changed):
+        keys = violation.about[0]
+        problems.append(Problem(source.place(keys), keys, collapse_lines(violation.message)))
     if problems:
         raise SpecInvalid(source.sort_problems(problems))
     return changed

@@ -28,10 +28,10 @@ SpecInput: TypeAlias = Spec | Source | Mapping[str, Any] | Path | str
 
 
 def check(
-    given: SpecInput,
+    spec_input: SpecInput,
     overrides: Sequence[str] = (),
-    complaints: Callable[[Spec], Iterable[Violation]] = lambda spec: (),
-    meanwhile: Callable[[Spec], ForkServer | None] = lambda spec: None,
+    extra_checks: Callable[[Spec], Iterable[Violation]] = lambda spec: (),
+    prestart: Callable[[Spec], ForkServer | None] = lambda spec: None,
     cluster: Prestart | None = None,
     check_task: Callable[[Spec], Sequence[Violation]] = check_user_code,
 ) -> Spec:
@@ -40,10 +40,10 @@ def check(
     Activates the spec's `environment`, which may re-execute this process; see `activate_environment`.
 
     Args:
-        given: The spec.
+        spec_input: The spec.
         overrides: Assignments such as "train.workers=8", with YAML values, applied in order.
-        complaints: An additional check.
-        meanwhile: Called after static validation passes and before the preflight checks, which take seconds. Must not
+        extra_checks: An additional check.
+        prestart: Called after static validation passes and before the preflight checks, which take seconds. Must not
             block. If it returns a fork server, the checks that build the model run in a child of that server.
         cluster: If the run has GPUs or other hosts, those checks run on a worker of this cluster instead.
         check_task: The checks that execute the task in this process, including the dry run.
@@ -54,18 +54,18 @@ def check(
     Raises:
         SpecInvalid: With all invalid values, conflicting options and failed preflight checks.
     """
-    source = apply_overrides(read_source(given), overrides)
+    source = apply_overrides(read_source(spec_input), overrides)
     spec, broken = validate_fields(source)
-    others = complaints if len(spec.given) == 1 else lambda spec: ()
+    others = extra_checks if len(spec.given) == 1 else lambda spec: ()
     problems = source.problems or broken
     verb = spec.given[:1]
     contradictory = [*run_guarded(verb, validate_spec, spec)]
     if not problems and not contradictory:
-        can_reread = not isinstance(given, Path | str) or Path(given).is_file()  # unlike a pipe
+        can_reread = not isinstance(spec_input, Path | str) or Path(spec_input).is_file()  # unlike a pipe
         activate_environment(spec, Path(spec.state), restart=can_reread)
     elif source.data.get("environment"):  # without it, the other checks would report false errors
         return _report(source, spec, broken, contradictory)
-    fork_server = None if problems or contradictory else meanwhile(spec)
+    fork_server = None if problems or contradictory else prestart(spec)
     if fork_server is not None:
         check_task = partial(check_in_child, fork_server, source)
     if cluster is not None and not problems and not contradictory:
@@ -75,9 +75,9 @@ def check(
     return _report(source, spec, broken, chain(contradictory, outside))
 
 
-def check_statically(given: SpecInput, overrides: Sequence[str] = ()) -> Spec:
+def check_statically(spec_input: SpecInput, overrides: Sequence[str] = ()) -> Spec:
     """Validate a spec like `check`, but without its task, data, environment or torch. Raises SpecInvalid."""
-    source = apply_overrides(read_source(given), overrides)
+    source = apply_overrides(read_source(spec_input), overrides)
     spec, broken = validate_fields(source)
     return _report(source, spec, broken, run_guarded(spec.given[:1], validate_spec, spec))
 
@@ -85,13 +85,13 @@ def check_statically(given: SpecInput, overrides: Sequence[str] = ()) -> Spec:
 def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: Iterable[Violation]) -> Spec:
     """Raise SpecInvalid with all problems or, if there are none, return the spec with its fallback values."""
     problems = [*source.problems, *broken]
-    for complaint in violations:
-        if complaint.instead:
-            spec = _replace_value(spec, complaint.about[0], complaint.instead)
+    for violation in violations:
+        if violation.instead:
+            spec = _replace_value(spec, violation.about[0], violation.instead)
             continue
-        if not any(_overlaps(keys, problem.keys) for keys in complaint.about for problem in broken):
-            keys = complaint.about[0]
-            problems.append(Problem(source.place(keys), keys, collapse_lines(complaint.message)))
+        if not any(_overlaps(keys, problem.keys) for keys in violation.about for problem in broken):
+            keys = violation.about[0]
+            problems.append(Problem(source.place(keys), keys, collapse_lines(violation.message)))
     if problems:
         raise SpecInvalid(source.sort_problems(problems))
     return spec
@@ -107,13 +107,13 @@ def _replace_value(within: Any, keys: Keys, value: str) -> Any:
     return within.model_copy(update={first: _replace_value(getattr(within, first), tuple(rest), value)})
 
 
-def read_source(given: SpecInput) -> Source:
+def read_source(spec_input: SpecInput) -> Source:
     """Return a spec's unvalidated data. Raises SpecInvalid if its file cannot be read."""
-    if isinstance(given, Source):
-        return given
-    if isinstance(given, Spec):
-        return Source(given.model_dump(mode="json"))
-    return Source(dict(given)) if isinstance(given, Mapping) else read_file(Path(given))
+    if isinstance(spec_input, Source):
+        return spec_input
+    if isinstance(spec_input, Spec):
+        return Source(spec_input.model_dump(mode="json"))
+    return Source(dict(spec_input)) if isinstance(spec_input, Mapping) else read_file(Path(spec_input))
 
 
 def _overlaps(keys: Keys, broken: Keys) -> bool:

@@ -187,8 +187,8 @@ class ProgressTracker:
         now_s = self._last_s if now_s is None else now_s
         start = self._marks[0] if len(self._marks) > self._at_once else self._done
         done, step_s = self._done, self._at_once * (self._done.now_s - start.now_s) / max(len(self._marks) - 1, 1)
-        on_its_way_s = min(now_s - done.now_s, step_s)  # time toward the next mark must not lower the rate
-        span_s = max(now_s - on_its_way_s - start.now_s, 1e-9)
+        partial_s = min(now_s - done.now_s, step_s)  # time toward the next mark must not lower the rate
+        span_s = max(now_s - partial_s - start.now_s, 1e-9)
         left, done_per_s = max(self.goal.total - done.done, 0.0), (done.done - start.done) / span_s
         decided, workers = self._decided, self._workers
         ended = self._failed or (decided is not None and not self._waiting and not self._attendance.awaited)
@@ -203,7 +203,7 @@ class ProgressTracker:
             done=min(done.done, self.goal.total_at(done.done)),
             total=self.goal.total_at(done.done),
             unit=self.goal.unit,
-            left_s=max(left / done_per_s - on_its_way_s, 0.0) if left and done_per_s > 0 and not ended else None,
+            left_s=max(left / done_per_s - partial_s, 0.0) if left and done_per_s > 0 and not ended else None,
             then="" if left else self.goal.then,
             rounds=done.rounds,
             loss=self._loss,
@@ -275,6 +275,6 @@ def _update_moving_average(mean: float | None, value: float) -> float:
 
 def _build_worker_status(name: str, worker: _Worker, now_s: float) -> WorkerStatus:
     busy_s = now_s - min(worker.busy.values()) if worker.busy else None
-    gone_s = None if worker.gone_s is None else now_s - worker.gone_s
+    lost_s = None if worker.gone_s is None else now_s - worker.gone_s
     p50_s, p90_s, p99_s = compute_quantiles(worker.round_trips_s) or (None, None, None)
-    return WorkerStatus(name, busy_s, gone_s, worker.late, worker.answered, p50_s, p90_s, p99_s, worker.host)
+    return WorkerStatus(name, busy_s, lost_s, worker.late, worker.answered, p50_s, p90_s, p99_s, worker.host)

@@ -113,6 +113,6 @@ class OutputEcho:
             repeats = self._recent.pop(line)
             if repeats.count and line.strip():
                 names = sorted(repeats.sources)
-                more = len(names) - MAX_SOURCES_NAMED
-                label = ", ".join(names[:MAX_SOURCES_NAMED]) + (f" and {more} more" if more > 0 else "")
+                hidden = len(names) - MAX_SOURCES_NAMED
+                label = ", ".join(names[:MAX_SOURCES_NAMED]) + (f" and {hidden} more" if hidden > 0 else "")
                 yield from self._admit(label, f"{line} [repeated {repeats.count:,}x]")

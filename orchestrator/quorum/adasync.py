@@ -58,7 +58,7 @@ class AdaSync:
             return Decision(
                 n, f"waiting for all {n} workers: adasync needs a positive loss, got {smoothed:.3g}", memory=memory
             )
-        wanted = self.k0 * sqrt(first / smoothed)
-        k = n if wanted >= n else max(ceil(wanted - 1e-9), 1)
-        why = f"k = {k} of {n}: k0·√(first loss/current loss) = {self.k0}·√({first:.3g}/{smoothed:.3g}) = {wanted:.3g}"
+        target = self.k0 * sqrt(first / smoothed)
+        k = n if target >= n else max(ceil(target - 1e-9), 1)
+        why = f"k = {k} of {n}: k0·√(first loss/current loss) = {self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
         return Decision(k, why, memory=memory)

@@ -73,12 +73,12 @@ def fit_order_table(
     """
     recent = arrivals[-max(LEAST_ROUNDS, 50 * 256 // n) :]
     rounds = [(n if h < 1 else min(h, n), _filter_offsets(offsets)[:n]) for h, offsets in recent]
-    mean, seen = np.zeros(n), np.zeros(n)
+    mean, counts = np.zeros(n), np.zeros(n)
     for _, offsets in rounds:
         mean[: len(offsets)] += offsets
-        seen[: len(offsets)] += 1
-    known = {k: seconds for k, seconds in by_rank.items() if k <= n and seen[k - 1] == 0}
-    known |= {int(at) + 1: float(mean[at] / seen[at]) for at in np.flatnonzero(seen)}
+        counts[: len(offsets)] += 1
+    known = {k: seconds for k, seconds in by_rank.items() if k <= n and counts[k - 1] == 0}
+    known |= {int(index) + 1: float(mean[index] / counts[index]) for index in np.flatnonzero(counts)}
     if not known:
         return None
     ranks = sorted(known)
@@ -143,8 +143,8 @@ class _Isotonic:
         sums = np.zeros((rows, m + 1))
         np.cumsum(value * self.weight, axis=1, out=sums[:, 1:])
         means = (sums[:, None, 1:] - sums[:, :-1, None]) * self.inverse  # (rows, j, l)
-        least = np.minimum.accumulate(means[:, :, ::-1], axis=2)[:, :, ::-1]
-        return np.maximum.accumulate(least, axis=1)[:, np.arange(m), np.arange(m)]
+        lowest = np.minimum.accumulate(means[:, :, ::-1], axis=2)[:, :, ::-1]
+        return np.maximum.accumulate(lowest, axis=1)[:, np.arange(m), np.arange(m)]
 
 
 def _make_isotonic(weight: NDArray[np.float64]) -> _Isotonic:

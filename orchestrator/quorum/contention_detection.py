@@ -91,28 +91,28 @@ class Contention:
         """Record the round that has ended since the last call, if any."""
         if self.opened_s is None or evidence.present != self.present:
             return Contention()
-        took_s = evidence.opened_s - self.opened_s
-        if took_s <= 0:
+        duration_s = evidence.opened_s - self.opened_s
+        if duration_s <= 0:
             return self
         if self.limit_s and evidence.opened_s >= self.opened_s + self.limit_s:
-            return Contention(full_s=(took_s,))  # waiting for all takes at least this long now
+            return Contention(full_s=(duration_s,))  # waiting for all takes at least this long now
         if self.rounds_left == 1:
             return Contention(full_s=self.full_s)
         now = replace(self, rounds_left=max(self.rounds_left - 1, 0))
-        return now._observe_full(took_s) if self.wait_for == self.present else now._observe_partial(took_s)
+        return now._observe_full(duration_s) if self.wait_for == self.present else now._observe_partial(duration_s)
 
-    def _observe_full(self, took_s: float) -> Contention:
+    def _observe_full(self, duration_s: float) -> Contention:
         now = replace(self, partial_s=(), partial_ks=())
         if self.rounds_left and self.partial_s:  # late workers first had to finish old work
             return now
-        now = replace(now, full_s=(*self.full_s, took_s)[-WINDOW:], probes=min(self.probes + 1, WINDOW))
+        now = replace(now, full_s=(*self.full_s, duration_s)[-WINDOW:], probes=min(self.probes + 1, WINDOW))
         measured_s, margin = now.full_s[-now.probes :], 1.0 if now.probes == WINDOW else EARLY_MARGIN
         if self.rounds_left and median(measured_s) > margin * self.rejected_s * self.present:
             return Contention(full_s=measured_s)
         return now
 
-    def _observe_partial(self, took_s: float) -> Contention:
-        partial_s = (*self.partial_s, took_s / self.wait_for)[-WINDOW:]
+    def _observe_partial(self, duration_s: float) -> Contention:
+        partial_s = (*self.partial_s, duration_s / self.wait_for)[-WINDOW:]
         now = replace(self, partial_s=partial_s, partial_ks=(*self.partial_ks, self.wait_for)[-WINDOW:])
         if len(partial_s) < WINDOW or not self.full_s:
             return now

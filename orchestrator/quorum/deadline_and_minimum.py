@@ -41,5 +41,5 @@ class MinimumResults:
 
     def decide(self, evidence: Evidence) -> Decision:
         decision = self.policy.decide(evidence)
-        fewest = min(int(evidence.signals[MIN_RESULTS]), evidence.present)
-        return decision._replace(wait_for=max(decision.wait_for, fewest), at_least=max(decision.at_least, fewest))
+        minimum = min(int(evidence.signals[MIN_RESULTS]), evidence.present)
+        return decision._replace(wait_for=max(decision.wait_for, minimum), at_least=max(decision.at_least, minimum))

@@ -218,12 +218,12 @@ class _Memory:
         """Decide the first round, for which no timings exist."""
         n, now_s = evidence.present, evidence.now_s
         deadline_s = now_s + max(now_s - evidence.opened_s, 0.0)
-        least = min(max(-(-n // 2), 2), n)
+        minimum = min(max(-(-n // 2), 2), n)
         why = (
-            f"waiting for all {n} workers: no statistics yet (after twice the time of the first result, {least} "
+            f"waiting for all {n} workers: no statistics yet (after twice the time of the first result, {minimum} "
             "results are enough)"
         )
-        return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=least)
+        return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=minimum)
 
     def decided(self, wait_for: int, why: str) -> Decision:
         return Decision(wait_for, why, memory=replace(self, wait_for=wait_for).to_json())

@@ -73,12 +73,16 @@ def maximize_progress_rate(
         causing waits for stragglers.
     """
     n = times.n
-    least = margin * n / times.at(n) if keeps_up else 0.0
-    points = [(k, took_s) for k, took_s in zip(times.ks, times.seconds, strict=True) if k / took_s >= least or k == n]
+    min_rate = margin * n / times.at(n) if keeps_up else 0.0
+    points = [
+        (k, duration_s)
+        for k, duration_s in zip(times.ks, times.seconds, strict=True)
+        if k / duration_s >= min_rate or k == n
+    ]
     _, limit = max((k / seconds, k) for k, seconds in points)
     rates = {k: progress.gain(k) / seconds for k, seconds in points}
     best = max(rates.values())
     if not best > 0:
         return Choice(limit, limit, hopeless=True)
-    enough = max(k for k, rate in rates.items() if rate >= TOLERANCE * best)
-    return Choice(min(limit, enough), limit, hopeless=False)
+    largest_near_best = max(k for k, rate in rates.items() if rate >= TOLERANCE * best)
+    return Choice(min(limit, largest_near_best), limit, hopeless=False)

@@ -51,10 +51,10 @@ def estimate_curvature_from_losses(before: StepEstimates, step: Step) -> float |
     Source: Xu, Neglia, Sebastianelli 2020, arXiv:2004.14696, the smoothness estimate.
     """
     eta = before.step.learning_rate
-    travelled = eta * eta * (before.gradient_norm2 + before.variance / before.step.k)
-    if travelled <= 0:
+    step_norm2 = eta * eta * (before.gradient_norm2 + before.variance / before.step.k)
+    if step_norm2 <= 0:
         return None
-    sample = 2 * (eta * before.gradient_norm2 - (before.step.loss - step.loss)) / travelled
+    sample = 2 * (eta * before.gradient_norm2 - (before.step.loss - step.loss)) / step_norm2
     return max(sample, 0.0) if isfinite(sample) else None
 
 

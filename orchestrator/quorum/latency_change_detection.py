@@ -33,14 +33,14 @@ def count_since_change(durations_s: Sequence[NDArray[np.float64]]) -> NDArray[np
     Cost: O(workers · longest): 0.2 ms for 16 workers with 40 each, 2 ms for 256.
     Source: ours; binary segmentation (Scott and Knott 1974), with von Neumann's estimate of σ.
     """
-    count = np.array([len(own) for own in durations_s], dtype=np.int64)
-    longest = max((float(own.max()) for own in durations_s if len(own)), default=0.0)
+    count = np.array([len(series) for series in durations_s], dtype=np.int64)
+    longest = max((float(series.max()) for series in durations_s if len(series)), default=0.0)
     if longest <= 0 or count.max() <= LEAST_BEFORE:
         return count
     width = int(count.max())
     logs = np.zeros((len(count), width))  # newest first
-    for row, own in zip(logs, durations_s, strict=True):
-        row[: len(own)] = np.log(np.maximum(own[::-1] / longest, NEGLIGIBLE))
+    for row, series in zip(logs, durations_s, strict=True):
+        row[: len(series)] = np.log(np.maximum(series[::-1] / longest, NEGLIGIBLE))
     deviation = _estimate_deviation(logs, count)
     sums = np.cumsum(logs, axis=1)
     newer = np.arange(1, width + 1)

@@ -56,16 +56,16 @@ class WorkerTimings:
         excess. A worker that never finishes therefore gets a very large mean.
         """
         index = self.first + (random.random((*shape, len(self.count))) * self.count).astype(np.int64)
-        drawn: NDArray[np.float64] = self.trips_s[index]
+        sampled: NDArray[np.float64] = self.trips_s[index]
         if self.open.any() and not self.open.all():
             excess = np.maximum(self.trips_s - 0.999 * self.trips_s[~self.open].min(), 0.0)
             mean = (self._sum(excess) + excess[~self.open].mean()) / (self._sum(~self.open) + 1)
-            drawn = drawn + self.open[index] * random.standard_exponential(drawn.shape) * mean
-        return np.maximum(drawn, self.at_least_s)
+            sampled = sampled + self.open[index] * random.standard_exponential(sampled.shape) * mean
+        return np.maximum(sampled, self.at_least_s)
 
-    def _sum(self, of_trips: NDArray[Any]) -> NDArray[np.float64]:
+    def _sum(self, values: NDArray[Any]) -> NDArray[np.float64]:
         """Sum per worker, giving shape [m]."""
-        sums = np.concatenate(([0.0], np.cumsum(of_trips)))
+        sums = np.concatenate(([0.0], np.cumsum(values)))
         totals: NDArray[np.float64] = sums[self.first + self.count] - sums[self.first]
         return totals
 
@@ -104,8 +104,8 @@ def estimate_round_times(evidence: Evidence, *, current: int, overdue: float = 1
     ks = choose_k_grid(n, current=current, levels=workers.mean_s(), limit=EVERY_K_UP_TO if n <= EVERY_K_UP_TO else GRID)
     replicas = REPLICAS if n <= EVERY_K_UP_TO else REPLICAS_OF_MANY
     draws = workers.draw(random, (ROUNDS, replicas))
-    play = simulate_push_and_interrupt if workers.open.mean() > INTERRUPTED else simulate_push_and_wait
-    return RoundTimes.from_estimates(ks, play(draws, [-(-k * m // n) for k in ks], estimate_tail(evidence)))
+    simulate = simulate_push_and_interrupt if workers.open.mean() > INTERRUPTED else simulate_push_and_wait
+    return RoundTimes.from_estimates(ks, simulate(draws, [-(-k * m // n) for k in ks], estimate_tail(evidence)))
 
 
 def simulate_push_and_wait(
@@ -125,14 +125,14 @@ def simulate_push_and_wait(
     rounds, replicas, m = draws.shape
     seconds = np.zeros(len(ranks))
     busy, finish = np.empty((replicas, m)), np.empty((replicas, m))
-    for at, rank in enumerate(ranks):
+    for index, rank in enumerate(ranks):
         busy[:] = 0.0  # how long each worker stays busy with older work after the round opens
         for number in range(rounds):
             np.add(busy, draws[number], out=finish)
             met = np.partition(finish, rank - 1, axis=1)[:, rank - 1 : rank]  # (replicas, 1)
             closed = tail.add_to(met)
             if number >= rounds - WARM_UP_ROUNDS:
-                seconds[at] += float(closed.mean())
+                seconds[index] += float(closed.mean())
             np.copyto(busy, finish, where=busy < met)
             busy -= closed
             np.maximum(busy, 0.0, out=busy)
@@ -165,16 +165,16 @@ def _read(evidence: Evidence, m: int, overdue: float) -> WorkerTimings | None:
     names = _sample_workers(evidence.round_trips, m)
     round_trips: list[RoundTrip] = []
     first, count, at_least = [], [], []
-    for name, own in zip(names, _select_recent([evidence.round_trips[name] for name in names]), strict=True):
+    for name, history in zip(names, _select_recent([evidence.round_trips[name] for name in names]), strict=True):
         elapsed = evidence.in_flight_s.get(name, 0.0)
         first.append(len(round_trips))
-        count.append(len(own))
+        count.append(len(history))
         at_least.append(
             overdue * elapsed
-            if isfinite(elapsed) and elapsed > max((trip.duration_s for trip in own), default=0)
+            if isfinite(elapsed) and elapsed > max((trip.duration_s for trip in history), default=0)
             else 0.0
         )
-        round_trips += own
+        round_trips += history
     untimed = m - sum(c > 0 for c in count)
     if 2 * untimed > m:
         return None
@@ -194,8 +194,10 @@ def _select_recent(round_trips: Sequence[Sequence[RoundTrip]]) -> list[list[Roun
 
     If work is being interrupted, return all of them: most durations then reflect the round, not the worker.
     """
-    usable = [[trip for trip in own if isfinite(trip.duration_s) and trip.duration_s >= 0] for own in round_trips]
-    if sum(not trip.finished for own in usable for trip in own) > INTERRUPTED * sum(map(len, usable)):
+    usable = [
+        [trip for trip in history if isfinite(trip.duration_s) and trip.duration_s >= 0] for history in round_trips
+    ]
+    if sum(not trip.finished for history in usable for trip in history) > INTERRUPTED * sum(map(len, usable)):
         return usable
-    counts = count_since_change([np.array([trip.duration_s for trip in own]) for own in usable])
-    return [own[len(own) - count :] for own, count in zip(usable, counts.tolist(), strict=True)]
+    counts = count_since_change([np.array([trip.duration_s for trip in history]) for history in usable])
+    return [history[len(history) - count :] for history, count in zip(usable, counts.tolist(), strict=True)]

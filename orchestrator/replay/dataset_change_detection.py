@@ -20,7 +20,7 @@ def find_changed_splits(core: Core, local: LocalTask) -> list[str]:
         split = metric.removeprefix(FINGERPRINT)
         now = local.fingerprint_split(Split(split)).get(metric) if by_worker else None
         if now is not None and not any(
-            isclose(now, then, rel_tol=FINGERPRINT_TOLERANCE) for then in by_worker.values()
+            isclose(now, recorded, rel_tol=FINGERPRINT_TOLERANCE) for recorded in by_worker.values()
         ):
             changed.append(split)
     return changed

@@ -18,26 +18,26 @@ from ripieno.orchestrator.values.garbage_collection_roots import iter_unfinished
 from ripieno.orchestrator.verbs.core_factory import build_core
 
 
-def drop_retried_failures(records: Iterable[Record], *, going_on: bool = False) -> Iterator[Record]:
+def drop_retried_failures(records: Iterable[Record], *, continuing: bool = False) -> Iterator[Record]:
     """Yield the records, dropping each event batch that caused a failure from which the run was resumed.
 
-    The results in such a batch count as lost and are requested again. With `going_on`, a failure at the end of the
+    The results in such a batch count as lost and are requested again. With `continuing`, a failure at the end of the
     journal is treated the same way.
     """
-    held: list[Record] = []  # an event batch and the failure records after it
+    pending: list[Record] = []  # an event batch and the failure records after it
     for record in records:
-        if isinstance(record, Ended) and record.outcome == "failed" and held:
-            held.append(record)
+        if isinstance(record, Ended) and record.outcome == "failed" and pending:
+            pending.append(record)
             continue
-        yield from held[1:] if isinstance(record, Resumed) and len(held) > 1 else held
-        held = [record] if isinstance(record, EventBatch) else []
-        if not held:
+        yield from pending[1:] if isinstance(record, Resumed) and len(pending) > 1 else pending
+        pending = [record] if isinstance(record, EventBatch) else []
+        if not pending:
             yield record
-    yield from held[1:] if going_on and len(held) > 1 else held
+    yield from pending[1:] if continuing and len(pending) > 1 else pending
 
 
 def replay_actions(
-    core: Core, records: Iterable[Record], code: CodeVersion, *, going_on: bool = False
+    core: Core, records: Iterable[Record], code: CodeVersion, *, continuing: bool = False
 ) -> Iterator[tuple[EventBatch, Actions]]:
     """Yield each event batch that `drop_retried_failures` keeps, with the core's actions for it.
 
@@ -48,7 +48,7 @@ def replay_actions(
         RunFailed: At the point where the run failed.
         DecidesOtherwise: The decisions so far differ from those recorded with the next batch.
     """
-    for record in drop_retried_failures(records, going_on=going_on):
+    for record in drop_retried_failures(records, continuing=continuing):
         if isinstance(record, Started | Resumed):
             code = record.code
         elif isinstance(record, EventBatch):
@@ -100,7 +100,7 @@ def restore(
     if point.state is not None:
         _load(core, point, point.state)
         lineage.note(iter_unfinished_work(core))
-    for batch, actions in replay_actions(core, records, point.code or code, going_on=True):
+    for batch, actions in replay_actions(core, records, point.code or code, continuing=True):
         lineage.answered(batch.events)
         lineage.note(assignment.work for assignment in actions.submit)
         for observer in observers:
@@ -128,7 +128,7 @@ def replay_metric_rows(
     if earliest.state is not None:
         _load(core, earliest, earliest.state)
     try:
-        done = replay_actions(core, journal.records(earliest.since), earliest.code or code, going_on=True)
+        done = replay_actions(core, journal.records(earliest.since), earliest.code or code, continuing=True)
         return earliest, [row for _, actions in done for row in actions.rows]
     except JournalDamaged:
         if len(points) == 1:

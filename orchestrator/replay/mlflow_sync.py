@@ -56,12 +56,12 @@ def sync_tracking(folder: Path) -> TrackingReport:
 
 def _send_missing(run: RecordedRun) -> TrackingReport:
     files, journal, started, spec = run
-    faithful = not journal.is_of_first_release() and _replays_identically(spec, journal.records())
+    replayable = not journal.is_of_first_release() and _replays_identically(spec, journal.records())
     tracker = Tracker.catch_up(started, files.path, get_destination(spec, files, started), WRITER_TIMEOUT_S)
-    if faithful:
+    if replayable:
         ReplayCheck(build_core(spec), [tracker]).run(journal.records())
     report = tracker.finish(load_final(files.path) or FinalRecord("interrupted"), TIMEOUT_S)
-    if faithful:
+    if replayable:
         return report
     left_out = (
         f"The round metrics of run {files.run} were not sent to MLflow, because this Ripieno version cannot replay "

@@ -83,11 +83,11 @@ class Lineage:
         """Return the work item that produced a value. Raises KeyError."""
         return self._works[get_producer_id(ref) or 0]
 
-    def rebuild(self, wanted: Collection[Ref], values: Values, execute: Execute) -> None:
+    def rebuild(self, targets: Collection[Ref], values: Values, execute: Execute) -> None:
         """Load or recompute the wanted values into memory, one work item at a time. Raises as `plan`."""
-        self.plan(wanted, values).run(values, lambda works, _: execute(works[0])[0].values(), set(wanted))
+        self.plan(targets, values).run(values, lambda works, _: execute(works[0])[0].values(), set(targets))
 
-    def plan(self, wanted: Collection[Ref], values: Values) -> Recomputation:
+    def plan(self, targets: Collection[Ref], values: Values) -> Recomputation:
         """Load the wanted values that are stored into memory, and return the work that recomputes the others.
 
         An unreadable stored value counts as missing. So does a placeholder for a value that stayed on a worker, unless
@@ -98,7 +98,7 @@ class Lineage:
         """
         needed: dict[int, Work] = {}
         missing: set[Ref] = set()
-        pending = [ref for ref in wanted if not _load(ref, values)]
+        pending = [ref for ref in targets if not _load(ref, values)]
         while pending:
             missing.add(ref := pending.pop())
             made_by = get_producer_id(ref)
@@ -111,11 +111,11 @@ class Lineage:
             if work.lasting:
                 raise ValueMissing(ref, "the result was computed from data that is not available here")
             needed[work.id] = work
-            for given in work.inputs.values():
-                if not _load(given, values):
-                    pending.append(given)
-                elif is_remote_ref(values.get(given)):
-                    raise ValueMissing(given, "the result was stored only on the worker that computed it")
+            for input_ref in work.inputs.values():
+                if not _load(input_ref, values):
+                    pending.append(input_ref)
+                elif is_remote_ref(values.get(input_ref)):
+                    raise ValueMissing(input_ref, "the result was stored only on the worker that computed it")
         return Recomputation([needed[work_id] for work_id in sorted(needed)], missing)
 
 

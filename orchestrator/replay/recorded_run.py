@@ -65,10 +65,12 @@ def read_run(folder: Path) -> RecordedRun:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"this version cannot read the run's spec: {reason}") from None
     if journal.is_of_first_release():  # that release recorded its whole sys.path and no working directory
-        own = tuple(path for path in started.paths if not LIBRARIES.search(path))
-        started = started._replace(folder=str(Path.cwd()), paths=own)
-    began, *paths = (str(files.path / path) for path in (started.folder, *started.paths))
-    return _apply_resubmission(RecordedRun(files, journal, started._replace(folder=began, paths=tuple(paths)), spec))
+        user_paths = tuple(path for path in started.paths if not LIBRARIES.search(path))
+        started = started._replace(folder=str(Path.cwd()), paths=user_paths)
+    start_folder, *paths = (str(files.path / path) for path in (started.folder, *started.paths))
+    return _apply_resubmission(
+        RecordedRun(files, journal, started._replace(folder=start_folder, paths=tuple(paths)), spec)
+    )
 
 
 def _apply_resubmission(run: RecordedRun) -> RecordedRun:

@@ -78,10 +78,10 @@ def open_replay_executor(
         yield local, local.execute(values)
 
 
-def _require_device(used: str, available: str, where: str) -> None:
+def _require_device(used: str, available: str, location: str) -> None:
     if not available or used not in (GPU, available):
         name = "GPUs" if used == GPU else used
-        raise OtherDevice(f"the run computed on {name}, but {where} has {available or 'no GPU'}")
+        raise OtherDevice(f"the run computed on {name}, but {location} has {available or 'no GPU'}")
 
 
 @contextmanager

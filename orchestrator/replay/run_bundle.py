@@ -41,8 +41,8 @@ def is_bundle(run: str) -> bool:
     return run.endswith(SUFFIX)
 
 
-def write_bundle(folder: Path, to: Path, logs: Iterable[Path] = ()) -> Sequence[str]:
-    """Write a run, or a chain with its stages, to the archive `to`. Return the names of the files in it.
+def write_bundle(folder: Path, target: Path, logs: Iterable[Path] = ()) -> Sequence[str]:
+    """Write a run, or a chain with its stages, to the archive `target`. Return the names of the files in it.
 
     The bundle has journals, specs, outcomes, the newest snapshots, logs (including the extra `logs`), package versions
     and the user modules that the task imports. It has no data or models, and credentials are removed from URIs. Raises
@@ -59,7 +59,7 @@ def write_bundle(folder: Path, to: Path, logs: Iterable[Path] = ()) -> Sequence[
             _copy_text(log, top / folder.name / log.name)
         packages = sorted(f"{each.name}=={each.version}" for each in distributions())
         (top / VERSIONS).write_text("\n".join([*dict.fromkeys(packages), ""]), encoding="utf-8")
-        with tarfile.open(to, "w:gz") as archive:
+        with tarfile.open(target, "w:gz") as archive:
             for entry in [top / folder.name, *sorted(top.iterdir())]:  # the first entry identifies the run
                 if entry.name not in archive.getnames():
                     archive.add(entry, entry.name)
@@ -79,24 +79,24 @@ def open_bundle(file: Path, into: Path) -> Path:
     return into / first.name
 
 
-def _copy_run(run: RecordedRun, to: RunFolder) -> None:
-    journal = FileJournal(to.journal, to.run)
+def _copy_run(run: RecordedRun, target: RunFolder) -> None:
+    journal = FileJournal(target.journal, target.run)
     try:
         for record in run.journal.records():
             journal.append(_sanitize_record(record))
     finally:
         journal.close()
-    (to.journal / "lock").unlink()
-    _copy_text(run.files.spec, to.spec)
+    (target.journal / "lock").unlink()
+    _copy_text(run.files.spec, target.spec)
     for log in run.files.path.glob("*.log"):
-        _copy_text(log, to.path / log.name)
+        _copy_text(log, target.path / log.name)
     for snapshot in sorted(run.files.snapshots.glob("*.json"))[-1:]:
-        to.snapshots.mkdir()
-        _copy_text(snapshot, to.snapshots / snapshot.name)
+        target.snapshots.mkdir()
+        _copy_text(snapshot, target.snapshots / snapshot.name)
     if (outcome := load_outcome(run.files.path)) is not None:
         reason = redact_credentials(outcome.reason)
         save_outcome(
-            replace(outcome, folder=to.path, reason=reason, model_file=None, tracking_uri="", mlflow_run_id="")
+            replace(outcome, folder=target.path, reason=reason, model_file=None, tracking_uri="", mlflow_run_id="")
         )
 
 
@@ -120,16 +120,16 @@ def _strip_secrets(event: Event) -> Event:
     return event._replace(failure=Failure(cause, redact_credentials(message), redact_credentials(traceback)))
 
 
-def _copy_code(started: Started, to: Path) -> None:
+def _copy_code(started: Started, target: Path) -> None:
     """Copy the task's source files that still exist."""
-    to.mkdir(exist_ok=True)
+    target.mkdir(exist_ok=True)
     for name, _ in started.sources:
         for file in [Path(path) / name for path in started.paths if (Path(path) / name).is_file()][:1]:
-            (to / name).parent.mkdir(parents=True, exist_ok=True)
-            _copy_text(file, to / name)
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            _copy_text(file, target / name)
 
 
-def _copy_text(file: Path, to: Path) -> None:
+def _copy_text(file: Path, target: Path) -> None:
     if file.exists():
-        to.write_text(redact_credentials(file.read_text(encoding="utf-8", errors="replace")), encoding="utf-8")
-        copystat(file, to)
+        target.write_text(redact_credentials(file.read_text(encoding="utf-8", errors="replace")), encoding="utf-8")
+        copystat(file, target)

@@ -20,13 +20,13 @@ class Difference(NamedTuple):
     other: Json
 
 
-def diff_json(one: Json, other: Json, key: str = "") -> Iterator[Difference]:
+def diff_json(first: Json, other: Json, key: str = "") -> Iterator[Difference]:
     """Yield the differences between two JSON values, recursing into mappings."""
-    if isinstance(one, dict) and isinstance(other, dict):
-        for name in sorted(one.keys() | other.keys()):
-            yield from diff_json(one.get(name), other.get(name), f"{key}.{name}" if key else name)
-    elif one != other:
-        yield Difference(key, one, other)
+    if isinstance(first, dict) and isinstance(other, dict):
+        for name in sorted(first.keys() | other.keys()):
+            yield from diff_json(first.get(name), other.get(name), f"{key}.{name}" if key else name)
+    elif first != other:
+        yield Difference(key, first, other)
 
 
 def diff_runs(one: Path, other: Path) -> Iterator[Difference]:

@@ -28,9 +28,9 @@ def rank_runs(runs: Iterable[Run], metric: str) -> list[Run]:
     return [run for _, run in sorted(found, key=lambda pair: pair[0], reverse=infer_direction(metric) != "min")]
 
 
-def filter_runs(runs: Iterable[Run], wanted: Mapping[str, object]) -> list[Run]:
+def filter_runs(runs: Iterable[Run], conditions: Mapping[str, object]) -> list[Run]:
     """Return the runs that match every condition. Keys are dotted spec keys, `status` or `name`."""
-    return [run for run in runs if all(_get_value(run, key) == value for key, value in wanted.items())]
+    return [run for run in runs if all(_get_value(run, key) == value for key, value in conditions.items())]
 
 
 def _get_value(run: Run, key: str) -> object:

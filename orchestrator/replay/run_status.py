@@ -69,14 +69,14 @@ def read_status(folder: Path, *, whole: bool = True) -> Run:
     ended, engine = read_end_record(files), find_engine(files)
     outcome = load_outcome_at(folder, ended)
     started = JournalReader(files.journal, files.run).started()
-    how = outcome.outcome if outcome else ended.outcome if ended else "stopped"
+    result = outcome.outcome if outcome else ended.outcome if ended else "stopped"
     problems = []
     if ended is not None and outcome is None and engine is None:  # a live engine is about to write the outcome
         problems.append(f"{files.outcome.name} is missing or was modified after the run")
     if whole and ended is not None and not are_models_unchanged(files, ended):
         problems.append("the model file is missing or was modified after the run")
     spec: Any = redact_spec(started.spec) if started else {}
-    status, failure = "running" if engine else how, redact_credentials(ended.reason) if ended else ""
+    status, failure = "running" if engine else result, redact_credentials(ended.reason) if ended else ""
     return Run(folder, spec, get_start_time_s(folder), status, outcome, tuple(problems), engine, failure)
 
 

@@ -54,31 +54,31 @@ def estimate_time_saved(spec: Spec, timings: Timings, signals: Mapping[str, floa
     Cost: about 20 µs per gradient.
     """
     assert spec.train is not None
-    drawn = timings.collect_gradient_times()
+    times_s = timings.collect_gradient_times()
     interrupted = spec.train.late == "interrupt" or Need.PARTS in spec.train.quorum.needs
     for_all = spec.train.elastic_batch is not None or spec.train.overlap
     if not timings.waited_for or not timings.init or not timings.gradients_s or interrupted or for_all:
         return None
     simulated = timings.waited_for[:: ceil(len(timings.waited_for) / MAX_SIMULATED_STEPS)]
     steps, gradients, times = len(simulated), sum(simulated), len(timings.waited_for) / len(simulated)
-    full, as_it_was = make_quorum("full"), RecordedQuorum(dict(enumerate(simulated, start=1)))
-    same_data = ceil(gradients / (spec.train.shared_out or len(drawn)))
+    full, as_recorded = make_quorum("full"), RecordedQuorum(dict(enumerate(simulated, start=1)))
+    same_data = ceil(gradients / (spec.train.shared_out or len(times_s)))
     uncontended = timings.remove_contention()
     tail = read_overlap(signals) or Tail(median(timings.tails_s or [0.0]))
     full_tail = read_overlap(signals) or Tail(median(timings.full_tails_s or timings.tails_s or [0.0]))
     return TimeSaved(
         full_s=times * _simulate_s(spec, timings, uncontended, full_tail, full, steps),
-        actual_s=times * _simulate_s(spec, timings, drawn, tail, as_it_was, steps),
+        actual_s=times * _simulate_s(spec, timings, times_s, tail, as_recorded, steps),
         same_data_s=times * _simulate_s(spec, timings, uncontended, full_tail, full, same_data),
-        workers=len(drawn),
+        workers=len(times_s),
         unfinished=len(timings.unfinished_s()),
     )
 
 
 def _simulate_s(
-    spec: Spec, timings: Timings, drawn: Mapping[str, Sequence[float]], tail: Tail, quorum: Quorum, steps: int
+    spec: Spec, timings: Timings, times_s: Mapping[str, Sequence[float]], tail: Tail, quorum: Quorum, steps: int
 ) -> float:
-    traces = {number: Trace(trips_s) for number, trips_s in enumerate(drawn.values())}
+    traces = {number: Trace(trips_s) for number, trips_s in enumerate(times_s.values())}
     more_data_than_steps_can_use = float(steps * max(len(traces), 1))
     simulated = replace_train_options(
         strip_metric_options(spec),

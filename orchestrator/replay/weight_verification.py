@@ -62,7 +62,7 @@ def replay(folder: Path) -> Replayed:
         values = MemoryValues(kept=PersistedValues(Storage(locate_part("kept", spec.storage, files))))
     comparison.run(register_checksums(journal.records(), values))
     model = core.strategy.model
-    weights_sha256, unmade = "", "" if spec.task else "the run has no task, so Ripieno holds no weights of it"
+    weights_sha256, skip_reason = "", "" if spec.task else "the run has no task, so Ripieno holds no weights of it"
     splits: Sequence[str] = ()
     other_rows: Sequence[str] = ()
     with use_original_directory(started):
@@ -75,9 +75,9 @@ def replay(folder: Path) -> Replayed:
                         other_rows = _compare_predictions(core.strategy, comparison.lineage, values, execute)
                 weights_sha256 = fingerprint(values.get(model.weights))
         except OtherDevice as error:
-            unmade, exact = str(error), False
+            skip_reason, exact = str(error), False
         except (Exception, SystemExit) as error:  # for example, the task's data is not available here
-            unmade = str(error) if isinstance(error, RipienoError) else describe_user_error(error)
+            skip_reason = str(error) if isinstance(error, RipienoError) else describe_user_error(error)
         files_changed = find_changed_sources(spec.task, started.sources)
     ended = comparison.ended
     return Replayed(
@@ -88,7 +88,7 @@ def replay(folder: Path) -> Replayed:
         weights_sha256=weights_sha256,
         journalled_sha256=ended.weights_sha256 if ended else "",
         ended=ended is not None,
-        unmade=unmade,
+        unmade=skip_reason,
         exact=exact,
         needs=tuple(_describe_changes(comparison.codes, files_changed, splits)),
     )
@@ -99,24 +99,24 @@ def _compare_predictions(strategy: Prediction, lineage: Lineage, values: Values,
     for start, ref in sorted(strategy.state.parts.items()):
         stored = fingerprint(values.get(ref))
         values.release([ref])
-        again = execute(lineage.get_producer(ref))[0]["rows"]
-        if fingerprint(values.get(again)) != stored:
+        recomputed = execute(lineage.get_producer(ref))[0]["rows"]
+        if fingerprint(values.get(recomputed)) != stored:
             return [f"the predictions differ in the part that starts at sample {start:,}"]
-        values.release([again])
+        values.release([recomputed])
     return ()
 
 
 def _replay_file_merge(files: RunFolder, spec: Spec, journal: JournalReader) -> Replayed:
     """Repeat a merge of files into a temporary folder and compare the digests."""
-    last, weights_sha256, unmade = journal.last(), "", ""
+    last, weights_sha256, skip_reason = journal.last(), "", ""
     ended = last if isinstance(last, Ended) else None
     try:
         with TemporaryDirectory(dir=files.path) as folder:
             weights_sha256 = compute_merge_digest(merge_to_folder(build_merge_plan(spec), Path(folder)))
     except TrainersError as error:  # the sources may no longer exist
-        unmade = str(error)
-    journalled = ended.weights_sha256 if ended else ""
-    return Replayed(files.run, 0, 0, (), weights_sha256, journalled, ended=ended is not None, unmade=unmade)
+        skip_reason = str(error)
+    journaled = ended.weights_sha256 if ended else ""
+    return Replayed(files.run, 0, 0, (), weights_sha256, journaled, ended=ended is not None, unmade=skip_reason)
 
 
 def replay_all(folder: Path) -> Replayed:

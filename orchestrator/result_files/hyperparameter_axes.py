@@ -18,20 +18,20 @@ class Axis(NamedTuple):
 
 def build_axis(values: Sequence[Any]) -> Axis:
     """Place values on an axis. None, a parameter that a trial lacks, is labeled "none" below all numbers."""
-    given = [value for value in values if value is not None]
-    numbers, wide = classify_values(given)
-    if not numbers or not given:
+    present = [value for value in values if value is not None]
+    numbers, wide = classify_values(present)
+    if not numbers or not present:
         texts = ["none" if value is None else _format_tick(value) for value in values]
         known = sorted(set(texts))
         return Axis([known.index(text) for text in texts], list(enumerate(known)))
-    places = [log10(value) if wide else value for value in given]
+    places = [log10(value) if wide else value for value in present]
     ticks = [(tick, f"{10.0**tick:g}") for tick in sorted({round(place) for place in places})] if wide else []
-    if len(given) == len(values):
+    if len(present) == len(values):
         return Axis(places, ticks)
     low, high = min(places), max(places)
-    below, laid = low - (high - low or 1.0) / 8, iter(places)
+    below, positions = low - (high - low or 1.0) / 8, iter(places)
     ticks = [(below, "none"), *(ticks or [(end, _format_tick(end)) for end in dict.fromkeys((low, high))])]
-    return Axis([below if value is None else next(laid) for value in values], ticks)
+    return Axis([below if value is None else next(positions) for value in values], ticks)
 
 
 def classify_values(values: Sequence[Any]) -> tuple[bool, bool]:

@@ -34,14 +34,14 @@ class Lineage(NamedTuple):
     parents: tuple[ParentRun, ...]
 
 
-def build_lineage(finished: LocatedRun, ours: Iterable[tuple[str, str]], external: Iterable[str] = ()) -> Lineage:
+def build_lineage(finished: LocatedRun, local_runs: Iterable[tuple[str, str]], external: Iterable[str] = ()) -> Lineage:
     """Build a run's lineage.
 
     Args:
         ours: (run, model name) pairs from the same state folder. Their MLflow IDs are added if known.
         external: MLflow run IDs of other parents.
     """
-    state, models = finished.files.state, list(ours)
+    state, models = finished.files.state, list(local_runs)
     names = list(dict.fromkeys(run for run, _ in models))
     ids = {name: load_identity(state / name, finished.spec.tracking_uri(state)) for name in names}
     others = list(external)

@@ -66,18 +66,18 @@ def _plot_series(axes: Axes, chart: Chart, data: Sequence[Series]) -> None:
     axes.spines[["top", "right"]].set_visible(False)
 
 
-def _plot_heatmap(axes: Axes, heat: Heatmap) -> None:
+def _plot_heatmap(axes: Axes, heatmap: Heatmap) -> None:
     from matplotlib.colors import LinearSegmentedColormap, Normalize
 
-    colors = LinearSegmentedColormap.from_list("", [BY_NAME[name] for name in heat.colors])
-    image = axes.imshow(heat.z, colors, Normalize(*heat.limits), aspect="auto", interpolation="nearest")
+    colors = LinearSegmentedColormap.from_list("", [BY_NAME[name] for name in heatmap.colors])
+    image = axes.imshow(heatmap.z, colors, Normalize(*heatmap.limits), aspect="auto", interpolation="nearest")
     axes.figure.colorbar(image, ax=axes)
-    for axis, labels in ((axes.xaxis, heat.x), (axes.yaxis, heat.y)):
+    for axis, labels in ((axes.xaxis, heatmap.x), (axes.yaxis, heatmap.y)):
         every = ceil(len(labels) / MAX_TICKS)
         axis.set_ticks(range(0, len(labels), every), [str(label) for label in labels[::every]], fontsize="small")
-    if heat.x == heat.y:
+    if heatmap.x == heatmap.y:
         axes.tick_params("x", labelbottom=False)
-        for row, values in enumerate(heat.z if len(heat.x) ** 2 <= MAX_ANNOTATED_CELLS else ()):
+        for row, values in enumerate(heatmap.z if len(heatmap.x) ** 2 <= MAX_ANNOTATED_CELLS else ()):
             for column, value in enumerate(values):
                 color = "white" if abs(value) > 0.6 else "black"
                 axes.text(column, row, f"{value:.2f}", ha="center", va="center", color=color, fontsize="small")

@@ -31,13 +31,15 @@ class RoundMeans:
     _size: int = 1  # rounds in a full group
     _sums: list[list[float]] = field(default_factory=list)  # per group: rounds, then the arguments of `add`
 
-    def add(self, closed_s: float, took_s: float, waited_for: float, present: float) -> None:
+    def add(self, closed_s: float, duration_s: float, waited_for: float, present: float) -> None:
         if self.count == MAX_POINTS * self._size:
             pairs = zip(self._sums[::2], self._sums[1::2], strict=True)
             self._sums, self._size = [list(map(sum, zip(*pair, strict=True))) for pair in pairs], 2 * self._size
         if self.count % self._size == 0:
             self._sums.append([0.0] * 5)
-        self._sums[-1] = list(map(sum, zip(self._sums[-1], (1, closed_s, took_s, waited_for, present), strict=True)))
+        self._sums[-1] = list(
+            map(sum, zip(self._sums[-1], (1, closed_s, duration_s, waited_for, present), strict=True))
+        )
         self.count += 1
 
     @property
@@ -65,14 +67,17 @@ def write_timing(summary: Summary, folder: Path) -> None:
 
 def chart_rounds(rounds: RoundMeans) -> Iterator[Chart]:
     """Yield the charts of quorum size and of round time. There must be at least one round."""
-    at_s, took_s, waited_for, present = rounds.columns
+    time_s, duration_s, waited_for, present = rounds.columns
     caption = f"rounds waited for {sum(waited_for) / max(sum(present), 1):.0%} of the connected workers on average"
-    data = [build_band(at_s, [0.0] * len(at_s), present, "connected", "pale"), Series(at_s, waited_for, "waited for")]
+    data = [
+        build_band(time_s, [0.0] * len(time_s), present, "connected", "pale"),
+        Series(time_s, waited_for, "waited for"),
+    ]
     yield Chart("quorum size", caption, data, TIME, "workers", y_range=(0, 1.05 * max(*present, 1)), per_row=2)
-    took_ms = [1e3 * seconds for seconds in took_s]
-    top = MARGIN * sorted(took_ms)[ceil(CUT * len(took_ms)) - 1]
+    durations_ms = [1e3 * seconds for seconds in duration_s]
+    top = MARGIN * sorted(durations_ms)[ceil(CUT * len(durations_ms)) - 1]
     caption = "duration of each round; in long runs, each point is the mean of several rounds"
-    yield Chart("round time", caption, [Series(at_s, took_ms)], TIME, "ms", y_range=(0, top or None), per_row=2)
+    yield Chart("round time", caption, [Series(time_s, durations_ms)], TIME, "ms", y_range=(0, top or None), per_row=2)
 
 
 def _chart_stragglers(workers: Sequence[WorkerStats]) -> Iterator[Chart]:

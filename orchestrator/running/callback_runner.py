@@ -31,7 +31,7 @@ class CallbackRunner:
         wake: Called after that request, so that the engine journals it at once.
     """
 
-    def __init__(self, run: OpenRun, given: Sequence[Callback] = ()) -> None:
+    def __init__(self, run: OpenRun, instances: Sequence[Callback] = ()) -> None:
         self._files, self._step = run.files, 0
         self._destination = partial(UserLog(run.files.path).add, "callback")
         self._errors: dict[str, str] = {}  # the first of each hook
@@ -41,7 +41,7 @@ class CallbackRunner:
         for path in run.spec.callbacks:
             add_import_paths(*run.started.paths)
             self._guard(path, partial(self._load, path))
-        self._callbacks += given
+        self._callbacks += instances
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         for row in actions.rows if self._callbacks else ():
@@ -68,14 +68,14 @@ class CallbackRunner:
             handle = RunHandle(self._files.run, self._files.path, self._step, partial(self._request_stop, name))
             self._guard(f"{name}.{hook}", isolate_user_code()(partial(getattr(callback, hook), handle, *arguments)))
 
-    def _guard(self, what: str, call: Callable[[], object]) -> None:
+    def _guard(self, name: str, call: Callable[[], object]) -> None:
         try:
             with log_to(self._destination), log_scope(step=self._step):
                 call()
         except Exception as error:  # the user's code may raise anything
-            if what not in self._errors:
-                self._errors[what] = sanitize_text(f"{type(error).__name__}: {error}", MAX_REASON_CHARS)
-                print(sanitize_text(f"{what} failed; the run continues\n{traceback.format_exc()}"), file=sys.stderr)
+            if name not in self._errors:
+                self._errors[name] = sanitize_text(f"{type(error).__name__}: {error}", MAX_REASON_CHARS)
+                print(sanitize_text(f"{name} failed; the run continues\n{traceback.format_exc()}"), file=sys.stderr)
 
     def _request_stop(self, name: str, reason: str) -> None:
         if not self.stop_request:

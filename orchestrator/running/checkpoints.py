@@ -44,17 +44,17 @@ class CheckpointFiles:
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         if not actions.rows and self._written is not None:
             return  # checkpoints change only together with step or evaluation metrics
-        wanted = self._run.verb.checkpoints(self._strategy)
-        if (not wanted and not self._written) or wanted == self._written:
+        current = self._run.verb.checkpoints(self._strategy)
+        if (not current and not self._written) or current == self._written:
             return
         if self._written is None:
             self._written = dict.fromkeys(self._list_existing())
-        for name in self._written.keys() - wanted.keys():
+        for name in self._written.keys() - current.keys():
             self._try(self._storage.remove, name + SUFFIX)
-        for name, model in wanted.items():
+        for name, model in current.items():
             if self._written.get(name) != model:
                 self._try(self._write, name + SUFFIX, model)
-        self._written = dict(wanted)
+        self._written = dict(current)
 
     def _list_existing(self) -> set[str]:
         try:
@@ -67,8 +67,8 @@ class CheckpointFiles:
         self._storage.write(file, self._writer.encode_model(self._run.values.get(model.weights), model.arguments))
         self._on_written(join_uri(self._location, file))
 
-    def _try(self, change: Callable[..., None], file: str, *more: Model) -> None:
+    def _try(self, change: Callable[..., None], file: str, *extra: Model) -> None:
         try:
-            change(file, *more)
+            change(file, *extra)
         except (OSError, WorkFailed) as error:
             _log.warning("checkpoint_not_written", file=file, reason=str(error))

@@ -82,7 +82,7 @@ class UserCodeRaised(RipienoError):
         return self.traceback.rstrip()
 
 
-def check_for_debugging(given: SpecInput, overrides: Sequence[str] = ()) -> Spec:
+def check_for_debugging(spec_input: SpecInput, overrides: Sequence[str] = ()) -> Spec:
     """Validate a spec without the dry run, which would reject a faulty task before its breakpoints are reached.
 
     Settings that need several processes are replaced, with a note on stderr.
@@ -91,7 +91,7 @@ def check_for_debugging(given: SpecInput, overrides: Sequence[str] = ()) -> Spec
         SpecInvalid: The spec is invalid.
         CannotDebug: It has real sites.
     """
-    spec = check(given, overrides, check_task=_check_without_dry_run)
+    spec = check(spec_input, overrides, check_task=_check_without_dry_run)
     if any(stage.section.real for stage in (spec, *spec.then)):
         raise CannotDebug
     return _fit_into_one_process(spec).model_copy(update={"then": [*map(_fit_into_one_process, spec.then)]})
@@ -133,14 +133,14 @@ def debug_run(
     def run_stage(spec: Spec, run: str | None, parent: str = "") -> Outcome:
         files = RunFolder(Path(spec.state).resolve() / (run or ""))
         if run and (resume or parent) and has_started(files):
-            carry = partial(lifecycle.resume, files.path, spec.resources)
+            execute = partial(lifecycle.resume, files.path, spec.resources)
         else:
-            carry = partial(lifecycle.start, spec, name=run, parent=parent)
+            execute = partial(lifecycle.start, spec, name=run, parent=parent)
         workers = _InlineWorkers()
 
         def go(observers: Sequence[Observer], stop: Stop) -> Outcome:
             workers.stop = stop
-            return carry(open_pool=workers.open_pool, observers=observers, stop=workers, callbacks=callbacks)
+            return execute(open_pool=workers.open_pool, observers=observers, stop=workers, callbacks=callbacks)
 
         outcome = watch(spec, go)
         workers.raise_error()

@@ -53,9 +53,9 @@ class SpecMismatch(BadInput):
 
     def __str__(self) -> str:
         named = ", ".join(self.differing[:MAX_KEYS_SHOWN])
-        more = f" and {len(self.differing) - MAX_KEYS_SHOWN} more" if len(self.differing) > MAX_KEYS_SHOWN else ""
+        suffix = f" and {len(self.differing) - MAX_KEYS_SHOWN} more" if len(self.differing) > MAX_KEYS_SHOWN else ""
         return (
-            f"run {self.run!r} in {self.folder} was started with a different spec: {named}{more} changed. Resume it "
+            f"run {self.run!r} in {self.folder} was started with a different spec: {named}{suffix} changed. Resume it "
             f"with its original spec (ripieno resume {self.run}), or choose another name."
         )
 
@@ -71,7 +71,7 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
     files = RunFolder(Path(spec.state).resolve() / name)
     if not has_started(files):
         return None
-    stored, requested = (resolve_last(one, before=name) for one in (read_run(files.path).spec, spec))
+    stored, requested = (resolve_last(each, before=name) for each in (read_run(files.path).spec, spec))
     requested = requested if requested.previous == stored.previous else resolve_previous(requested)
     requested = requested if spec.then else get_verb(spec).resolved(requested)
     found = diff_json(stored.model_dump(mode="json"), requested.model_dump(mode="json"))

@@ -42,11 +42,11 @@ class RunEnd:
         return {} if self.figures is None else {n: v for n, v in summary.metrics.items() if n == "loss"}
 
     @contextmanager
-    def tolerate_failure(self, what: str) -> Iterator[None]:
+    def tolerate_failure(self, artifact: str) -> Iterator[None]:
         """Record an exception from an optional step in `missing` instead of failing the run."""
         try:
             yield
         except Exception as error:
             # `exc_info` would log locals, including passwords
-            _log.warning("not_written", what=what, exception=format_exc())
-            self.missing.append(("not written", f"{what}: {type(error).__name__}: {error}"))
+            _log.warning("not_written", what=artifact, exception=format_exc())
+            self.missing.append(("not written", f"{artifact}: {type(error).__name__}: {error}"))

@@ -27,6 +27,8 @@ def resolve_last(spec: Spec, before: str = "") -> Spec:
             return [*map(resolve, value)]
         return value.removesuffix(LAST) + runs[0] if value in REFERENCES else value
 
-    given = {key: getattr(spec.section, key, None) for key in MODEL_KEYS}
-    section = spec.section.model_copy(update={key: resolve(one) for key, one in given.items() if resolve(one) != one})
+    references = {key: getattr(spec.section, key, None) for key in MODEL_KEYS}
+    section = spec.section.model_copy(
+        update={key: resolve(reference) for key, reference in references.items() if resolve(reference) != reference}
+    )
     return spec.model_copy(update={spec.verb: section, "previous": resolve(spec.previous)})

@@ -48,9 +48,9 @@ class MemoryMonitor:
         processes_bytes, due_s = 0, 0.0
         while True:
             if monotonic() >= due_s:
-                began_s = thread_time()
+                start_s = thread_time()
                 processes_bytes = self._measure_processes()
-                due_s = monotonic() + (thread_time() - began_s) / CPU_SHARE
+                due_s = monotonic() + (thread_time() - start_s) / CPU_SHARE
             self.peak_bytes = max(self.peak_bytes, processes_bytes + self._measure_shared())
             if self._stopped.wait(INTERVAL_S):
                 return
@@ -65,8 +65,8 @@ class MemoryMonitor:
         mapped = {
             pid: set(folders.findall(_read(pid, "maps"))) for pid in psutil.pids() if marker in _read(pid, "cmdline")
         }
-        own = f"/{self._shared.name}".encode()
-        forked = [pid for pid, names in mapped.items() if any(name.startswith(own) for name in names)]
+        folder_name = f"/{self._shared.name}".encode()
+        forked = [pid for pid, names in mapped.items() if any(name.startswith(folder_name) for name in names)]
         return forked if any(names and pid not in forked for pid, names in mapped.items()) else mapped.keys()
 
     def _measure_shared(self) -> int:

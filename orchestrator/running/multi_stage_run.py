@@ -168,7 +168,7 @@ def _summarize_stage(stage: Outcome) -> str:
     metrics = [format_metric(name, value) for name, value in stage.metrics.items() if name.startswith("test_")]
     if ratio := stage.tags.get("ripieno.compression_ratio"):
         is_kept = stage.tags["ripieno.compression"] == "uncompressed"
-        than = f" than {baseline}" if (baseline := stage.tags.get("ripieno.compression_baseline")) else ""
-        metrics.append("source kept" if is_kept else f"{ratio} times smaller{than}")
+        comparison = f" than {baseline}" if (baseline := stage.tags.get("ripieno.compression_baseline")) else ""
+        metrics.append("source kept" if is_kept else f"{ratio} times smaller{comparison}")
     table = [text for label, text in stage.rows if label == "predictions"]
     return ", ".join([f"{stage.run}: {stage.outcome}", *early, *metrics, *table])

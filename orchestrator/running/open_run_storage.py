@@ -61,11 +61,11 @@ class OpenRun:
     def store_inputs(self) -> Sequence[Ref]:
         """Copy the run's inputs into its own storage, so that resume and replay do not depend on the originals."""
         inputs = {**self.verb.given(self.spec), **map_previous_files(self.spec)}
-        given = {Ref(GIVEN + name): value for name, value in inputs.items()}
-        for ref, value in given.items():
+        by_ref = {Ref(GIVEN + name): value for name, value in inputs.items()}
+        for ref, value in by_ref.items():
             self.values.put(ref, self._copy_model(value) if isinstance(value, Path) else value)
             self.values.keep([ref])
-        return list(given)
+        return list(by_ref)
 
     def _copy_model(self, path: Path) -> Tensors:
         """Copy a model file or a folder of shards into shared memory, one tensor at a time. Raises SourceInvalid."""
@@ -83,11 +83,11 @@ class OpenRun:
 def open_run(files: RunFolder, spec: Spec, started: Started, journal: FileJournal) -> Iterator[OpenRun]:
     """Open a run with its own shared memory, which is freed on exit. Values left by a killed engine are reused."""
     memory = get_shared_memory_path(files.path)
-    goes_on = journal.position > 0 and memory.parent == SHM_ROOT  # on a disk, a power loss may have corrupted them
-    reap(memory.parent, SHARED_PREFIX, keep=memory if goes_on else None)
+    continues = journal.position > 0 and memory.parent == SHM_ROOT  # on a disk, a power loss may have corrupted them
+    reap(memory.parent, SHARED_PREFIX, keep=memory if continues else None)
     files.snapshots.mkdir(exist_ok=True)
     try:
-        with closing(SharedFolder(memory, create=True, inherit=goes_on)) as shared:
+        with closing(SharedFolder(memory, create=True, inherit=continues)) as shared:
             persisted, kept = (
                 PersistedValues(Storage(locate_part(part, spec.storage, files))) for part in ("values", "kept")
             )

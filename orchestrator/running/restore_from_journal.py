@@ -123,8 +123,10 @@ def _backfill_tracker(run: OpenRun, points: Sequence[RestorePoint], tracker: Tra
 
 def log_device_change(run: OpenRun, core: Core, device: str) -> None:
     """Warn if the workers of a resumed run have another type of device than its previous ones."""
-    workers = [one for one in core.state.placement.workers.values() if one.role == WORKER and not run.spec.served]
-    before = {one.labels.get(DEVICE, "cpu") for one in workers} or {_get_first_device(run)}
+    workers = [
+        worker for worker in core.state.placement.workers.values() if worker.role == WORKER and not run.spec.served
+    ]
+    before = {worker.labels.get(DEVICE, "cpu") for worker in workers} or {_get_first_device(run)}
     unnamed = GPU in {*before, device} and "cpu" not in {*before, device}
     if before != {device} and not unnamed:
         _log.warning("other_device", before=", ".join(sorted(before)), now=device, so=DEVICE_CHANGED_NOTE)
@@ -137,14 +139,14 @@ def _get_first_device(run: OpenRun) -> str:
 
 def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
     """Log changes to the machine, Ripieno or the task since the run started. Raises DecidesOtherwise."""
-    began, current = run.started.code, get_code_version()
+    original, current = run.started.code, get_code_version()
     before, now = run.started.fingerprint, describe_this_machine(_get_first_device(run))
     if now != before:
         _log.warning("other_machine", before=before, now=now, so="results may differ by rounding")
-    if not {began.decides, (points[0].code or began).decides} <= {current.decides}:
-        require_same_decisions(run.spec, run.journal, points, began)
-    if began != current:
-        _log.warning("other_code", before=str(began), now=str(current), so=CODE_CHANGED_NOTE)
+    if not {original.decides, (points[0].code or original).decides} <= {current.decides}:
+        require_same_decisions(run.spec, run.journal, points, original)
+    if original != current:
+        _log.warning("other_code", before=str(original), now=str(current), so=CODE_CHANGED_NOTE)
     if not run.spec.task:
         return
     run.local()  # imports the task from its original location

@@ -38,8 +38,8 @@ def merge_files(run: OpenRun, watching: Sequence[Observer], stop: Stop) -> tuple
         return RunEnd("failed", str(error)), {}
     files.results.mkdir(exist_ok=True)
     write_durably(files.results / MANIFEST, [json.dumps(manifest, indent=1).encode()])
-    lineage, made = find_source_lineage(run), list(manifest["tensors"].values())
-    rows = [("tensors", ", ".join(f"{made.count(origin):,} {origin}" for origin in dict.fromkeys(made)))]
+    lineage, tensors = find_source_lineage(run), list(manifest["tensors"].values())
+    rows = [("tensors", ", ".join(f"{tensors.count(origin):,} {origin}" for origin in dict.fromkeys(tensors)))]
     results = Results(tags=lineage.tags, rows=rows, parents=lineage.parents)
     digests = {f"{files.merged.name}/{name}": digest for name, digest in get_file_digests(manifest).items()}
     return RunEnd("done", weights_sha256=compute_merge_digest(manifest), results=results), digests

@@ -36,15 +36,15 @@ class DirectExecutor:
         self.pool: RemotePool | None = None
         self.patience_s = spec.times.patience_s
 
-    def execute(self, works: Sequence[Work], wanted: Collection[Ref]) -> list[Ref]:
-        """Run independent work items, and return their stored outputs, which include the `wanted` ones.
+    def execute(self, works: Sequence[Work], refs: Collection[Ref]) -> list[Ref]:
+        """Run independent work items, and return their stored outputs, which include the `refs` ones.
 
         Raises:
             WorkFailed: A work item failed, after retries if its worker was lost, or it has no worker.
         """
         results = {}
         if self.pool is not None:
-            remote = [self._prepare(work, wanted) for work in works if _can_run_remotely(work)]
+            remote = [self._prepare(work, refs) for work in works if _can_run_remotely(work)]
             results = self.pool.execute(remote, self.patience_s)
             on_gpus = self.spec.resources.per_worker.gpu and not self.spec.served
             if len(remote) < len(works) and on_gpus:
@@ -69,10 +69,10 @@ class DirectExecutor:
     def _execute_here(self) -> Execute:
         return LocalTask(self.spec, self._paths).execute(self.values)
 
-    def _prepare(self, work: Work, wanted: Collection[Ref]) -> Work:
+    def _prepare(self, work: Work, outputs: Collection[Ref]) -> Work:
         """Request only the wanted outputs. A run with sites launches no process but its aggregator."""
         prefix = f"{work.id}."
-        names = [ref.removeprefix(prefix) for ref in wanted if ref.startswith(prefix)]
+        names = [ref.removeprefix(prefix) for ref in outputs if ref.startswith(prefix)]
         place = Place(role=AGGREGATOR if self.spec.served else work.place.role)
         return work._replace(params={**work.params, ONLY_OUTPUTS: names}, place=place)
 

@@ -45,26 +45,26 @@ class Backfill:
         order = sort_by_precedence(state)
         keep = _keep_running(order, state.gpus)
         placed = {job.id: job.held for job in keep}
-        room = FreeGpus(state, placed.values())
-        grid, free = _forecast_free_gpus(keep, state.now_s, room.gpus)
-        least, reserved = np.minimum.accumulate(free), 0
+        free_gpus = FreeGpus(state, placed.values())
+        grid, free = _forecast_free_gpus(keep, state.now_s, free_gpus.gpus)
+        min_free, reserved = np.minimum.accumulate(free), 0
         for job in order:
             size = job.sizes[0]
-            if job.held or (size > least[0] and reserved >= self.reserved):
+            if job.held or (size > min_free[0] and reserved >= self.reserved):
                 continue
             lasts_s = START_S + job.left_s
             start, end = 0, int(np.searchsorted(grid, lasts_s))
-            if least[end - 1] < size:
+            if min_free[end - 1] < size:
                 slot = _find_earliest_slot(grid, free, size, lasts_s) if reserved < self.reserved else None
                 if slot is None:
                     continue
                 start, end = slot
                 reserved += 1
-            elif gpus := room.spread(size):
+            elif gpus := free_gpus.spread(size):
                 placed[job.id] = gpus
             free[start:end] -= size
-            least = np.minimum.accumulate(free)
-            if not least[0] and reserved >= self.reserved:
+            min_free = np.minimum.accumulate(free)
+            if not min_free[0] and reserved >= self.reserved:
                 break
         return placed
 

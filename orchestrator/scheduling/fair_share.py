@@ -34,22 +34,22 @@ class Precedence:
         self._shares = np.array([state.gpus * weight / total for weight in weights])
         self.rivals: Ints = np.unique(self._priority, return_inverse=True)[1] * len(users) + self._user
 
-    def order(self, jobs: Ints, gpus: Ints, keeps: NDArray[np.bool_]) -> Ints:
+    def order(self, jobs: Ints, gpus: Ints, protected: NDArray[np.bool_]) -> Ints:
         """Return the order in which GPU requests are granted. `jobs` holds each request's job index.
 
         Non-preemptible requests come first, then higher priorities, then requests within their user's share. Ties keep
         their order. A user's share is their weight over the total weight of the users present.
         """
         priority, user = self._priority[jobs], self._user[jobs]
-        order = np.lexsort((-priority, ~keeps))
+        order = np.lexsort((-priority, ~protected))
         if len(self._shares) == 1:
             return order
         one_by_one = order[np.argsort(user[order], kind="stable")]  # grouped by user
-        wished = np.bincount(user, gpus, len(self._shares))
-        before, owners = np.cumsum(wished) - wished, user[one_by_one]
+        demand = np.bincount(user, gpus, len(self._shares))
+        before, owners = np.cumsum(demand) - demand, user[one_by_one]
         entitled = np.zeros(len(gpus), bool)
         entitled[one_by_one] = np.cumsum(gpus[one_by_one]) - before[owners] <= self._shares[owners]
-        return np.lexsort((~entitled, -priority, ~keeps))
+        return np.lexsort((~entitled, -priority, ~protected))
 
 
 def apply_quotas(jobs: Sequence[Job], quotas: Mapping[str, int]) -> Sequence[Job]:
@@ -72,12 +72,12 @@ def apply_quotas(jobs: Sequence[Job], quotas: Mapping[str, int]) -> Sequence[Job
     return [admitted[job.id] for job in jobs if job.id in admitted]
 
 
-def compute_fair_shares(wants: Mapping[str, int], shares: Mapping[str, float], gpus: int) -> Mapping[str, float]:
+def compute_fair_shares(demand: Mapping[str, int], shares: Mapping[str, float], gpus: int) -> Mapping[str, float]:
     """Compute each user's weighted max-min fair share of the GPUs."""
     entitled, left = dict[str, float](), float(gpus)
-    weights = {user: shares.get(user, 1.0) for user, count in wants.items() if count}
-    for user in sorted(weights, key=lambda user: wants[user] / weights[user]):  # smallest demand per weight first
-        entitled[user] = min(wants[user], left * weights[user] / sum(weights.values()))
+    weights = {user: shares.get(user, 1.0) for user, count in demand.items() if count}
+    for user in sorted(weights, key=lambda user: demand[user] / weights[user]):  # smallest demand per weight first
+        entitled[user] = min(demand[user], left * weights[user] / sum(weights.values()))
         left -= entitled[user]
         del weights[user]
     return entitled

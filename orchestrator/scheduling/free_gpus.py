@@ -11,10 +11,10 @@ from ripieno.orchestrator.scheduling.policy_types import Gpus, State
 class FreeGpus:
     """Free GPUs per node (`free`) and in total (`gpus`). Finding a node takes O(log nodes); ties go to the first."""
 
-    def __init__(self, state: State, held: Iterable[Gpus]) -> None:
+    def __init__(self, state: State, allocations: Iterable[Gpus]) -> None:
         self._most = state.gpus_per_node
         self.free = [self._most] * state.nodes
-        for gpus in held:
+        for gpus in allocations:
             for node, count in gpus.items():
                 self.free[node] -= count
         # A heap of nodes per number of free GPUs; stale entries are skipped.
@@ -47,11 +47,11 @@ class FreeGpus:
         """Allocate on the emptiest nodes. None if too few GPUs are free."""
         return self._allocate_spread(size, 1) if size <= self.gpus else None
 
-    def _allocate_spread(self, size: int, least: int) -> Gpus:
-        """Allocate on the emptiest nodes that have at least `least` free GPUs."""
+    def _allocate_spread(self, size: int, minimum: int) -> Gpus:
+        """Allocate on the emptiest nodes that have at least `minimum` free GPUs."""
         found: dict[int, int] = {}
         while size:
-            free = next(free for free in range(self._most, least - 1, -1) if self._count[free])
+            free = next(free for free in range(self._most, minimum - 1, -1) if self._count[free])
             node = self._choose_node(free)
             found[node] = min(free, size)
             self._set(node, free - found[node])

@@ -59,17 +59,17 @@ class Goodput:
         if not state.jobs:
             return {}
         offers, rights = _JobArrays.of(state.jobs), Precedence(state)
-        keeps = offers.keeps & (offers.held > 0)
+        protected = offers.keeps & (offers.held > 0)
         since_s = state.now_s - offers.since_s
         fresh = offers.rigid & (offers.held > 0) & (since_s < FRESH_S)
         overdue = (offers.held == 0) & (since_s > 3600 * self.patience_h)
-        urgent, least = keeps | offers.unknown | fresh | overdue, keeps | overdue
+        urgent, guaranteed = protected | offers.unknown | fresh | overdue, protected | overdue
         values = self._compute_values(state, offers)
-        wanted = compute_allocation_steps(offers.sizes, values, urgent, least, rights.rivals, state.gpus)
-        kept = keeps[wanted.job] & (wanted.size == wanted.gpus)
-        granted = wanted.taken(rights.order(wanted.job, wanted.gpus, kept))
+        steps = compute_allocation_steps(offers.sizes, values, urgent, guaranteed, rights.rivals, state.gpus)
+        kept = protected[steps.job] & (steps.size == steps.gpus)
+        granted = steps.taken(rights.order(steps.job, steps.gpus, kept))
         placed, free = place_on_nodes(state, _grant_steps(state, granted), offers.held)
-        _assign_leftovers(state, wanted, placed, free)
+        _assign_leftovers(state, steps, placed, free)
         return placed
 
     def _compute_values(self, state: State, offers: _JobArrays) -> Floats:
@@ -77,9 +77,9 @@ class Goodput:
         with np.errstate(invalid="ignore", divide="ignore"):
             lasts_s = np.minimum(offers.left / offers.speeds, HORIZON_S)
             moves = (offers.held > 0) & (offers.sizes != offers.held)
-            worth_it = lasts_s / (lasts_s + state.change_s)
-            np.putmask(worth_it, ~moves, 1.0)
-            values = self._compute_weights(state.jobs, offers) * (worth_it * offers.speeds / offers.of_one)
+            discount = lasts_s / (lasts_s + state.change_s)
+            np.putmask(discount, ~moves, 1.0)
+            values = self._compute_weights(state.jobs, offers) * (discount * offers.speeds / offers.of_one)
         values[0, offers.unknown] = 0.0
         np.putmask(values, np.isnan(values), -np.inf)
         return values
@@ -139,16 +139,16 @@ def _pad_columns(rows: Sequence[Sequence[float]], padding: float) -> Floats:
     return np.ascontiguousarray(table.T)
 
 
-def _grant_steps(state: State, wanted: AllocationSteps) -> Ints:
+def _grant_steps(state: State, steps: AllocationSteps) -> Ints:
     """Grant steps in order until no GPUs are left, and return each job's size.
 
     A job whose step does not fit takes what it can use of the remainder and gets no further step.
     """
-    fit = int(np.searchsorted(np.cumsum(wanted.gpus), state.gpus, "right"))
+    fit = int(np.searchsorted(np.cumsum(steps.gpus), state.gpus, "right"))
     sizes = np.zeros(len(state.jobs), dtype=np.int64)
-    np.maximum.at(sizes, wanted.job[:fit], wanted.size[:fit])
-    left, missed = state.gpus - int(wanted.gpus[:fit].sum()), set[int]()
-    for gpus, job, size in zip(*(column[fit:].data for column in wanted[1:]), strict=True):
+    np.maximum.at(sizes, steps.job[:fit], steps.size[:fit])
+    left, missed = state.gpus - int(steps.gpus[:fit].sum()), set[int]()
+    for gpus, job, size in zip(*(column[fit:].data for column in steps[1:]), strict=True):
         if not left:
             break
         if gpus <= left and job not in missed:
@@ -164,11 +164,11 @@ def _grant_steps(state: State, wanted: AllocationSteps) -> Ints:
     return sizes
 
 
-def _assign_leftovers(state: State, wanted: AllocationSteps, placed: dict[str, Gpus], room: FreeGpus) -> None:
+def _assign_leftovers(state: State, steps: AllocationSteps, placed: dict[str, Gpus], free_gpus: FreeGpus) -> None:
     """Give leftover GPUs to elastic jobs that would have none, at their smallest size."""
-    for number in wanted.job[wanted.size == wanted.gpus].data:  # in order of first steps
-        if not room.gpus:
+    for number in steps.job[steps.size == steps.gpus].data:  # in order of first steps
+        if not free_gpus.gpus:
             return
         job = state.jobs[number]
-        if job.id not in placed and not job.rigid and (gpus := room.packed(job.sizes[0])):
+        if job.id not in placed and not job.rigid and (gpus := free_gpus.packed(job.sizes[0])):
             placed[job.id] = gpus

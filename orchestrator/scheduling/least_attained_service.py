@@ -33,8 +33,8 @@ def place_in_order(state: State, order: Ints) -> Mapping[str, Gpus]:
     chosen: list[Job] = []
     left = state.gpus
     sizes = np.array([job.sizes[0] for job in state.jobs], dtype=np.int64)[order]
-    keeps = np.array([bool(job.held) and job.keeps for job in state.jobs], dtype=bool)[order]
-    for number in order[Precedence(state).order(order, sizes, keeps)]:
+    protected = np.array([bool(job.held) and job.keeps for job in state.jobs], dtype=bool)[order]
+    for number in order[Precedence(state).order(order, sizes, protected)]:
         job = state.jobs[number]
         if job.sizes[0] <= left:
             chosen.append(job)

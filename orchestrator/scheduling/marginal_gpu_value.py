@@ -24,7 +24,7 @@ class AllocationSteps(NamedTuple):
 
 
 def compute_allocation_steps(
-    sizes: Floats, values: Floats, urgent: NDArray[np.bool_], keeps: NDArray[np.bool_], rivals: Ints, gpus: int
+    sizes: Floats, values: Floats, urgent: NDArray[np.bool_], protected: NDArray[np.bool_], groups: Ints, gpus: int
 ) -> AllocationSteps:
     """Compute the steps of each job's least concave majorant from (0, 0), so that a dip between sizes blocks no job.
 
@@ -32,40 +32,40 @@ def compute_allocation_steps(
         sizes: float64 [max sizes, jobs], ascending and padded with 0.
         values: Value of each size; -inf if it is unavailable.
         urgent: Jobs whose first step precedes all others.
-        keeps: Urgent jobs whose first step must be their smallest size.
-        rivals: Group of each job. Within a group, only value decides.
+        protected: Urgent jobs whose first step must be their smallest size.
+        groups: Group of each job. Within a group, only value decides.
         gpus: Cluster size. Steps that can never be granted are omitted.
     Returns:
         Steps by descending value. Ties go to first steps, then to the earlier job.
     """
-    jobs, least, enough = np.arange(sizes.shape[1]), np.zeros(sizes.shape[1]), gpus + sizes.max()
+    jobs, cutoff, budget = np.arange(sizes.shape[1]), np.zeros(sizes.shape[1]), gpus + sizes.max()
     size, value = np.zeros(len(jobs)), np.zeros(len(jobs))  # size and value that each job has reached
     found: list[tuple[Floats, Floats, Ints, Floats]] = []
     while sizes.size:
-        more = sizes - size
+        extra = sizes - size
         with np.errstate(invalid="ignore", divide="ignore"):
-            slopes = (values - value) / more
-        np.putmask(slopes, more <= 0, -np.inf)
+            slopes = (values - value) / extra
+        np.putmask(slopes, extra <= 0, -np.inf)
         best = slopes.argmax(axis=0)
         if not found:
-            best[keeps] = 0
-        worth = slopes[best, np.arange(len(jobs))]
+            best[protected] = 0
+        gain = slopes[best, np.arange(len(jobs))]
         if not found:
-            worth[urgent] = np.inf
-        wanted = np.flatnonzero((worth > 0) & (worth >= least[jobs]))
-        jobs, best, worth = jobs[wanted], best[wanted], worth[wanted]
-        sizes, values = sizes.take(wanted, axis=1), values.take(wanted, axis=1)
+            gain[urgent] = np.inf
+        selected = np.flatnonzero((gain > 0) & (gain >= cutoff[jobs]))
+        jobs, best, gain = jobs[selected], best[selected], gain[selected]
+        sizes, values = sizes.take(selected, axis=1), values.take(selected, axis=1)
         reached = sizes[best, np.arange(len(jobs))]
-        found.append((worth, reached - size[wanted], jobs, reached))
+        found.append((gain, reached - size[selected], jobs, reached))
         size, value = reached, values[best, np.arange(len(jobs))]
         if len(found) == 1:
-            for group in np.flatnonzero(np.bincount(rivals[jobs], found[0][1]) >= enough):
-                in_group = rivals[jobs] == group
-                least[rivals == group] = _find_cutoff_value(worth[in_group], found[0][1][in_group], enough)
+            for group in np.flatnonzero(np.bincount(groups[jobs], found[0][1]) >= budget):
+                in_group = groups[jobs] == group
+                cutoff[groups == group] = _find_cutoff_value(gain[in_group], found[0][1][in_group], budget)
         sizes, values = sizes[1:], values[1:]  # every job is past its smallest size
-    worth, more, jobs, reached = (np.concatenate(column) for column in zip(*found, strict=True))
-    return AllocationSteps(worth, more.astype(np.int64), jobs, reached.astype(np.int64)).taken(
-        _argsort_descending(worth)
+    gain, extra, jobs, reached = (np.concatenate(column) for column in zip(*found, strict=True))
+    return AllocationSteps(gain, extra.astype(np.int64), jobs, reached.astype(np.int64)).taken(
+        _argsort_descending(gain)
     )
 
 
@@ -78,8 +78,8 @@ def _argsort_descending(values: Floats) -> Ints:
     return order
 
 
-def _find_cutoff_value(values: Floats, gpus: Floats, enough: float) -> float:
+def _find_cutoff_value(values: Floats, gpus: Floats, budget: float) -> float:
     """Return the value below which no step can be granted, judging by first steps. Later steps only raise it."""
     order = np.argsort(-values)
-    last = values[order[np.searchsorted(np.cumsum(gpus[order]), enough)]]
+    last = values[order[np.searchsorted(np.cumsum(gpus[order]), budget)]]
     return float(last) if np.isfinite(last) else 0.0

@@ -26,13 +26,13 @@ class ThroughputMeter:
     def add(self, now_s: float, done: float, workers: int) -> None:
         """Record the total progress `done`, which decreases only if the run restarts."""
         # a resumed run first jumps to its earlier progress
-        begins = self._since is None or not self._since[1] or done < self._since[1]
-        if self._since is None or begins or self._since[2] != workers or not workers:
+        is_first = self._since is None or not self._since[1] or done < self._since[1]
+        if self._since is None or is_first or self._since[2] != workers or not workers:
             self._since = now_s, done, workers
             return
-        lasted_s, more = now_s - self._since[0], done - self._since[1]
-        if lasted_s >= self.settled_s and more > 0:
-            self.rates[workers], self.moved = more / lasted_s, True
+        lasted_s, progress = now_s - self._since[0], done - self._since[1]
+        if lasted_s >= self.settled_s and progress > 0:
+            self.rates[workers], self.moved = progress / lasted_s, True
 
 
 def add_expected_rate(rates: Mapping[int, float], workers: int, doubled_speed: float) -> Mapping[int, float]:

@@ -64,7 +64,7 @@ class TraceResult:
     @property
     def used(self) -> float:
         """GPU utilization up to the last arrival."""
-        last_s = max(went.arrival.arrived_s for went in self.went)
+        last_s = max(outcome.arrival.arrived_s for outcome in self.went)
         used_s = sum(
             moment.used * (min(after.now_s, last_s) - moment.now_s)
             for moment, after in zip(self.moments, self.moments[1:], strict=False)
@@ -99,39 +99,39 @@ def simulate_trace(
     active: dict[str, _SimulatedJob] = {}
     ends: list[tuple[float, str]] = []  # a heap, with stale entries for preempted jobs
     while active or next_ < len(arrivals):
-        waits = any(not playing.held for playing in active.values())
+        waits = any(not job.held for job in active.values())
         soonest_s = min(ends[0][0] if ends else inf, arrivals[next_].arrived_s if next_ < len(arrivals) else inf)
         now_s = now_s + CYCLE_S if waits else max(now_s + CYCLE_S, ceil(soonest_s / CYCLE_S) * CYCLE_S)
         while ends and ends[0][0] <= now_s:
             end_s, name = heappop(ends)
             if name in active and active[name].ends_s == end_s:
-                playing = active.pop(name)
-                took_s = end_s - playing.arrival.arrived_s
-                result.went.append(JobOutcome(playing.arrival, playing.waited_s, took_s, playing.stopped))
+                job = active.pop(name)
+                duration_s = end_s - job.arrival.arrived_s
+                result.went.append(JobOutcome(job.arrival, job.waited_s, duration_s, job.stopped))
         while next_ < len(arrivals) and arrivals[next_].arrived_s <= now_s:
             arrival = arrivals[next_]
             active[arrival.name] = _SimulatedJob(arrival, min(arrival.gpus, result.gpus), arrival.lasts_s)
             next_ += 1
-        state = State(now_s, nodes, gpus_per_node, [playing.to_job(now_s) for playing in active.values()], shares)
+        state = State(now_s, nodes, gpus_per_node, [job.to_job(now_s) for job in active.values()], shares)
         placed = policy.place(state)
-        for name, playing in active.items():
-            if (held := placed.get(name, {})) != playing.held:
-                playing.move(held, now_s, random, failure_h)
-                if held:
-                    heappush(ends, (playing.ends_s, name))
+        for name, job in active.items():
+            if (allocation := placed.get(name, {})) != job.held:
+                job.move(allocation, now_s, random, failure_h)
+                if allocation:
+                    heappush(ends, (job.ends_s, name))
         _record_usage(result, state, placed)
     return result
 
 
 def _record_usage(result: TraceResult, state: State, placed: Mapping[str, Gpus]) -> None:
     """Record GPU usage and each user's satisfaction."""
-    wants, allocated = Counter[str](), Counter[str]()
+    demand, allocated = Counter[str](), Counter[str]()
     for job in state.jobs:
-        wants[job.user] += job.sizes[0]
+        demand[job.user] += job.sizes[0]
         allocated[job.user] += job.sizes[0] if job.id in placed else 0
-    result.moments.append(UsageSample(state.now_s, allocated.total(), wants.total()))
-    if wants.total() > result.gpus:
-        for user, entitled in compute_fair_shares(wants, state.shares, result.gpus).items():
+    result.moments.append(UsageSample(state.now_s, allocated.total(), demand.total()))
+    if demand.total() > result.gpus:
+        for user, entitled in compute_fair_shares(demand, state.shares, result.gpus).items():
             result.satisfied.setdefault(user, []).append(min(1.0, allocated[user] / entitled))
 
 
@@ -177,22 +177,22 @@ class _SimulatedJob:
             self.long_s,
         )
 
-    def move(self, held: Gpus, now_s: float, random: Random, failure_h: float) -> None:
+    def move(self, allocation: Gpus, now_s: float, random: Random, failure_h: float) -> None:
         """Move the job to other GPUs, or to none."""
         self.left_s, self.served_gpu_s = self._get_remaining_s(now_s), self._get_served_gpu_s(now_s)
         if self.changed_s is None:
             self.waited_s = now_s - self.arrival.arrived_s
         elif self.held:
             self.stopped += 1
-        self.held, self.changed_s, self.ends_s, self.waits = held, now_s, inf, None
-        if held:
+        self.held, self.changed_s, self.ends_s, self.waits = allocation, now_s, inf, None
+        if allocation:
             self.ends_s = now_s + START_S + self.left_s + sum(self._iter_failures(random, failure_h))
 
     def _iter_failures(self, random: Random, failure_h: float) -> Iterator[float]:
         """Yield the seconds lost to each failure before the job ends."""
         if failure_h < inf:
-            at_s, mean_s = 0.0, failure_h * 3600 * RACK / self.gpus
-            while (at_s := at_s + random.expovariate(1 / mean_s)) < self.left_s:
+            time_s, mean_s = 0.0, failure_h * 3600 * RACK / self.gpus
+            while (time_s := time_s + random.expovariate(1 / mean_s)) < self.left_s:
                 yield START_S + LOST_S
 
     def _get_remaining_s(self, now_s: float) -> float:

@@ -20,7 +20,8 @@ def list_covering_architectures(categories: Sequence[Category], training: TrialS
     Cost: linear in the number of options, not in the number of architectures.
     """
     largest = [
-        max(range(len(one.options)), key=lambda pick: (_measure_size(one.options[pick]), pick)) for one in categories
+        max(range(len(category.options)), key=lambda pick: (_measure_size(category.options[pick]), pick))
+        for category in categories
     ]
     configs = [config for _, config in cover_options(categories, largest)]
     found: dict[str, dict[str, Json]] = {}

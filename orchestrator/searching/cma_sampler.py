@@ -38,16 +38,16 @@ class CmaSampler:
             self._begin([MIDDLE] * count_dimensions(parameters), self._population)
         while (end := self._learnt + self._distribution.population_size) <= len(history):
             generation = history[self._learnt : end]
-            if any(tried.score is None for tried in generation):
+            if any(trial_record.score is None for trial_record in generation):
                 break
             self._learnt = end
             if self._update_or_stop(
-                [(np.array(encode_config(parameters, it.config)), -(it.score or 0.0)) for it in generation]
+                [(np.array(encode_config(parameters, record.config)), -(record.score or 0.0)) for record in generation]
             ):
                 self._restarts += 1
                 rng = Random(f"{scope.seed} restart {self._restarts}")
-                somewhere = [rng.random() for _ in range(count_dimensions(parameters))]
-                self._begin(somewhere, 2 * self._distribution.population_size)
+                point = [rng.random() for _ in range(count_dimensions(parameters))]
+                self._begin(point, 2 * self._distribution.population_size)
         self._distribution.reseed_rng(Random(f"{scope.seed} draw {trial} {attempt}").getrandbits(32))
         return decode_point(parameters, self._distribution.ask().tolist())
 

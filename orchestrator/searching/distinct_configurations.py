@@ -44,8 +44,8 @@ class Proposals:
         self.trials = _count_trials(scope)
         self._scope, self._draw = scope, draw
         self._keys: set[bytes] = set()
-        known = sorted(scope.known, key=lambda tried: -(tried.score or 0.0))
-        self._best = list({_key(tried.config): tried.config for tried in known}.values())[:WARM_START_TRIALS]
+        known = sorted(scope.known, key=lambda record: -(record.score or 0.0))
+        self._best = list({_key(record.config): record.config for record in known}.values())[:WARM_START_TRIALS]
 
     def next(self, started: Configs, history: Sequence[TrialRecord] = ()) -> int | None:
         """Start a trial and return its number; None once all trials have started."""
@@ -56,9 +56,9 @@ class Proposals:
             self._keys = set(map(_key, started))
         config = started[-1] if started else {}
         for attempt in range(MAX_ATTEMPTS):
-            drawn = dict(self._sample_config(trial, attempt, history))
-            if self._scope.space.allows(drawn):
-                config = drawn
+            sampled = dict(self._sample_config(trial, attempt, history))
+            if self._scope.space.allows(sampled):
+                config = sampled
                 if _key(config) not in self._keys:
                     break
         assert config, "no sampled configuration satisfies the constraints"

@@ -23,9 +23,9 @@ class State(Struct):
 class FullBudgetSearcher:
     """A `Searcher` that trains every trial for the full budget. Diverged and failed trials count as the worst."""
 
-    def __init__(self, scope: Scope, draw: Sampler, *, learns: bool = True) -> None:
-        """Use the sampler `draw`, which receives the history only if `learns` is set."""
-        self._scope, self._learns = scope, learns
+    def __init__(self, scope: Scope, draw: Sampler, *, model_based: bool = True) -> None:
+        """Use the sampler `draw`, which receives the history only if `model_based` is set."""
+        self._scope, self._learns = scope, model_based
         self._proposals = Proposals(scope, draw)
         self.state = State()
 
@@ -61,5 +61,5 @@ class FullBudgetSearcher:
 
     def _list_history(self) -> list[TrialRecord]:
         state = self.state
-        tried = zip(state.configs, state.scores, strict=True)
-        return [TrialRecord(config, score, state.others.get(trial, ())) for trial, (config, score) in enumerate(tried)]
+        trials = zip(state.configs, state.scores, strict=True)
+        return [TrialRecord(config, score, state.others.get(trial, ())) for trial, (config, score) in enumerate(trials)]

@@ -31,16 +31,18 @@ def compute_importances(space: Space, history: Sequence[TrialRecord]) -> Mapping
         fANOVA sees log ranges on a log scale.
     Cost: half a second, mostly for fANOVA, which uses at most `FANOVA_TRIALS` trials.
     """
-    scored = [tried for tried in history if tried.score is not None]
-    if len(scored) < MIN_TRIALS or len({tried.score for tried in scored}) == 1:
+    scored = [record for record in history if record.score is not None]
+    if len(scored) < MIN_TRIALS or len({record.score for record in scored}) == 1:
         return {}
     best = _evaluate_importances(optuna.importance.PedAnovaImportanceEvaluator(), space, scored)
-    places = Space(tuple(Parameter(one.name, _normalize_domain(one.domain)) for one in space.parameters))
+    places = Space(
+        tuple(Parameter(parameter.name, _normalize_domain(parameter.domain)) for parameter in space.parameters)
+    )
     spread = scored[:: ceil(len(scored) / FANOVA_TRIALS)]
     overall = _evaluate_importances(
         optuna.importance.FanovaImportanceEvaluator(n_trees=TREES, seed=0),
         places,
-        [tried._replace(config=_normalize_config(space, tried.config)) for tried in spread],
+        [record._replace(config=_normalize_config(space, record.config)) for record in spread],
     )
     return {name: Importance(share, overall[name]) for name, share in best.items()}
 

@@ -33,8 +33,8 @@ def get_fixed_parts(option: Any) -> Any:
     """Return the fixed parts of an option; [] if there are none."""
     if not is_range(option):
         return option
-    parts = ((pattern, get_fixed_parts(one)) for pattern, one in option.get(MATCH, {}).items())
-    return {MATCH: fixed} if (fixed := {pattern: one for pattern, one in parts if one != []}) else []
+    parts = ((pattern, get_fixed_parts(value)) for pattern, value in option.get(MATCH, {}).items())
+    return {MATCH: fixed} if (fixed := {pattern: value for pattern, value in parts if value != []}) else []
 
 
 def build_option_space(options: Mapping[str, Any]) -> tuple[Space, tuple[SpaceProblem, ...]]:
@@ -44,8 +44,8 @@ def build_option_space(options: Mapping[str, Any]) -> tuple[Space, tuple[SpacePr
     """
     searched: dict[str, object] = {}
     faults: list[SpaceProblem] = []
-    for name, given in sorted(options.items()):  # independent of the order in the spec
-        _declare(name, given, searched, faults)
+    for name, option in sorted(options.items()):  # independent of the order in the spec
+        _declare(name, option, searched, faults)
     if not searched:
         return Space(()), tuple(faults)
     space, others = read_space(searched)
@@ -54,19 +54,19 @@ def build_option_space(options: Mapping[str, Any]) -> tuple[Space, tuple[SpacePr
 
 def resolve_options(options: Mapping[str, Any], chosen: Config) -> dict[str, Any]:
     """Replace every range by its value in `chosen`, a configuration from the space of `build_option_space`."""
-    return {name: _resolve(name, given, chosen) for name, given in options.items()}
+    return {name: _resolve(name, option, chosen) for name, option in options.items()}
 
 
-def _declare(name: str, given: Any, searched: dict[str, object], faults: list[SpaceProblem]) -> None:
-    if not is_range(given):
+def _declare(name: str, option: Any, searched: dict[str, object], faults: list[SpaceProblem]) -> None:
+    if not is_range(option):
         return
-    if MATCH in given:
-        for number, (_, one) in enumerate(sorted(given[MATCH].items())):
-            _declare(f"{name}.{number}", one, searched, faults)
-    elif (split_key := _find_split_key(given)) is None:
-        searched[name] = given
-    elif isinstance(places := given[split_key], int) and 2 <= places <= MAX_POSITIONS:
-        rest = {key: value for key, value in given.items() if key != split_key}
+    if MATCH in option:
+        for number, (_, part) in enumerate(sorted(option[MATCH].items())):
+            _declare(f"{name}.{number}", part, searched, faults)
+    elif (split_key := _find_split_key(option)) is None:
+        searched[name] = option
+    elif isinstance(places := option[split_key], int) and 2 <= places <= MAX_POSITIONS:
+        rest = {key: value for key, value in option.items() if key != split_key}
         searched |= {f"{name}.{place}": rest for place in range(places)}
     else:
         why = (
@@ -76,18 +76,18 @@ def _declare(name: str, given: Any, searched: dict[str, object], faults: list[Sp
         faults.append(SpaceProblem((name, split_key), why))
 
 
-def _resolve(name: str, given: Any, chosen: Config) -> Any:
+def _resolve(name: str, option: Any, chosen: Config) -> Any:
     """Resolve one option, using the parameter names that `_declare` gave its parts."""
-    if not is_range(given):
-        return given
-    if MATCH in given:
-        parts = enumerate(sorted(given[MATCH].items()))
-        return {MATCH: {pattern: _resolve(f"{name}.{number}", one, chosen) for number, (pattern, one) in parts}}
-    if split_key := _find_split_key(given):
-        return {split_key: [chosen[f"{name}.{place}"] for place in range(given[split_key])]}
+    if not is_range(option):
+        return option
+    if MATCH in option:
+        parts = enumerate(sorted(option[MATCH].items()))
+        return {MATCH: {pattern: _resolve(f"{name}.{number}", value, chosen) for number, (pattern, value) in parts}}
+    if split_key := _find_split_key(option):
+        return {split_key: [chosen[f"{name}.{place}"] for place in range(option[split_key])]}
     return chosen[name]
 
 
-def _find_split_key(given: Mapping[str, Any]) -> str | None:
+def _find_split_key(option: Mapping[str, Any]) -> str | None:
     """Return the key (`along` or `each`) that splits a range into several parameters; None for a single value."""
-    return next((key for key in PLACES if key in given), None)
+    return next((key for key in PLACES if key in option), None)

@@ -50,12 +50,12 @@ def infer_direction(metric: str) -> Mode | None:
     loss = word in LOSSES or word.endswith(("loss", "error"))
     if not loss and not {word, word.rstrip(DIGITS)} & GAINS:
         return None
-    turned = TURNS.intersection(before)
-    if not turned:
+    inverted = TURNS.intersection(before)
+    if not inverted:
         return "min" if loss else "max"
-    if word == "likelihood" and turned <= {"neg", "negative"}:
+    if word == "likelihood" and inverted <= {"neg", "negative"}:
         return "min"
-    return "max" if loss and before[0] == "neg" and len(turned) == 1 else None
+    return "max" if loss and before[0] == "neg" and len(inverted) == 1 else None
 
 
 def _drop_qualifier(words: list[str]) -> list[str]:

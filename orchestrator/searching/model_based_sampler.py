@@ -41,7 +41,7 @@ class ModelBasedSampler:
 
     def __call__(self, scope: Scope, trial: int, attempt: int, history: Sequence[TrialRecord]) -> Config:
         history = [*scope.known, *history]
-        if sum(tried.score is not None for tried in history) < self._startup:
+        if sum(record.score is not None for record in history) < self._startup:
             return sample_uniform(scope, trial, attempt)
         seed = Random(f"{scope.seed} draw {trial}{f' {attempt}' if attempt else ''}").getrandbits(32)
         return self._suggest(scope.space, truncate_history(history, self._newest), seed)
@@ -49,10 +49,10 @@ class ModelBasedSampler:
 
 def truncate_history(history: Sequence[TrialRecord], newest: int) -> Sequence[TrialRecord]:
     """Select the best, newest and running trials, in start order. With several objectives, add the Pareto front."""
-    ended = [number for number, tried in enumerate(history) if tried.score is not None]
+    ended = [number for number, record in enumerate(history) if record.score is not None]
     best = set(nsmallest(BEST, ended, key=lambda number: (-(history[number].score or 0.0), number)))
     best |= compute_pareto_front(
-        {number: (it.score or 0.0, *it.others) for number, it in enumerate(history) if it.others}
+        {number: (item.score or 0.0, *item.others) for number, item in enumerate(history) if item.others}
     ).keys()
-    running = [number for number, tried in enumerate(history) if tried.score is None]
+    running = [number for number, record in enumerate(history) if record.score is None]
     return [history[number] for number in sorted({*best, *ended[-newest:], *running})]

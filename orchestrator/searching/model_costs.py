@@ -29,14 +29,14 @@ class ModelCosts:
 
     def penalize(self, reward: float, metrics: Mapping[str, float]) -> float:
         """Return the reward less the penalty for the costs in `metrics`."""
-        for name, wanted in self.targets.items():
-            excess = metrics[name] / wanted - 1
+        for name, target in self.targets.items():
+            excess = metrics[name] / target - 1
             reward -= self.weight * (max(excess, 0.0) if self.limit else abs(excess))
         return reward
 
     def remember(self, within: list[Cell], cell: Cell, metrics: Mapping[str, float], policy: Policy, top: int) -> None:
         """Add a scored configuration to `within` if it keeps the limits. The least probable ones are dropped."""
-        if self.limit and cell not in within and all(metrics[name] <= most for name, most in self.targets.items()):
+        if self.limit and cell not in within and all(metrics[name] <= limit for name, limit in self.targets.items()):
             within.append(cell)
             if len(within) > 2 * (REMEMBERED + top):
                 within[:] = nlargest(REMEMBERED + top, within, key=policy.log_probability)
@@ -44,9 +44,9 @@ class ModelCosts:
     def list_finalists(self, within: list[Cell], policy: Policy, top: int) -> list[Cell]:
         """Return the `top` most probable configurations, with limits only among `within`. Raises RunFailed."""
         if not self.limit:
-            return [one.cell for one in find_most_likely(policy, top)]
+            return [likely.cell for likely in find_most_likely(policy, top)]
         if not within:
-            limits = " and ".join(f"{most:,g} {name}" for name, most in self.targets.items())
+            limits = " and ".join(f"{limit:,g} {name}" for name, limit in self.targets.items())
             raise RunFailed(
                 f"no scored configuration has at most {limits}. Raise the limit or the weight in "
                 "search.method.autohas.cost, or add smaller models to search.space"

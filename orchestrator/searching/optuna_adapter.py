@@ -61,41 +61,50 @@ def speed_up_space_inference(sampler: BaseSampler, study: optuna.Study) -> None:
     """
     ended = study.get_trials(deepcopy=False, states=(TrialState.COMPLETE,))
     each = list({tuple(trial.params): trial for trial in ended}.values())
-    few = optuna.create_study(directions=study.directions, storage=_HistoryStorage(each))
+    small_study = optuna.create_study(directions=study.directions, storage=_HistoryStorage(each))
     infer = sampler.infer_relative_search_space
-    sampler.infer_relative_search_space = lambda study, trial: infer(few, trial)  # type: ignore[method-assign]
+    sampler.infer_relative_search_space = lambda study, trial: infer(small_study, trial)  # type: ignore[method-assign]
 
 
 def build_study(space: Space, history: Sequence[TrialRecord], sampler: BaseSampler | None = None) -> optuna.Study:
     """Build a maximizing study. Diverged and failed trials get the worst scores of the other trials."""
-    scores = [(tried.score, *tried.others) for tried in history if tried.score is not None and tried.score > WORST]
-    least = [min(scores_) for scores_ in zip(*scores, strict=True)] or [0.0]
+    scores = [(record.score, *record.others) for record in history if record.score is not None and record.score > WORST]
+    worst_scores = [min(scores_) for scores_ in zip(*scores, strict=True)] or [0.0]
     ranges = dict(_iterate_distributions(space.parameters, ""))
-    given = [_make_frozen_trial(number, tried, least, ranges, space) for number, tried in enumerate(history, start=1)]
-    return optuna.create_study(directions=["maximize"] * len(least), sampler=sampler, storage=_HistoryStorage(given))
+    trials = [
+        _make_frozen_trial(number, record, worst_scores, ranges, space)
+        for number, record in enumerate(history, start=1)
+    ]
+    return optuna.create_study(
+        directions=["maximize"] * len(worst_scores), sampler=sampler, storage=_HistoryStorage(trials)
+    )
 
 
 class _HistoryStorage(InMemoryStorage):
     """Storage for one study in which the given trials precede its own trial 0. Nothing is copied."""
 
-    def __init__(self, given: Sequence[FrozenTrial]) -> None:
+    def __init__(self, trials: Sequence[FrozenTrial]) -> None:
         super().__init__()
-        self._given = given
+        self._given = trials
 
     def get_all_trials(self, study_id: int, deepcopy: bool = True, states: Any = None) -> list[FrozenTrial]:
-        own = super().get_all_trials(study_id, deepcopy, states)
-        return [*(trial for trial in self._given if states is None or trial.state in states), *own]
+        stored = super().get_all_trials(study_id, deepcopy, states)
+        return [*(trial for trial in self._given if states is None or trial.state in states), *stored]
 
 
 def _make_frozen_trial(
-    number: int, tried: TrialRecord, least: Sequence[float], ranges: Mapping[str, BaseDistribution], space: Space
+    number: int,
+    record: TrialRecord,
+    worst_scores: Sequence[float],
+    ranges: Mapping[str, BaseDistribution],
+    space: Space,
 ) -> FrozenTrial:
-    values = dict(_iterate_values(space.parameters, tried.config, ""))
-    scores = None if tried.score is None else (tried.score, *tried.others) if tried.score > WORST else least
+    values = dict(_iterate_values(space.parameters, record.config, ""))
+    scores = None if record.score is None else (record.score, *record.others) if record.score > WORST else worst_scores
     return FrozenTrial(
         number=number,
         trial_id=number,
-        state=TrialState.RUNNING if tried.score is None else TrialState.COMPLETE,
+        state=TrialState.RUNNING if record.score is None else TrialState.COMPLETE,
         value=None,  # single-objective field, superseded by `values`
         values=scores,
         datetime_start=None,

@@ -9,17 +9,17 @@ Scores: TypeAlias = Sequence[float]
 """One score per objective; higher is better."""
 
 
-def dominates(one: Scores, other: Scores) -> bool:
-    """Return True if `one` is no worse in any objective and better in some. Source: Deb et al. 2002, section II."""
-    return list(one) != list(other) and all(a >= b for a, b in zip(one, other, strict=True))
+def dominates(first: Scores, other: Scores) -> bool:
+    """Return True if `first` is no worse in any objective and better in some. Source: Deb et al. 2002, section II."""
+    return list(first) != list(other) and all(a >= b for a, b in zip(first, other, strict=True))
 
 
 def add_to_front(front: MutableMapping[int, Scores], trial: int, scores: Scores) -> None:
     """Add a trial unless it is dominated, and remove the trials that it dominates. Cost: O(front)."""
     if any(dominates(other, scores) for other in front.values()):
         return
-    for beaten in [other for other, other_scores in front.items() if dominates(scores, other_scores)]:
-        del front[beaten]
+    for dominated in [other for other, other_scores in front.items() if dominates(scores, other_scores)]:
+        del front[dominated]
     front[trial] = scores
 
 

@@ -23,8 +23,8 @@ def compute_policy_metrics(policy: Policy) -> dict[str, float]:
         if len(decision.options) == 1:
             continue
         probabilities = policy.probabilities(number)
-        twice = named[decision.name] > 1 and decision.parent is not None
-        parent = policy.decisions[decision.parent] if twice and decision.parent is not None else None
+        ambiguous = named[decision.name] > 1 and decision.parent is not None
+        parent = policy.decisions[decision.parent] if ambiguous and decision.parent is not None else None
         name = decision.name if parent is None else f"{decision.name} under {parent.options[decision.under]}"
         metrics[f"entropy/{name}"] = policy.entropy(number)
         metrics[f"most/{name}"] = max(probabilities)

@@ -42,8 +42,8 @@ def find_most_likely(policy: Policy, count: int) -> list[RankedCell]:
 def _iterate_by_probability(policy: Policy) -> Iterator[RankedCell]:
     decisions = policy.decisions
     costs = [_compute_costs(policy.probabilities(number)) for number in range(len(decisions))]
-    ahead = _bound_remaining_costs(decisions, costs)
-    queue = [_Partial(ahead[0], len(decisions), (), 0.0)]
+    remaining = _bound_remaining_costs(decisions, costs)
+    queue = [_Partial(remaining[0], len(decisions), (), 0.0)]
     for _ in range(MAX_EXPANSIONS):
         if not queue:
             return
@@ -56,7 +56,9 @@ def _iterate_by_probability(policy: Policy) -> Iterator[RankedCell]:
         for option, cost in options:
             if cost < inf:
                 spent = partial.spent + cost
-                bound = round(spent + ahead[number + 1], 12)  # rounded, so that ties do not depend on summation order
+                bound = round(
+                    spent + remaining[number + 1], 12
+                )  # rounded, so that ties do not depend on summation order
                 heappush(queue, _Partial(bound, partial.undecided - 1, (*partial.cell, option), spent))
 
 
@@ -66,7 +68,7 @@ def _compute_costs(probabilities: Sequence[float]) -> list[float]:
 
 def _bound_remaining_costs(decisions: Sequence[Category], costs: Sequence[Sequence[float]]) -> list[float]:
     """Return, for each n, a lower bound on the cost of decisions n and later. Conditional ones count as 0."""
-    ahead = [0.0]
+    remaining = [0.0]
     for decision, each in zip(reversed(decisions), reversed(costs), strict=True):
-        ahead.append(ahead[-1] + (min(each) if decision.parent is None else 0.0))
-    return ahead[::-1]
+        remaining.append(remaining[-1] + (min(each) if decision.parent is None else 0.0))
+    return remaining[::-1]

@@ -26,7 +26,9 @@ class Gain(Struct):
     per_epoch: float
 
 
-def suggest_pb2(space: Space, gains: Sequence[Gain], running: Sequence[Config], at: float, random: Random) -> Config:
+def suggest_pb2(
+    space: Space, gains: Sequence[Gain], running: Sequence[Config], progress: float, random: Random
+) -> Config:
     """Return the configuration with the highest upper confidence bound of a Gaussian process over time and settings.
 
     The uncertainty is computed as if the running configurations had finished, so that members do not try the same one.
@@ -45,13 +47,13 @@ def suggest_pb2(space: Space, gains: Sequence[Gain], running: Sequence[Config], 
     rates = np.array([gain.per_epoch for gain in looked_at])
     outputs = np.clip((rates - rates.mean()) / (rates.std() or 1.0), -CLIP_SIGMAS, CLIP_SIGMAS)
     points = [[random.random() for _ in range(count_dimensions(parameters))] for _ in range(UCB_CANDIDATES)]
-    wanted = np.array([[at, *point] for point in points])
-    busy = np.array([[at, *encode_config(parameters, config)] for config in running]).reshape(-1, inputs.shape[1])
+    queries = np.array([[progress, *point] for point in points])
+    busy = np.array([[progress, *encode_config(parameters, config)] for config in running]).reshape(-1, inputs.shape[1])
     kernel = ConstantKernel() * RBF([1.0] * inputs.shape[1], (0.05, 20.0)) + WhiteKernel(0.1, (1e-3, 2.0))
     with threadpool_limits(1), catch_warnings(action="ignore"):  # hide warnings about kernel parameters at their bounds
         process = GaussianProcessRegressor(kernel, random_state=0).fit(inputs, outputs)
         later = GaussianProcessRegressor(process.kernel_, optimizer=None)
         later.fit(np.vstack([inputs, busy]), np.zeros(len(inputs) + len(busy)))
         width = sqrt(0.2 + max(0.0, log(0.4 * len(inputs))))
-        bound = process.predict(wanted) + width * later.predict(wanted, return_std=True)[1]
+        bound = process.predict(queries) + width * later.predict(queries, return_std=True)[1]
     return decode_point(parameters, points[int(bound.argmax())])

@@ -148,14 +148,16 @@ def sample_from_policy(space: Space, history: Sequence[TrialRecord], seed: int) 
     """
     decisions, random = discretize(space, BINS), Random(seed)
     policy = Policy(decisions, PolicySettings(floor=FLOOR))
-    ended = [(tried.config, tried.score) for tried in history if tried.score is not None]
+    ended = [(record.config, record.score) for record in history if record.score is not None]
     places = {score: place for place, score in enumerate(sorted(score for _, score in ended))}
     rewards = ((discretize_config(space, decisions, config), places[score] / len(ended)) for config, score in ended)
     while batch := list(islice(rewards, BATCH)):
         policy.update([Sample(cell, reward, policy.log_probability(cell)) for cell, reward in batch])
     cell = policy.draw(random)
-    made = zip(decisions, cell, strict=True)
-    point = [MIDDLE if part == NOT_MADE else (part + random.random()) / len(one.options) for one, part in made]
+    choices = zip(decisions, cell, strict=True)
+    point = [
+        MIDDLE if part == NOT_MADE else (part + random.random()) / len(decision.options) for decision, part in choices
+    ]
     return decode_point(space.parameters, point)
 
 

@@ -231,12 +231,12 @@ def _count_values(domain: Domain) -> float:
     return inf if isinstance(domain, Float) else domain.high - domain.low + 1
 
 
-def _fill(parameters: Sequence[Parameter], given: Config, random: Random, whole: dict[str, Json]) -> None:
+def _fill(parameters: Sequence[Parameter], partial: Config, random: Random, whole: dict[str, Json]) -> None:
     for parameter in parameters:
         name, domain = parameter.name, parameter.domain
-        whole[name] = given[name] if name in given and given[name] in domain else domain.at(random.random())
+        whole[name] = partial[name] if name in partial and partial[name] in domain else domain.at(random.random())
         if isinstance(domain, Choice):
-            _fill(domain.options[domain.index(whole[name])].then, given, random, whole)
+            _fill(domain.options[domain.index(whole[name])].then, partial, random, whole)
 
 
 def _iterate_active(parameters: Sequence[Parameter], config: Config) -> Iterator[Parameter]:

@@ -75,11 +75,13 @@ def cover_options(categories: Sequence[Category], elsewhere: Sequence[int] = ())
 
 
 def _add(
-    parameters: Sequence[Parameter], parent: int | None, under: int, n: int | None, categories: list[Category]
+    parameters: Sequence[Parameter], parent: int | None, parent_option: int, n: int | None, categories: list[Category]
 ) -> None:
     for parameter in parameters:
         number = len(categories)
-        categories.append(Category(parameter.name, tuple(_list_grid_values(parameter.domain, n)), parent, under))
+        categories.append(
+            Category(parameter.name, tuple(_list_grid_values(parameter.domain, n)), parent, parent_option)
+        )
         if isinstance(parameter.domain, Choice):
             for option, children in enumerate(parameter.domain.options):
                 _add(children.then, number, option, n, categories)

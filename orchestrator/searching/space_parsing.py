@@ -51,8 +51,8 @@ def read_space(declaration: Mapping[str, object]) -> tuple[Space, tuple[SpacePro
             SpaceProblem((), f"is empty, so there is nothing to search. Add a parameter with one of {FORMS}.")
         )
     space = Space(_parse_parameters(declaration, (), faults))
-    if (many := sum(1 for _ in walk_parameters(space))) > MAX_PARAMETERS:
-        why = f"has {many:,} parameters, including conditional ones; the maximum is {MAX_PARAMETERS:,}."
+    if (count := sum(1 for _ in walk_parameters(space))) > MAX_PARAMETERS:
+        why = f"has {count:,} parameters, including conditional ones; the maximum is {MAX_PARAMETERS:,}."
         return Space(()), (SpaceProblem((), why),)
     faults.extend(_find_name_conflicts(space))
     return space, tuple(faults)
@@ -66,8 +66,8 @@ def walk_parameters(space: Space) -> Iterator[tuple[tuple[str, ...], Parameter]]
 def to_plain_declaration(declaration: Mapping[str, object]) -> dict[str, object]:
     """Convert the Float, Int and Choice objects in a declaration to their YAML form."""
     return {
-        name: _to_json(given) if isinstance(given, Float | Int | Choice) else given
-        for name, given in declaration.items()
+        name: _to_json(value) if isinstance(value, Float | Int | Choice) else value
+        for name, value in declaration.items()
     }
 
 
@@ -95,55 +95,55 @@ def _parse_parameters(
     declaration: Mapping[str, object], above: Keys, faults: list[SpaceProblem]
 ) -> tuple[Parameter, ...]:
     parameters = []
-    for name, given in declaration.items():
+    for name, value in declaration.items():
         keys = (*above, name)
         if not isinstance(name, str) or not NAME.fullmatch(name):
             faults.append(
                 SpaceProblem(keys, "is not a valid name. Use a dotted path such as model.width or optimizer.lr.")
             )
-        elif (domain := _parse_domain(given, keys, faults)) is not None:
+        elif (domain := _parse_domain(value, keys, faults)) is not None:
             parameters.append(Parameter(name, domain))
     return tuple(parameters)
 
 
-def _parse_domain(given: object, keys: Keys, faults: list[SpaceProblem]) -> Domain | None:
-    if isinstance(given, Float | Int | Choice):
-        given = _to_json(given)
-    if not isinstance(given, Mapping) or not given:
-        faults.append(SpaceProblem(keys, f"is {_format_value(given)}. Allowed: {FORMS}."))
+def _parse_domain(value: object, keys: Keys, faults: list[SpaceProblem]) -> Domain | None:
+    if isinstance(value, Float | Int | Choice):
+        value = _to_json(value)
+    if not isinstance(value, Mapping) or not value:
+        faults.append(SpaceProblem(keys, f"is {_format_value(value)}. Allowed: {FORMS}."))
         return None
-    for key in given:
+    for key in value:
         if key not in KINDS:
             hint = did_you_mean(str(key), KINDS)
             faults.append(SpaceProblem((*keys, key), f"is not a known range type{hint} Allowed: {FORMS}."))
             return None
-    if "log" in given and len(given) > 1 and not isinstance(given["log"], bool | list | tuple):
+    if "log" in value and len(value) > 1 and not isinstance(value["log"], bool | list | tuple):
         faults.append(
             SpaceProblem(
                 (*keys, "log"),
-                f"is {_format_value(given['log'])}. Use log: true with an int range, or log: [low, high] alone.",
+                f"is {_format_value(value['log'])}. Use log: true with an int range, or log: [low, high] alone.",
             )
         )
         return None
-    kinds = [kind for kind in KINDS if kind in given and not (kind == "log" and isinstance(given[kind], bool))]
+    kinds = [kind for kind in KINDS if kind in value and not (kind == "log" and isinstance(value[kind], bool))]
     if len(kinds) != 1:
         faults.append(SpaceProblem(keys, f"needs exactly one range and has {len(kinds)}. Allowed: {FORMS}."))
         return None
     (kind,) = kinds
-    if len(given) > 1 and kind != "int":
+    if len(value) > 1 and kind != "int":
         faults.append(SpaceProblem((*keys, "log"), "applies only to int. For a float, use {log: [low, high]}."))
         return None
     keys = (*keys, kind)
     if kind == "choice":
-        return _parse_choice(given[kind], keys, faults)
-    return _parse_range(kind, given[kind], given.get("log") is True, keys, faults)
+        return _parse_choice(value[kind], keys, faults)
+    return _parse_range(kind, value[kind], value.get("log") is True, keys, faults)
 
 
-def _parse_range(kind: str, given: object, log: bool, keys: Keys, faults: list[SpaceProblem]) -> Float | Int | None:
-    ends = list(given) if isinstance(given, list | tuple) else []
+def _parse_range(kind: str, value: object, log: bool, keys: Keys, faults: list[SpaceProblem]) -> Float | Int | None:
+    ends = list(value) if isinstance(value, list | tuple) else []
     if len(ends) != 2 or not all(_is_number(end) for end in ends):
         faults.append(
-            SpaceProblem(keys, f"is {_format_value(given)}, but must be two numbers. Use {kind}: [low, high].")
+            SpaceProblem(keys, f"is {_format_value(value)}, but must be two numbers. Use {kind}: [low, high].")
         )
         return None
     low, high = ends
@@ -164,22 +164,24 @@ def _parse_range(kind: str, given: object, log: bool, keys: Keys, faults: list[S
     return None
 
 
-def _parse_choice(given: object, keys: Keys, faults: list[SpaceProblem]) -> Choice | None:
-    if not isinstance(given, list | tuple | Mapping):
+def _parse_choice(declared: object, keys: Keys, faults: list[SpaceProblem]) -> Choice | None:
+    if not isinstance(declared, list | tuple | Mapping):
         faults.append(
             SpaceProblem(
-                keys, f"is {_format_value(given)}. Use choice: [a, b, …], or a mapping from options to parameters."
+                keys, f"is {_format_value(declared)}. Use choice: [a, b, …], or a mapping from options to parameters."
             )
         )
         return None
-    if not given:
+    if not declared:
         faults.append(
-            SpaceProblem(keys, f"is {_format_value(given)}, so there is nothing to choose. Give at least one option.")
+            SpaceProblem(
+                keys, f"is {_format_value(declared)}, so there is nothing to choose. Give at least one option."
+            )
         )
         return None
     options = []
     seen: set[str] = set()
-    for place, value, children in _iterate_options(given):
+    for place, value, children in _iterate_options(declared):
         if (text := json.dumps(value, sort_keys=True)) in seen:
             faults.append(SpaceProblem((*keys, place), f"is {_format_value(value)}, a duplicate option. Remove it."))
         seen.add(text)
@@ -194,21 +196,21 @@ def _parse_choice(given: object, keys: Keys, faults: list[SpaceProblem]) -> Choi
     return Choice(tuple(options)) if options else None
 
 
-def _iterate_options(given: Sequence[Any] | Mapping[Any, Any]) -> Iterator[tuple[str | int, Any, object]]:
+def _iterate_options(value: Sequence[Any] | Mapping[Any, Any]) -> Iterator[tuple[str | int, Any, object]]:
     """Yield the key, value and conditional declaration of each option."""
-    if isinstance(given, Mapping):
-        for name, children in given.items():
+    if isinstance(value, Mapping):
+        for name, children in value.items():
             yield name, name, {} if children is None else children
         return
-    for number, option in enumerate(given):
+    for number, option in enumerate(value):
         spelled_out = isinstance(option, Mapping) and option.keys() == {"value", "then"}
         yield (number, option["value"], option["then"]) if spelled_out else (number, option, {})
 
 
 def _find_name_conflicts(space: Space) -> Iterator[SpaceProblem]:
     """Find parameters that can be active together although their names are equal or nested."""
-    for (keys, one), (other_keys, another) in combinations(walk_parameters(space), 2):
-        name, other = one.name, another.name
+    for (keys, first), (other_keys, second) in combinations(walk_parameters(space), 2):
+        name, other = first.name, second.name
         if not (f"{name}.".startswith(f"{other}.") or f"{other}.".startswith(f"{name}.")):
             continue
         pairs = enumerate(zip(keys, other_keys, strict=False))
@@ -238,10 +240,10 @@ def _walk(parameters: tuple[Parameter, ...], above: tuple[str, ...]) -> Iterator
                 yield from _walk(option.then, (*keys, "choice", str(option.value)))
 
 
-def _is_number(given: object) -> bool:
-    return isinstance(given, int | float) and not isinstance(given, bool) and isfinite(given)
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value)
 
 
-def _format_value(given: object) -> str:
-    text = json.dumps(given, default=repr)
+def _format_value(value: object) -> str:
+    text = json.dumps(value, default=repr)
     return text if len(text) <= 60 else f"{text[:57]}…"

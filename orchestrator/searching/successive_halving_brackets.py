@@ -92,13 +92,13 @@ class Brackets:
 
     def told(self, trial: int, score: float) -> None:
         state, place = self.state, (-score, trial)
-        number, least = state.running.pop(trial)
+        number, threshold = state.running.pop(trial)
         rung = state.brackets[state.members[trial]][number]
         insort(rung.order, place)
-        if score > WORST and score >= least:
+        if score > WORST and score >= threshold:
             insort(rung.waiting, place)
-        if (hopeful := self._count_promotable(len(rung.order))) <= len(rung.order):
-            rung.last = rung.order[hopeful - 1]
+        if (promotable := self._count_promotable(len(rung.order))) <= len(rung.order):
+            rung.last = rung.order[promotable - 1]
         while rung.waiting and rung.waiting[-1] > rung.last:
             rung.waiting.pop()
 
@@ -153,20 +153,20 @@ class Brackets:
         for level in range(1, max(map(len, self._budgets)) + 1):
             scores = dict(self._iter_results(level))
             if len(scores) >= self._startup:
-                tried = sorted({*scores, *state.running})
-                return [TrialRecord(state.configs[trial], scores.get(trial)) for trial in tried]
+                trials = sorted({*scores, *state.running})
+                return [TrialRecord(state.configs[trial], scores.get(trial)) for trial in trials]
         return ()
 
     def _iter_results(self, level: int) -> Iterator[tuple[int, float]]:
         """Yield (trial, score) at the level-th rung from the top, whose budget is the same in all brackets."""
         for rungs_ in self.state.brackets:
             if level <= len(rungs_):
-                yield from ((trial, -worse) for worse, trial in rungs_[-level].order)
+                yield from ((trial, -negated_score) for negated_score, trial in rungs_[-level].order)
 
     def _make_segment(self, trial: int, rung: int) -> Segment:
         state = self.state
-        least = -state.brackets[state.members[trial]][rung].last[0]
-        state.running[trial] = rung, least
+        threshold = -state.brackets[state.members[trial]][rung].last[0]
+        state.running[trial] = rung, threshold
         budgets = self._budgets[state.members[trial]]
         source = Checkpoint(trial, budgets[rung - 1]) if rung else None
-        return Segment(trial, state.configs[trial], budgets[rung], source, least)
+        return Segment(trial, state.configs[trial], budgets[rung], source, threshold)

@@ -21,17 +21,17 @@ Eta: TypeAlias = Annotated[
 BUDGET_TOLERANCE = 1e-9  # relative tolerance for rounding in products of budgets
 
 
-def compute_rung_budgets(first: float, eta: float, most: float) -> tuple[float, ...]:
-    """Return budgets in epochs that grow by eta > 1 from min(first, most) > 0. The last is exactly `most`.
+def compute_rung_budgets(first: float, eta: float, maximum: float) -> tuple[float, ...]:
+    """Return budgets in epochs that grow by eta > 1 from min(first, most) > 0. The last is exactly `maximum`.
 
     Uses multiplication with a tolerance: in floats, log(243) / log(3) is 4.999…, which would lose a rung.
     """
     budgets = []
     budget = first
-    while budget < most * (1 - BUDGET_TOLERANCE):
+    while budget < maximum * (1 - BUDGET_TOLERANCE):
         budgets.append(budget)
         budget = first * eta ** len(budgets)
-    return (*budgets, most)
+    return (*budgets, maximum)
 
 
 def sum_rung_epochs(budgets: tuple[float, ...], trials: Iterable[int]) -> float:

@@ -141,7 +141,7 @@ DISTRIBUTIONS: Mapping[str, LatencyDistribution] = {
 
 def parse_latency(text: str, mean_s: float) -> Model:
     """Parse a distribution such as "pareto:1.5", with mean `mean_s` > 0. Raises CannotSimulate."""
-    name, *given = text.split(":")
+    name, *arguments = text.split(":")
     if name not in DISTRIBUTIONS:
         forms = ", ".join(":".join((known, *shape.parameters)) for known, shape in DISTRIBUTIONS.items())
         raise CannotSimulate(
@@ -149,7 +149,7 @@ def parse_latency(text: str, mean_s: float) -> Model:
         )
     shape = DISTRIBUTIONS[name]
     form = ":".join((name, *shape.parameters))
-    numbers = _parse_numbers(given)
+    numbers = _parse_numbers(arguments)
     if numbers is None or len(numbers) != len(shape.parameters):
         raise CannotSimulate(f"--latency: {text!r} is not of the form {form}{shape.allowed and ', ' + shape.allowed}.")
     if not shape.fits(*numbers):
@@ -169,9 +169,9 @@ def parse_slow(text: str) -> tuple[int, float]:
     return int(numbers[0]), numbers[1]
 
 
-def _parse_numbers(given: list[str]) -> list[float] | None:
+def _parse_numbers(arguments: list[str]) -> list[float] | None:
     try:
-        numbers = [float(number) for number in given]
+        numbers = [float(number) for number in arguments]
     except ValueError:
         return None
     return numbers if all(abs(number) < inf for number in numbers) else None

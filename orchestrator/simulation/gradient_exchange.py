@@ -25,12 +25,12 @@ ELEMENT_BYTES = {"int32": 4, "bfloat16": 2}
 FLOAT_BYTES = 4
 
 
-def estimate_exchange(spec: Spec, given: Assumptions, parameters: float, gradient_s: float) -> tuple[float, str]:
+def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, gradient_s: float) -> tuple[float, str]:
     """Estimate the seconds that the exchange adds to a round.
 
     Args:
         spec: A `train` spec.
-        given: Assumptions that include a link rate.
+        assumptions: Assumptions that include a link rate.
         parameters: Number of trainable parameters.
         gradient_s: Mean time of a worker's forward and backward passes per result.
     Returns:
@@ -40,9 +40,11 @@ def estimate_exchange(spec: Spec, given: Assumptions, parameters: float, gradien
     """
     train = spec.train
     assert train is not None
-    assert given.link_gbps is not None
+    assert assumptions.link_gbps is not None
     workers = train.most_workers
-    network = Network(given.link_gbps * 1e9, given.link_latency_seconds or 0.0, given.hosts or workers, workers)
+    network = Network(
+        assumptions.link_gbps * 1e9, assumptions.link_latency_seconds or 0.0, assumptions.hosts or workers, workers
+    )
     if network.hosts > workers:
         raise CannotSimulate(
             f"--hosts is {network.hosts}, but there are only {workers} workers. Use at most {workers}."
@@ -64,7 +66,7 @@ def estimate_exchange(spec: Spec, given: Assumptions, parameters: float, gradien
             parameters * ELEMENT_BYTES[train.exchange_dtype], buckets, backward_s
         )
         method = f"ring all-reduce in {train.exchange_dtype}" + (", overlapped with backward" if backward_s else "")
-    links = f"{format_count(network.hosts, 'hosts')} at {given.link_gbps:g} Gbit/s"
+    links = f"{format_count(network.hosts, 'hosts')} at {assumptions.link_gbps:g} Gbit/s"
     return (
         exchange_s,
         f"simulated: adds {format_seconds(exchange_s)} per round; {method}; {parameters:,.0f} parameters, {links}",

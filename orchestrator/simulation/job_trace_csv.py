@@ -155,10 +155,10 @@ def _parse_dates(times: _Column) -> list[float]:
             errors.append(error)
     if not readings:
         raise max(errors, key=lambda error: error.line)
-    for row, (one, other) in enumerate(zip(readings[0], readings[-1], strict=True)):
-        if one != other:
+    for row, (first, other) in enumerate(zip(readings[0], readings[-1], strict=True)):
+        if first != other:
             raise times.reject(row, "in which either the day or the month may come first. Write dates as 2026-03-01")
-        if (one.tzinfo is None) != (readings[0][0].tzinfo is None):
+        if (first.tzinfo is None) != (readings[0][0].tzinfo is None):
             raise times.reject(row, "but the column mixes dates with and without a time zone. Use one format")
     return [moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() for moment in readings[0]]
 

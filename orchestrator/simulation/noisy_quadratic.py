@@ -80,8 +80,8 @@ class Descent:
         self._look()
 
     def _look(self) -> None:
-        bent = self.curvature * self.moments
-        self.loss, self.gradient_norm2 = float(bent.sum()) / 2, float(self.curvature @ bent)
+        weighted = self.curvature * self.moments
+        self.loss, self.gradient_norm2 = float(weighted.sum()) / 2, float(self.curvature @ weighted)
 
     def step(self, learning_rate: float, k: int) -> Statistics:
         """Step along the mean of k >= 1 gradients, at the effective learning rate, and return the statistics."""
@@ -90,10 +90,10 @@ class Descent:
         norm2 = true + variance
         before = float(self.noise.sum()) / self.previous_k if self.previous_k else 0.0
         statistics = Statistics(norm2, self.change_norm2 + variance + before, self.step_norm2, self.step_dot_gradient)
-        bent = float(h**3 @ self.moments + h @ noise)  # E[ḡ·Hḡ]
+        weighted = float(h**3 @ self.moments + h @ noise)  # E[ḡ·Hḡ]
         self.change_norm2 = learning_rate**2 * float(h**4 @ self.moments + h**2 @ noise)
         self.step_norm2, self.previous_k = learning_rate**2 * norm2, k
-        self.step_dot_gradient = -learning_rate * true + learning_rate**2 * bent
+        self.step_dot_gradient = -learning_rate * true + learning_rate**2 * weighted
         self.moments = (1 - learning_rate * h) ** 2 * self.moments + learning_rate**2 * noise
         self._look()
         return statistics
@@ -130,8 +130,8 @@ def fit_curve(steps: Sequence[Step]) -> Curve:
     noise = _distribute_noise(curvature) * variance
     with np.errstate(all="ignore"):
         for step in steps:
-            modelled = np.maximum((curvature * moments).sum(axis=1) / 2, MIN_LOSS)
-            squares += (np.log(modelled) - log(max(step.loss, MIN_LOSS))) ** 2
+            modeled = np.maximum((curvature * moments).sum(axis=1) / 2, MIN_LOSS)
+            squares += (np.log(modeled) - log(max(step.loss, MIN_LOSS))) ** 2
             eta = step.learning_rate * reach
             moments = (1 - eta * curvature) ** 2 * moments + eta**2 * noise / step.k
     best = int(np.argmin(np.nan_to_num(errors + squares, nan=np.inf)))

@@ -72,7 +72,7 @@ def _build_step(gradients: Sequence[Mapping[str, float]], aggregate: Mapping[str
     variance = spread = None
     if k > 1:
         variance = max(sum(gradient["norm2"] for gradient in gradients) - k * norm2, 0.0) / (k - 1)
-        spread = sqrt(sum((one - loss) ** 2 for one in losses) / (k - 1)) / abs(loss) if loss else None
+        spread = sqrt(sum((value - loss) ** 2 for value in losses) / (k - 1)) / abs(loss) if loss else None
     effective = aggregate.get("effective_learning_rate")
     reach = effective / learning_rate if effective is not None and learning_rate > 0 else None
     return Step(k, loss, norm2, variance, spread, learning_rate, reach)

@@ -29,12 +29,12 @@ class RecordedRun(NamedTuple):
     @property
     def mean_s(self) -> float:
         """Mean round-trip time of a gradient."""
-        round_trips = [seconds for of_one in self.timings.collect_gradient_times().values() for seconds in of_one]
+        round_trips = [seconds for times_s in self.timings.collect_gradient_times().values() for seconds in times_s]
         return sum(round_trips) / len(round_trips)
 
     def latency(self, workers: int) -> Latency:
         """Build a latency model that resamples each worker's recorded round trips. Extra workers reuse them in turn."""
-        traces: list[Model] = [Trace(of_one) for of_one in self.timings.collect_gradient_times().values()]
+        traces: list[Model] = [Trace(times_s) for times_s in self.timings.collect_gradient_times().values()]
         others_s = self.timings.others_s
         if "reduce" in others_s:  # a collective exchange: one work item stands for all that follows the quorum
             others_s = {**others_s, "aggregate": self.timings.tails_s}
@@ -45,12 +45,12 @@ class RecordedRun(NamedTuple):
 
     def steps(self, spec: Spec) -> list[Step]:
         """Return the recorded steps, or [] if `spec` trains differently or they lack gradient statistics."""
-        own, other = spec.train, self.spec.train
-        assert own is not None
+        recorded, other = spec.train, self.spec.train
+        assert recorded is not None
         assert other is not None
         if (
-            own.optimizer != other.optimizer
-            or encode_options(own, StepOptions) != encode_options(other, StepOptions)
+            recorded.optimizer != other.optimizer
+            or encode_options(recorded, StepOptions) != encode_options(other, StepOptions)
             or other.local_steps > 1
         ):
             return []
@@ -85,8 +85,8 @@ def record_entry(found: RecordedRun, batch: EventBatch, actions: Actions) -> Non
 
 
 def _require_comparable(found: RecordedRun, spec: Spec) -> None:
-    other, own = found.spec.train, spec.train
-    assert own is not None
+    other, recorded = found.spec.train, spec.train
+    assert recorded is not None
     if other is None:
         raise CannotSimulate(f"--trace: run {found.run} is a {found.spec.verb} run. Use a train run.")
     if other.late == "interrupt":
@@ -94,14 +94,15 @@ def _require_comparable(found: RecordedRun, spec: Spec) -> None:
             f"--trace: run {found.run} interrupted its late gradients, so its slowest timings are unknown. Use a run "
             "with `train.late: drop`, or use --latency."
         )
-    for setting, its, this in (
+    for setting, recorded_value, current_value in (
         ("task", found.spec.task, spec.task),
-        ("train.model", other.model, own.model),
-        ("train.batch_size", other.batch_size, own.batch_size),
-        ("train.local_steps", other.local_steps, own.local_steps),
+        ("train.model", other.model, recorded.model),
+        ("train.batch_size", other.batch_size, recorded.batch_size),
+        ("train.local_steps", other.local_steps, recorded.local_steps),
     ):
-        if its != this:
+        if recorded_value != current_value:
             raise CannotSimulate(
-                f"--trace: run {found.run} has {setting} {its}, but your spec has {this}, so the timings do not apply. "
+                f"--trace: run {found.run} has {setting} {recorded_value}, but your spec has {current_value}, "
+                "so the timings do not apply. "
                 "Use a run of the same spec, or use --latency."
             )

@@ -48,7 +48,7 @@ def _format_name(row: Row, result: Simulated) -> Text:
 def _format_cells(row: Row, workers: int, priced: bool) -> Sequence[str | Text]:
     prefix = "≈ " if row.extrapolated else ""
     finish: str | Text = Text("failed", style="red") if row.failed else prefix + format_duration(row.finish_s)
-    bill = f"{row.cost:,.2f}" if priced else f"{row.worker_seconds / 3600:,.2f}"
+    cost = f"{row.cost:,.2f}" if priced else f"{row.worker_seconds / 3600:,.2f}"
     return [
         _format_target_time(row),
         finish,
@@ -59,7 +59,7 @@ def _format_cells(row: Row, workers: int, priced: bool) -> Sequence[str | Text]:
         f"{row.goodput:.0%}",
         f"{row.busy:.0%}",
         f"{row.samples_per_s:,.0f}",
-        prefix + bill,
+        prefix + cost,
     ]
 
 
@@ -75,12 +75,12 @@ def draw_k_sparkline(row: Row, workers: int) -> str:
     """Draw k over time as a sparkline. A full bar means waiting for all workers."""
     if not row.points:
         return ""
-    end_s, drawn, at = row.points[-1].now_s, "", 0
+    end_s, line, index = row.points[-1].now_s, "", 0
     for number in range(SPARKLINE_WIDTH):
-        while at < len(row.points) - 1 and row.points[at].now_s < end_s * (number + 0.5) / SPARKLINE_WIDTH:
-            at += 1
-        drawn += BARS[min(len(BARS) * row.points[at].k // (workers + 1), len(BARS) - 1)]
-    return drawn
+        while index < len(row.points) - 1 and row.points[index].now_s < end_s * (number + 0.5) / SPARKLINE_WIDTH:
+            index += 1
+        line += BARS[min(len(BARS) * row.points[index].k // (workers + 1), len(BARS) - 1)]
+    return line
 
 
 def _format_notes(result: Simulated) -> list[RenderableType]:

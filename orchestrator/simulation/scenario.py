@@ -41,17 +41,19 @@ class Timing(NamedTuple):
     said: Descriptions
 
 
-def build_scenario(spec: Spec, given: Assumptions) -> Scenario:
+def build_scenario(spec: Spec, assumptions: Assumptions) -> Scenario:
     """Build the scenario, from the trace or a probe. Raises CannotSimulate, JournalDamaged or RunFailed."""
     local = LocalTask(spec)
-    trace = read_recorded_run(given.trace, spec) if given.trace is not None else None
+    trace = read_recorded_run(assumptions.trace, spec) if assumptions.trace is not None else None
     steps = trace.steps(spec) if trace is not None else []
-    times_known = trace is not None or given.step_seconds is not None
-    size_known = given.link_gbps is None or given.parameters is not None
-    known = times_known and size_known and (given.compute or bool(steps))
+    times_known = trace is not None or assumptions.step_seconds is not None
+    size_known = assumptions.link_gbps is None or assumptions.parameters is not None
+    known = times_known and size_known and (assumptions.compute or bool(steps))
     probed = Probe() if known else run_probe(spec, local)
-    timing = _build_traced_timing(trace, spec) if trace is not None else _build_assumed_timing(given, probed, spec)
-    if given.compute:
+    timing = (
+        _build_traced_timing(trace, spec) if trace is not None else _build_assumed_timing(assumptions, probed, spec)
+    )
+    if assumptions.compute:
         learner, learning = (
             _make_task_learner(spec, local),
             "measured by computing the task's real gradients, with simulated time",
@@ -60,8 +62,8 @@ def build_scenario(spec: Spec, given: Assumptions) -> Scenario:
         curve = fit_curve(steps or probed.watch.steps)
         learner = _make_quadratic_learner(spec, curve, trace.watch if trace and steps else probed.watch)
         learning = _describe_curve(curve, f"run {trace.run}" if trace and steps else "this task, measured here")
-    text = (*timing.said, ("failures", _describe_failures(given)), ("learning", learning))
-    return Scenario(timing.latency, _sample_faults(given, spec, timing.mean_s), learner, text)
+    text = (*timing.said, ("failures", _describe_failures(assumptions)), ("learning", learning))
+    return Scenario(timing.latency, _sample_faults(assumptions, spec, timing.mean_s), learner, text)
 
 
 def _make_task_learner(spec: Spec, local: LocalTask) -> Callable[[], Learner]:
@@ -83,21 +85,21 @@ def _describe_curve(curve: Curve, source: str) -> str:
 
 def _build_traced_timing(trace: RecordedRun, spec: Spec) -> Timing:
     workers, unfinished = len(trace.timings.collect_gradient_times()), len(trace.timings.unfinished_s())
-    drawn = (
+    description = (
         f"sampled from the measured gradient times of {workers} workers in run {trace.run}, mean "
         f"{format_seconds(trace.mean_s)}"
     )
     if unfinished:
-        drawn += f"; on {unfinished} of the workers a gradient never finished, so its time is only a lower bound"
+        description += f"; on {unfinished} of the workers a gradient never finished, so its time is only a lower bound"
     step = f"aggregation and evaluation times of run {trace.run}"
-    text = (("gradients", f"measured: {drawn}"), ("aggregation", f"measured: {step}"))
+    text = (("gradients", f"measured: {description}"), ("aggregation", f"measured: {step}"))
     return Timing(trace.latency(spec.section.most_workers), trace.mean_s, text)
 
 
-def _build_assumed_timing(given: Assumptions, probed: Probe, spec: Spec) -> Timing:
+def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -> Timing:
     """Build timings from the given distribution. The mean is given, or measured on this machine."""
     assert spec.train is not None
-    mean_s, aggregate_s = given.step_seconds, given.aggregate_seconds
+    mean_s, aggregate_s = assumptions.step_seconds, assumptions.aggregate_seconds
     source = "given" if mean_s is not None else "measured here, without a network"
     if aggregate_s is not None:
         aggregated = "given"
@@ -107,12 +109,12 @@ def _build_assumed_timing(given: Assumptions, probed: Probe, spec: Spec) -> Timi
         aggregate_s, aggregated = probed.seconds("aggregate"), "measured here with 8 gradients"
     mean_s = mean_s or probed.seconds("local_steps" if spec.train.local_steps > 1 else "gradient")
     exchange_s, exchanged = 0.0, "assumed to take no time; pass --link-gbps to simulate the network"
-    if given.link_gbps is not None:
-        parameters = given.parameters or probed.watch.init["parameters"]
-        exchange_s, exchanged = estimate_exchange(spec, given, parameters, mean_s)
-    slow, factor = parse_slow(given.slow)
+    if assumptions.link_gbps is not None:
+        parameters = assumptions.parameters or probed.watch.init["parameters"]
+        exchange_s, exchanged = estimate_exchange(spec, assumptions, parameters, mean_s)
+    slow, factor = parse_slow(assumptions.slow)
     latency = Latency(
-        model=parse_latency(given.latency, mean_s),
+        model=parse_latency(assumptions.latency, mean_s),
         factors=dict.fromkeys(range(slow), factor),
         by_kind={
             "init": Constant(0.0),
@@ -123,36 +125,39 @@ def _build_assumed_timing(given: Assumptions, probed: Probe, spec: Spec) -> Timi
     )
     slower = f"; {slow:,} of {spec.section.most_workers:,} workers {factor:g} times slower" if slow else ""
     text = (
-        ("gradients", f"assumed: {given.latency}{slower}; a mean of {format_seconds(mean_s)}, {source}"),
+        ("gradients", f"assumed: {assumptions.latency}{slower}; a mean of {format_seconds(mean_s)}, {source}"),
         ("aggregation", f"{format_seconds(aggregate_s)}, {aggregated}; evaluations take no time"),
         ("exchange", exchanged),
     )
     return Timing(latency, mean_s * (1 + slow * (factor - 1) / spec.section.most_workers), text)
 
 
-def _sample_faults(given: Assumptions, spec: Spec, mean_s: float) -> Faults:
+def _sample_faults(assumptions: Assumptions, spec: Spec, mean_s: float) -> Faults:
     """Sample independent worker crashes at exponential intervals. The aggregator never crashes."""
-    if not given.crash_every_hours:
+    if not assumptions.crash_every_hours:
         return Faults()
-    between_s, workers = given.crash_every_hours * 3600, spec.section.most_workers
+    between_s, workers = assumptions.crash_every_hours * 3600, spec.section.most_workers
     if mean_s > between_s:
         raise CannotSimulate(
-            f"--crash-every {given.crash_every_hours:g} hours is too frequent for gradients that take "
+            f"--crash-every {assumptions.crash_every_hours:g} hours is too frequent for gradients that take "
             f"{format_seconds(mean_s)}: almost none would finish. Use a longer interval."
         )
     leaves, joins = [], []
     for worker in range(workers):
-        back_s = 0.0
+        rejoin_s = 0.0
         for number in range(ceil(FAILURES / workers)):
-            gone_s = back_s - between_s * log(1 - hash_to_uniform(spec.seed, worker, number, 12))
-            back_s = gone_s + given.restart_seconds
-            leaves.append((gone_s, f"worker-{worker}"))
-            joins.append((back_s, f"worker-{worker}"))
+            leave_s = rejoin_s - between_s * log(1 - hash_to_uniform(spec.seed, worker, number, 12))
+            rejoin_s = leave_s + assumptions.restart_seconds
+            leaves.append((leave_s, f"worker-{worker}"))
+            joins.append((rejoin_s, f"worker-{worker}"))
     return Faults(joins=joins, leaves=leaves)
 
 
-def _describe_failures(given: Assumptions) -> str:
-    if not given.crash_every_hours:
+def _describe_failures(assumptions: Assumptions) -> str:
+    if not assumptions.crash_every_hours:
         return "none"
-    back = format_seconds(given.restart_seconds)
-    return f"assumed: each worker crashes every {given.crash_every_hours:g} hours on average and restarts in {back}"
+    restart_time = format_seconds(assumptions.restart_seconds)
+    return (
+        "assumed: "
+        f"each worker crashes every {assumptions.crash_every_hours:g} hours on average and restarts in {restart_time}"
+    )

@@ -28,7 +28,11 @@ ProgressCallback = Callable[[str, float], None]
 
 
 def simulate_quorums(
-    spec: Spec, given: Assumptions, *, workers: int | None = None, telling: ProgressCallback = lambda what, share: None
+    spec: Spec,
+    assumptions: Assumptions,
+    *,
+    workers: int | None = None,
+    on_progress: ProgressCallback = lambda what, share: None,
 ) -> Simulated:
     """Simulate a validated `train` spec once per quorum. Bit-reproducible unless timings are measured here.
 
@@ -38,38 +42,40 @@ def simulate_quorums(
         CannotSimulate, JournalDamaged, RunFailed.
     """
     if spec.train is None or spec.then:
-        what = "a chain" if spec.then else spec.verb
+        label = "a chain" if spec.then else spec.verb
         raise CannotSimulate(
-            f"this spec is {what}, but only train specs can be simulated. Use a spec with `train` and without `then`."
+            f"this spec is {label}, but only train specs can be simulated. Use a spec with `train` and without `then`."
         )
     workers, epochs = workers or spec.train.most_workers, spec.train.epochs
     if spec.previous:
         raise CannotSimulate("a spec with `previous` cannot be simulated. Simulate a task that does not need it.")
     if spec.train.overlap:
         raise CannotSimulate("train.overlap cannot be simulated. Remove it for the simulation.")
-    if spec.train.local_steps > 1 and not given.compute:
+    if spec.train.local_steps > 1 and not assumptions.compute:
         raise CannotSimulate(
             "train.local_steps is above 1, but the modeled loss curve does not support local steps. Add --compute to "
             "use real gradients."
         )
-    if parse_slow(given.slow)[0] > workers:
+    if parse_slow(assumptions.slow)[0] > workers:
         raise CannotSimulate(
-            f"--slow {given.slow} asks for more slow workers than the {workers} workers being simulated."
+            f"--slow {assumptions.slow} asks for more slow workers than the {workers} workers being simulated."
         )
     if (spec.train.min_workers or 1) > workers:
         raise CannotSimulate(
             f"train.min_workers is {spec.train.min_workers}, so no round would start with {workers} workers. "
             "Lower train.min_workers or raise --workers."
         )
-    telling("measuring", 0.0)
+    on_progress("measuring", 0.0)
     spec = replace_train_options(spec, workers=workers, start=None)  # virtual workers are given fresh weights
-    world = build_scenario(spec, given)
+    scenario = build_scenario(spec, assumptions)
     spec = replace_train_options(
         spec, exchange="central"
     )  # one work item stands for exchange and step, and takes their time
     with freeze_gc():
-        simulated = _run_quorums(spec if given.compute else strip_metric_options(spec), world, given, telling)
-    target = given.target or _get_final_loss(simulated["full"])
+        simulated = _run_quorums(
+            spec if assumptions.compute else strip_metric_options(spec), scenario, assumptions, on_progress
+        )
+    target = assumptions.target or _get_final_loss(simulated["full"])
     chosen = _format_quorum(spec.train.quorum) if spec.train else ""
     rows = [
         summarize_virtual_run(
@@ -79,28 +85,28 @@ def simulate_quorums(
             workers=workers,
             epochs=epochs,
             target=target,
-            price=given.price,
+            price=assumptions.price,
         )
         for name, each in simulated.items()
     ]
-    return Simulated(workers, target, sort_by_target_time(rows), world.said)
+    return Simulated(workers, target, sort_by_target_time(rows), scenario.said)
 
 
 def _run_quorums(
-    spec: Spec, world: Scenario, given: Assumptions, telling: ProgressCallback
+    spec: Spec, scenario: Scenario, assumptions: Assumptions, on_progress: ProgressCallback
 ) -> Mapping[str, VirtualRun]:
     """Run every quorum and return the runs by quorum name."""
     assert spec.train is not None
     simulated: dict[str, VirtualRun] = {}
     for name, quorum in _list_quorums(spec.train).items():
-        telling(name, 0.0)
+        on_progress(name, 0.0)
         simulated[name] = run_virtually(
             replace_train_options(spec, quorum=quorum),
-            world.learner(),
-            latency=world.latency,
-            faults=world.faults,
-            most_answers=inf if given.compute else MAX_RESULTS,
-            progress=partial(telling, name),
+            scenario.learner(),
+            latency=scenario.latency,
+            faults=scenario.faults,
+            max_results=inf if assumptions.compute else MAX_RESULTS,
+            progress=partial(on_progress, name),
         )
     return simulated
 

@@ -49,13 +49,13 @@ def run_probe(spec: Spec, local: LocalTask) -> Probe:
     found, learner = Probe(), TaskLearner(local, GRADIENTS)
 
     def timed(work: Work) -> Answer:
-        began_s = perf_counter()
+        start_s = perf_counter()
         try:
             return learner.execute(work)
         except WorkFailed as error:  # a retry would fail the same way
             raise RunFailed(f"{work.kind}: {error.failure.message}", traceback=error.failure.traceback) from error
         finally:
-            found.elapsed_s.setdefault(work.kind, []).append(perf_counter() - began_s)
+            found.elapsed_s.setdefault(work.kind, []).append(perf_counter() - start_s)
 
     core = build_core(_make_probe_spec(spec), make_quorum("full"), ready=True)
     pool = VirtualPool(GRADIENTS, timed, seed=spec.seed, latency=Latency())

@@ -70,13 +70,13 @@ def run_virtually(
     *,
     latency: Latency,
     faults: Faults,
-    most_answers: float = inf,
+    max_results: float = inf,
     progress: Callable[[float], None] = lambda share: None,
 ) -> VirtualRun:
     """Run the spec on the virtual pool.
 
     Args:
-        most_answers: Stop after this many gradient results.
+        max_results: Stop after this many gradient results.
         progress: Called with the fraction of epochs done.
     Cost: 20 µs per result, plus the cost of the quorum and the learner.
     """
@@ -95,7 +95,7 @@ def run_virtually(
             if simulated.points and not isfinite(simulated.points[-1].loss):
                 simulated.failed = "the loss diverged"
                 break
-            if simulated.answered > most_answers:
+            if simulated.answered > max_results:
                 break
     except RunFailed as failed:
         simulated.failed = failed.reason
@@ -129,7 +129,7 @@ def _get_epoch(simulated: VirtualRun) -> float:
     return simulated.points[-1].epoch if simulated.points else 0.0
 
 
-def subsample_points(points: Sequence[Point], most: int) -> Sequence[Point]:
+def subsample_points(points: Sequence[Point], limit: int) -> Sequence[Point]:
     """Subsample the points evenly, keeping the last."""
-    every = -(-len(points) // most)
+    every = -(-len(points) // limit)
     return [*points[:-1:every], *points[-1:]] if points else points

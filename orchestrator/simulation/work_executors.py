@@ -32,7 +32,7 @@ class Learner(Protocol):
 
     def loss(self, row: Row) -> float: ...
 
-    def keep(self, held: Callable[[], Set[Ref]]) -> None: ...
+    def keep(self, get_live_refs: Callable[[], Set[Ref]]) -> None: ...
 
 
 class QuadraticLearner:
@@ -50,7 +50,7 @@ class QuadraticLearner:
     def loss(self, row: Row) -> float:
         return self._descent.loss
 
-    def keep(self, held: Callable[[], Set[Ref]]) -> None:
+    def keep(self, get_live_refs: Callable[[], Set[Ref]]) -> None:
         """Do nothing: this learner stores no values."""
 
     def execute(self, work: Work) -> Answer:
@@ -112,7 +112,7 @@ class TaskLearner:
         self._losses.extend([row.metrics["loss"]] * ceil(row.metrics["waited_for"]))
         return fmean(self._losses)
 
-    def keep(self, held: Callable[[], Set[Ref]]) -> None:
-        needed = held()
+    def keep(self, get_live_refs: Callable[[], Set[Ref]]) -> None:
+        needed = get_live_refs()
         self._values.release(self._alive - needed)
         self._alive &= needed

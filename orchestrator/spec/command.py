@@ -62,8 +62,8 @@ class Command(VerbSection):
 
     @model_validator(mode="before")
     @classmethod
-    def _expand_shorthand(cls, given: Any) -> Any:
-        return {"args": given} if isinstance(given, list) else given
+    def _expand_shorthand(cls, value: Any) -> Any:
+        return {"args": value} if isinstance(value, list) else value
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:

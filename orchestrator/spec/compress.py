@@ -50,8 +50,8 @@ class Compress(ByMetric, VerbSection):
 
     @field_validator("method", mode="before")
     @classmethod
-    def _normalize_methods(cls, given: Any) -> Any:
-        return normalize_methods(given)
+    def _normalize_methods(cls, value: Any) -> Any:
+        return normalize_methods(value)
 
     @property
     def independent(self) -> bool:

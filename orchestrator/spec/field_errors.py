@@ -62,23 +62,23 @@ def validate_fields(source: Source) -> tuple[Spec, tuple[Problem, ...]]:
     if MERGEKIT[0] in source.data:
         why = "this is a mergekit configuration, not a spec. Merge it with `ripieno merge FILE --out FOLDER`."
         raise SpecInvalid((Problem(source.place(MERGEKIT), MERGEKIT, f"{format_keys(MERGEKIT)}: {why}"),))
-    sound = SanitizedData(source)
-    data = sound.data
+    sanitized = SanitizedData(source)
+    data = sanitized.data
     problems: dict[Keys, Problem] = {}
     for _ in range(MAX_PASSES):
         try:
-            return Spec.model_validate(data), (*sound.problems, *problems.values())
+            return Spec.model_validate(data), (*sanitized.problems, *problems.values())
         except ValidationError as invalid:
             found = (error for error in invalid.errors(include_url=False) if error["type"] != DEPENDENT_DEFAULT_ERROR)
             errors = [(_convert_location(error["loc"], data), error) for error in found]
         if not problems:  # later passes find only errors caused by the repairs
             sentences = (_describe_error(keys, error, data) for keys, error in errors[:MAX_REPORTED])
             problems = {keys: Problem(source.place(keys), keys, message) for keys, message in sentences}
-            if more := len(errors[MAX_REPORTED:]):
-                problems[()] = Problem("", (), f"{more:,} more values are invalid. Fix the listed ones first.")
+            if hidden := len(errors[MAX_REPORTED:]):
+                problems[()] = Problem("", (), f"{hidden:,} more values are invalid. Fix the listed ones first.")
         for keys, error in errors:
             _repair(data, keys[:-1] if error["type"] == "missing" and _get_placeholder(keys) is None else keys)
-    raise SpecInvalid((*sound.problems, *problems.values()))
+    raise SpecInvalid((*sanitized.problems, *problems.values()))
 
 
 def _convert_location(loc: Sequence[str | int], data: Any) -> Keys:
@@ -124,14 +124,14 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
     """Return the key path and the message for a pydantic error."""
     if isinstance(error["input"], InvalidValue):
         return keys, f"{format_keys(keys)} {error['input'].why}"
-    kind, given = error["type"], format_value(error["input"])
+    kind, value = error["type"], format_value(error["input"])
     if keys[:2] == ("command", "args") and kind in ("list_type", "string_type"):
         expected = "a list" if kind == "list_type" else "a string"
         example = "[python, train.py, --out, '{checkpoint_dir}']"
-        return keys, f"{format_keys(keys)}: {given} is not {expected}. No shell reads a command; write {example}."
+        return keys, f"{format_keys(keys)}: {value} is not {expected}. No shell reads a command; write {example}."
     if keys == ("behavior",):
         return keys, (
-            f"behavior: {given} is not supported; this Ripieno release supports 1 to {BEHAVIOR}. Remove the "
+            f"behavior: {value} is not supported; this Ripieno release supports 1 to {BEHAVIOR}. Remove the "
             "`behavior` key, which Ripieno sets itself, or upgrade Ripieno."
         )
     if keys[0] in INTERVAL_FORMS and keys[1:2] == ("evaluate_every",) and _is_about_the_choice(keys, kind):
@@ -142,16 +142,17 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
         )
     if kind == "value_error" and isinstance(error["input"], dict) and error["input"]:
         return keys, (
-            f"{format_keys(keys)}: {given} has {len(error['input'])} keys, but these are alternatives; give exactly "
+            f"{format_keys(keys)}: {value} has {len(error['input'])} keys, but these are alternatives; give exactly "
             "one."
         )
     if (
         kind == "extra_forbidden" and error["loc"][-1] not in keys[-1:]
     ):  # a bare name, which `OneOf` expanded to a mapping
-        wrong, known = str(error["loc"][-1]), list_child_keys(keys)
+        unknown, known = str(error["loc"][-1]), list_child_keys(keys)
         return (
             keys,
-            f"{format_keys(keys)}: {format_value(wrong)} is not one of {', '.join(known)}{did_you_mean(wrong, known)}",
+            f"{format_keys(keys)}: "
+            f"{format_value(unknown)} is not one of {', '.join(known)}{did_you_mean(unknown, known)}",
         )
     if kind == "extra_forbidden":
         return (
@@ -162,17 +163,17 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
     if kind == "missing":
         return keys, f"{format_keys(keys)}: missing; expected {describe_allowed(keys)} ({get_description(keys)})."
     if kind == "finite_number":
-        return keys, f"{format_keys(keys)}: {given} is not finite; expected {describe_allowed(keys)}."
+        return keys, f"{format_keys(keys)}: {value} is not finite; expected {describe_allowed(keys)}."
     if kind == "too_long":
         return (
             keys,
             f"{format_keys(keys)}: has {len(error['input']):,} entries; the maximum is {error['ctx']['max_length']:,}.",
         )
     if kind == "less_than_equal":
-        return keys, f"{format_keys(keys)}: {given} is not {describe_allowed(keys, whole_range=True)}."
+        return keys, f"{format_keys(keys)}: {value} is not {describe_allowed(keys, whole_range=True)}."
     return (
         keys,
-        f"{format_keys(keys)}: {given} is not "
+        f"{format_keys(keys)}: {value} is not "
         f"{describe_allowed(keys)}{did_you_mean(str(error['input']), list_enum_values(keys))}",
     )
 

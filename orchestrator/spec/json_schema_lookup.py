@@ -47,9 +47,9 @@ def list_child_keys(keys: Keys) -> tuple[str, ...]:
 
 def format_default(keys: Keys) -> str:
     """Return the default of a key as JSON; "" if it is required."""
-    around = (branch.get("properties", {}) for branch in _resolve_path(keys[:-1]))
-    given: Mapping[str, Any] = next((inner[keys[-1]] for inner in around if keys[-1] in inner), {})
-    return json.dumps(given["default"]) if "default" in given else ""
+    parents = (branch.get("properties", {}) for branch in _resolve_path(keys[:-1]))
+    schema: Mapping[str, Any] = next((inner[keys[-1]] for inner in parents if keys[-1] in inner), {})
+    return json.dumps(schema["default"]) if "default" in schema else ""
 
 
 def list_enum_values(keys: Keys) -> tuple[str, ...]:
@@ -63,9 +63,9 @@ def suggest_key(keys: Keys) -> str:
     Tries in order: a key with that description (learning_rate → `optimizer.lr`), a sibling that the name ends with
     (num_workers → workers), a similarly spelled sibling, and the same name elsewhere in the spec.
     """
-    name, around = str(keys[-1]), keys[:-1]
-    siblings = list_child_keys(around)
-    if found := _index_by_description(around).get(name.lower().replace("_", " ")):
+    name, parent = str(keys[-1]), keys[:-1]
+    siblings = list_child_keys(parent)
+    if found := _index_by_description(parent).get(name.lower().replace("_", " ")):
         return format_keys(found)
     ended = next((sibling for sibling in siblings if name.lower().endswith(f"_{sibling}")), "")
     return ended or find_nearest(name, siblings) or format_keys(find_key(name) or ())
@@ -91,9 +91,9 @@ def _index_by_name() -> Mapping[str, Keys]:
 
 
 @cache
-def _index_by_description(around: Keys) -> Mapping[str, Keys]:
-    """Map each description to the first key below `around` that has it."""
-    return {get_description(known): known for known in reversed([*walk_keys(around)])}
+def _index_by_description(parent: Keys) -> Mapping[str, Keys]:
+    """Map each description to the first key below `parent` that has it."""
+    return {get_description(known): known for known in reversed([*walk_keys(parent)])}
 
 
 def walk_keys(keys: Keys) -> Iterator[Keys]:
@@ -121,12 +121,12 @@ def _resolve_child(schema: Mapping[str, Any], key: str | int) -> tuple[Mapping[s
 
 
 def _expand_branches(schema: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
-    around = {key: value for key, value in schema.items() if key == "description"}
+    shared = {key: value for key, value in schema.items() if key == "description"}
     if "$ref" in schema:
-        return _expand_branches(json_schema()["$defs"][schema["$ref"].rpartition("/")[2]] | around)
+        return _expand_branches(json_schema()["$defs"][schema["$ref"].rpartition("/")[2]] | shared)
     choices = schema.get("anyOf") or schema.get("oneOf")
     return (
-        tuple(around | dict(inner) for choice in choices for inner in _expand_branches(choice))
+        tuple(shared | dict(inner) for choice in choices for inner in _expand_branches(choice))
         if choices
         else (schema,)
     )
@@ -142,13 +142,13 @@ def _describe_schema(schema: Mapping[str, Any], whole_range: bool) -> str:
             return "an empty mapping"
         return f"a mapping with the key{'s' if len(inside) > 1 else ''} {', '.join(inside)}"
     bounds = {"minimum": ">=", "exclusiveMinimum": ">", "maximum": "<=", "exclusiveMaximum": "<"}
-    told = {bound: sign for bound, sign in bounds.items() if bound in schema}
+    signs = {bound: sign for bound, sign in bounds.items() if bound in schema}
     for bound in ("maximum", "exclusiveMaximum"):
         if not whole_range and schema.get(bound, 0) >= LARGE_BOUND:
-            del told[bound]
+            del signs[bound]
     if not whole_range and schema.get("minimum", 0) <= -LARGE_BOUND:
-        del told["minimum"]
-    limits = " and ".join(f"{sign} {_format_bound(schema[bound])}" for bound, sign in told.items())
+        del signs["minimum"]
+    limits = " and ".join(f"{sign} {_format_bound(schema[bound])}" for bound, sign in signs.items())
     words = {
         "integer": "an integer",
         "number": "a number",

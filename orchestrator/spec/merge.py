@@ -122,8 +122,8 @@ class Merge(ByMetric, VerbSection):
 
     @field_validator("method", mode="before")
     @classmethod
-    def _normalize_methods(cls, given: Any) -> Any:
-        return normalize_methods(given)
+    def _normalize_methods(cls, value: Any) -> Any:
+        return normalize_methods(value)
 
     @property
     def recipes(self) -> int:
@@ -160,12 +160,16 @@ def count_source_models(source: str) -> int:
     return int(number) if kind == "search" and "/top:" in rest and number.isdecimal() else 1
 
 
-def normalize_methods(given: Any) -> Any:
+def normalize_methods(value: Any) -> Any:
     """Expand the short forms of `method` to a list of {name: options}."""
-    several = given if isinstance(given, list) else [given]
-    return [{one: {}} if isinstance(one, str) else _fill_empty_options(one) for one in several]
+    several = value if isinstance(value, list) else [value]
+    return [{method: {}} if isinstance(method, str) else _fill_empty_options(method) for method in several]
 
 
-def _fill_empty_options(one: Any) -> Any:
+def _fill_empty_options(method: Any) -> Any:
     """Expand `{ties: }` to `{ties: {}}`."""
-    return {name: {} if options is None else options for name, options in one.items()} if isinstance(one, dict) else one
+    return (
+        {name: {} if options is None else options for name, options in method.items()}
+        if isinstance(method, dict)
+        else method
+    )

@@ -239,14 +239,14 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
 
     @model_validator(mode="before")
     @classmethod
-    def _name_bare_metric(cls, given: Any) -> Any:
+    def _name_bare_metric(cls, value: Any) -> Any:
         """Let an objective's bare number count as the metric, which `mode` allows, if the user named either of them."""
-        if not isinstance(given, dict) or not (given.get("objective") or given.get("command")):
-            return given
-        if "metric" not in given:
-            return {**given, "metric": "value"} if given.get("mode") else given
-        inferred = "mode" not in given and isinstance(given["metric"], str) and infer_direction(given["metric"])
-        return {**given, "mode": inferred} if inferred else given
+        if not isinstance(value, dict) or not (value.get("objective") or value.get("command")):
+            return value
+        if "metric" not in value:
+            return {**value, "metric": "value"} if value.get("mode") else value
+        inferred = "mode" not in value and isinstance(value["metric"], str) and infer_direction(value["metric"])
+        return {**value, "mode": inferred} if inferred else value
 
     @property
     def retraining(self) -> tuple[int, int]:
@@ -294,9 +294,9 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
 
     @field_validator("space", mode="before")
     @classmethod
-    def _convert_ranges(cls, given: Any) -> Any:
+    def _convert_ranges(cls, value: Any) -> Any:
         """Convert range objects of `orchestrator.searching` to plain data."""
-        return to_plain_declaration(given) if isinstance(given, Mapping) else given
+        return to_plain_declaration(value) if isinstance(value, Mapping) else value
 
     def locate_model_arguments(self) -> Mapping[str, tuple[str, ...]]:
         """Map the fixed and the searched arguments of Task.model to their key paths."""

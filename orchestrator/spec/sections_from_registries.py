@@ -21,19 +21,21 @@ def add_choices(registered: Mapping[str, Callable[..., object]]) -> Callable[[ty
     """Return a decorator that gives a `OneOf` one field for each registered name, holding that component's options."""
 
     def filled(section: type[T]) -> type[T]:
-        fields: dict[str, Any] = {name: (build_options_section(made) | None, None) for name, made in registered.items()}
+        fields: dict[str, Any] = {
+            name: (build_options_section(factory) | None, None) for name, factory in registered.items()
+        }
         return create_model(section.__name__, __base__=section, __module__=section.__module__, **fields)
 
     return filled
 
 
-def build_options_section(made: Callable[..., object]) -> type[Section]:
-    """Build a section from the parameters of `made` that have a `msgspec.Meta`. A section is returned unchanged."""
-    if isinstance(made, type) and issubclass(made, Section):
-        return made
-    fields: dict[str, Any] = dict(_read_fields(signature(made, eval_str=True).parameters))
-    doc = (getdoc(made) or "").partition("\n")[0]
-    return create_model(f"{getattr(made, '__name__', '')}Options", __base__=Section, __doc__=doc, **fields)
+def build_options_section(factory: Callable[..., object]) -> type[Section]:
+    """Build a section from the parameters of `factory` that have a `msgspec.Meta`. A section is returned unchanged."""
+    if isinstance(factory, type) and issubclass(factory, Section):
+        return factory
+    fields: dict[str, Any] = dict(_read_fields(signature(factory, eval_str=True).parameters))
+    doc = (getdoc(factory) or "").partition("\n")[0]
+    return create_model(f"{getattr(factory, '__name__', '')}Options", __base__=Section, __doc__=doc, **fields)
 
 
 def _read_fields(parameters: Mapping[str, Parameter]) -> Iterator[tuple[str, tuple[Any, FieldInfo]]]:

@@ -36,12 +36,12 @@ class OneOf(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _expand_shorthand(cls, given: Any) -> Any:
-        if isinstance(given, str):
-            return {given: {}}
-        if isinstance(given, dict) and list(given.values()) == [None]:  # `{fedavg: }`
-            return {name: {} for name in given}
-        return given
+    def _expand_shorthand(cls, value: Any) -> Any:
+        if isinstance(value, str):
+            return {value: {}}
+        if isinstance(value, dict) and list(value.values()) == [None]:  # `{fedavg: }`
+            return {name: {} for name in value}
+        return value
 
     @model_validator(mode="after")
     def _check_exactly_one(self) -> Self:
@@ -53,7 +53,7 @@ class OneOf(Section):
     def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         spelled_out = handler.resolve_ref_schema(handler(schema))
         optional = [name for name in cls.model_fields if not cls.required(name)]
-        options = {name: given["anyOf"][0] for name, given in spelled_out["properties"].items()}  # and null
+        options = {name: value["anyOf"][0] for name, value in spelled_out["properties"].items()}  # and null
         return {"anyOf": [{"type": "string", "enum": optional}, {**spelled_out, "properties": options}]}
 
     @classmethod
@@ -131,8 +131,8 @@ class EveryRounds(Section):
     )
 
 
-def _is_rounds(given: object) -> bool:
-    return isinstance(given, EveryRounds) or (isinstance(given, dict) and "rounds" in given)
+def _is_rounds(value: object) -> bool:
+    return isinstance(value, EveryRounds) or (isinstance(value, dict) and "rounds" in value)
 
 
 Every: TypeAlias = Annotated[

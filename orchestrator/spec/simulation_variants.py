@@ -14,9 +14,9 @@ def replace_train_options(spec: Spec, **train: object) -> Spec:
 
 def strip_metric_options(spec: Spec) -> Spec:
     """Return the spec without the options that depend on validation metrics, which a simulation lacks."""
-    unjudged = replace_train_options(
+    stripped = replace_train_options(
         spec, early_stopping=None, learning_rate_plateau=None, checkpoints=Checkpoints(), average=None
     )
     return replace_train_options(
-        unjudged, exchange="central"
+        stripped, exchange="central"
     )  # the simulator models an exchange as one timed work item

@@ -72,8 +72,10 @@ def _check_scalar(value: object) -> str:
     if isinstance(value, str):
         if len(value) > MAX_STRING_LENGTH:
             return f"has {len(value):,} characters; the maximum is {MAX_STRING_LENGTH:,}."
-        odd = next((character for character in value if character == "\0" or "\ud800" <= character <= "\udfff"), None)
-        return "" if odd is None else f"contains the invalid character U+{ord(odd):04X}."
+        invalid = next(
+            (character for character in value if character == "\0" or "\ud800" <= character <= "\udfff"), None
+        )
+        return "" if invalid is None else f"contains the invalid character U+{ord(invalid):04X}."
     if isinstance(value, int) and not isinstance(value, bool) and not -(2**63) <= value < 2**63:
         return "is an integer that does not fit in 64 bits."
     if isinstance(value, float) and isfinite(value) and abs(value) > LARGEST:

@@ -106,12 +106,12 @@ class Stage(OneVerb):
     )
 
 
-def _compute_default_threads(given: Mapping[str, Any]) -> int:
+def _compute_default_threads(values: Mapping[str, Any]) -> int:
     """Compute the default of `threads` from the fields validated so far."""
-    each = given.get("resources", Resources()).per_worker
-    first = (section.trainer for verb in MULTI_PROCESS_VERBS if (section := given.get(verb)))
-    processes = count_ranks(each) if any((*first, *(stage.trainer for stage in given.get("then", ())))) else 1
-    if (command := given.get("command")) is not None:
+    each = values.get("resources", Resources()).per_worker
+    first = (section.trainer for verb in MULTI_PROCESS_VERBS if (section := values.get(verb)))
+    processes = count_ranks(each) if any((*first, *(stage.trainer for stage in values.get("then", ())))) else 1
+    if (command := values.get("command")) is not None:
         processes = command.count_ranks(each)
     return max(1, int(each.cpu) // processes)
 

@@ -49,11 +49,11 @@ class DeepspeedOptions(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _take_stage_from_config(cls, given: Any) -> Any:
+    def _take_stage_from_config(cls, value: Any) -> Any:
         with suppress(KeyError, TypeError, ValueError):  # reported for `config` itself
-            if isinstance(stage := _load_if_path(given["config"])["zero_optimization"]["stage"], int):
-                return {"stage": stage, **given}
-        return given
+            if isinstance(stage := _load_if_path(value["config"])["zero_optimization"]["stage"], int):
+                return {"stage": stage, **value}
+        return value
 
 
 class Trainer(OneOf):

@@ -65,12 +65,12 @@ def format_keys(keys: Keys) -> str:
     return ".".join(truncate_text(str(key)) for key in keys)
 
 
-def format_value(given: object) -> str:
+def format_value(value: object) -> str:
     """Format a value as one short line, with YAML's null, true and false."""
     try:
-        text = repr(given)
+        text = repr(value)
     except (RecursionError, ValueError):  # ValueError: an integer of more than 4,300 digits
-        return f"this {type(given).__name__}"
+        return f"this {type(value).__name__}"
     text = {"None": "null", "True": "true", "False": "false"}.get(text, text)
     return text if len(text) <= 60 else f"{text[:57]}…"
 

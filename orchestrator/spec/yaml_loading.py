@@ -74,8 +74,8 @@ def read_file(file: Path) -> Source:
         raise _make_read_error(f"{file}:", f"no such file{did_you_mean(file.name, nearby)}") from None
     parsed = _parse(text, lambda line: f"{file}:{line}")
     if not isinstance(parsed.data, dict):
-        given = "empty" if parsed.data is None else f"{format_value(parsed.data)}, not a mapping"
-        raise _make_read_error(f"{file}:1", f"is {given}. A minimal spec has {MINIMAL_SPEC}.")
+        description = "empty" if parsed.data is None else f"{format_value(parsed.data)}, not a mapping"
+        raise _make_read_error(f"{file}:1", f"is {description}. A minimal spec has {MINIMAL_SPEC}.")
     return parsed
 
 
@@ -112,27 +112,27 @@ def _put(data: dict[str, Any], keys: Sequence[str], value: object) -> None:
     """Set a value in nested mappings and lists, copying each container on the path."""
     inside: Any = data
     for key, following in pairwise(keys):
-        where: Any = int(key) if isinstance(inside, list) else key
-        inner = inside[where] if isinstance(inside, list) else inside.get(where)
+        index: Any = int(key) if isinstance(inside, list) else key
+        inner = inside[index] if isinstance(inside, list) else inside.get(index)
         if isinstance(inner, list) and following.isdecimal() and int(following) < len(inner):
-            inside[where] = list(inner)
+            inside[index] = list(inner)
         else:
-            inside[where] = dict(inner) if isinstance(inner, dict) else {}
-        inside = inside[where]
+            inside[index] = dict(inner) if isinstance(inner, dict) else {}
+        inside = inside[index]
     inside[int(keys[-1]) if isinstance(inside, list) else keys[-1]] = value
 
 
-def _parse(text: str, where: Callable[[int], str], outer: Keys = ()) -> Source:
-    """Parse a document that stands at `outer` in the spec. `where` formats a line number. Raises `SpecInvalid`."""
+def _parse(text: str, locate: Callable[[int], str], outer: Keys = ()) -> Source:
+    """Parse a document that stands at `outer` in the spec. `locate` formats a line number. Raises `SpecInvalid`."""
     try:
         document = parse_yaml(text, verbatim=lambda keys: (*outer, *keys) in ARGUMENT_LISTS)
     except UnreadableYaml as error:
-        raise _make_read_error(where(error.line), f"{error.problem}.") from None
+        raise _make_read_error(locate(error.line), f"{error.problem}.") from None
     problems = []
     for keys, first_line, line in document.duplicates:
-        message = f"{format_keys((*outer, *keys))}: duplicate key, first set at {where(first_line)}. Remove one."
-        problems.append(Problem(where(line), (*outer, *keys), message))
-    places = {(*outer, *keys): where(line) for keys, line in document.lines.items()}
+        message = f"{format_keys((*outer, *keys))}: duplicate key, first set at {locate(first_line)}. Remove one."
+        problems.append(Problem(locate(line), (*outer, *keys), message))
+    places = {(*outer, *keys): locate(line) for keys, line in document.lines.items()}
     return Source(document.data, places, tuple(problems))
 
 

@@ -24,12 +24,12 @@ class NoSuchRun(BadInput):
     def __str__(self) -> str:
         if not self.known:
             return f"there are no runs in {self.state}; start one with `ripieno run SPEC`, or pass --state FOLDER."
-        meant = [run for run in self.known if run.startswith(self.name)]
-        if meant:
-            return f"{self.name!r} is ambiguous: it matches {', '.join(meant)}. Use a longer prefix."
-        near = did_you_mean(self.name, self.known)
+        matches = [run for run in self.known if run.startswith(self.name)]
+        if matches:
+            return f"{self.name!r} is ambiguous: it matches {', '.join(matches)}. Use a longer prefix."
+        suggestion = did_you_mean(self.name, self.known)
         newest = f"`last` is the newest, {self.known[0]}"
-        return f"no run {self.name!r} in {self.state}{near} {newest}; `ripieno list` shows all runs."
+        return f"no run {self.name!r} in {self.state}{suggestion} {newest}; `ripieno list` shows all runs."
 
 
 def find_run(state: Path, name: str, verb: str = "") -> Path:
@@ -45,10 +45,10 @@ def find_run(state: Path, name: str, verb: str = "") -> Path:
     if name == LAST and folders:
         return next((folder for folder in folders if verb and _has_verb(verb, folder)), folders[0])
     exact = [folder for folder in folders if folder.name == name]
-    meant = exact or [folder for folder in folders if folder.name.startswith(name)]
-    if len(meant) != 1:
+    matches = exact or [folder for folder in folders if folder.name.startswith(name)]
+    if len(matches) != 1:
         raise NoSuchRun(name, str(state), tuple(folder.name for folder in folders))
-    return meant[0]
+    return matches[0]
 
 
 def _has_verb(verb: str, folder: Path) -> bool:

@@ -24,5 +24,5 @@ def join_uri(uri: str, *names: str) -> str:
     """Append names to a path or URI, keeping a URI's query at the end."""
     if "://" not in uri:
         return "/".join((uri, *names))
-    where, mark, options = uri.partition("?")
-    return "/".join((where, *names)) + mark + options
+    base, mark, options = uri.partition("?")
+    return "/".join((base, *names)) + mark + options

@@ -53,13 +53,13 @@ class UserLog:
                 Path(file.name).unlink(missing_ok=True)
 
 
-def read_records(folder: Path, offset: int, most: int) -> tuple[list[dict[str, Any]], int]:
-    """Return up to `most` records from a byte offset, and the next offset. Lines cut by a kill are skipped."""
+def read_records(folder: Path, offset: int, limit: int) -> tuple[list[dict[str, Any]], int]:
+    """Return up to `limit` records from a byte offset, and the next offset. Lines cut by a kill are skipped."""
     records: list[dict[str, Any]] = []
     if (folder / RECORDS).exists():
         with (folder / RECORDS).open("rb") as file:
             file.seek(offset)
-            while len(records) < most and (line := file.readline()).endswith(b"\n"):
+            while len(records) < limit and (line := file.readline()).endswith(b"\n"):
                 offset += len(line)
                 try:
                     records.append(json.loads(line))

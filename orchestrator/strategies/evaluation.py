@@ -144,6 +144,6 @@ class Evaluation(Struct):
             self.again.append(start)
         self.failures[start] = self.failures.get(start, 0) + 1
         if self.failures[start] >= ATTEMPTS:
-            which = " summary" if start == SUMMARY else f" of the part starting at sample {start}"
-            reason = f"the {self.split} evaluation{which} failed {ATTEMPTS} times"
+            part = " summary" if start == SUMMARY else f" of the part starting at sample {start}"
+            reason = f"the {self.split} evaluation{part} failed {ATTEMPTS} times"
             raise RunFailed(f"{reason}: {failure.cause}: {failure.message}", traceback=failure.traceback)

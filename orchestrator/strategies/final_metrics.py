@@ -38,25 +38,25 @@ class FinalEvaluation(Struct):
         samples: Mapping[str, int],
         step: int,
         *,
-        told: Mapping[str, float] | None = None,
+        logged: Mapping[str, float] | None = None,
         older: Mapping[str, float] | None = None,
-        under_way: Evaluation | None = None,
+        running: Evaluation | None = None,
     ) -> FinalEvaluation:
         """Start the final evaluation.
 
         Args:
             samples: Number of samples by split.
-            told: Known whole-split metrics of these weights that are the latest logged.
+            logged: Known whole-split metrics of these weights that are the latest logged.
             older: Known whole-split metrics of these weights that were logged before those of other weights.
-            under_way: A running evaluation, which is continued if it is of these weights.
+            running: A running evaluation, which is continued if it is of these weights.
         """
-        metrics = cls(weights, step, metrics={**(older or {}), **(told or {})}, untold=dict(older or {}))
+        metrics = cls(weights, step, metrics={**(older or {}), **(logged or {})}, untold=dict(older or {}))
         for split in EVALUATED_SPLITS:
             if samples[split] and not any(name.startswith(f"{split}_") for name in metrics.metrics):
-                if under_way is None or (under_way.split, under_way.weights) != (split, weights):
-                    under_way = Evaluation(split, step, weights, samples[split])
-                under_way.together = True
-                metrics.evaluations.append(under_way)
+                if running is None or (running.split, running.weights) != (split, weights):
+                    running = Evaluation(split, step, weights, samples[split])
+                running.together = True
+                metrics.evaluations.append(running)
         return metrics
 
     @property

@@ -82,7 +82,7 @@ def _hash_file(file: Path) -> str:
 
 
 @lru_cache(maxsize=1024)
-def _hash_file_cached(file: Path, seen: tuple[int, ...]) -> str:
-    """Hash a file. `seen` holds its stat fields, so that a modified file misses the cache."""
+def _hash_file_cached(file: Path, identity: tuple[int, ...]) -> str:
+    """Hash a file. `identity` holds its stat fields, so that a modified file misses the cache."""
     with open_file(file) as opened:
         return file_digest(opened, "sha256").hexdigest()

@@ -38,9 +38,9 @@ class Throughput:
                 self._effort = event.metrics
                 self._peaks[event.worker] = event.metrics.get("peak", 0.0)
         for closed in actions.closed:
-            took_s = closed.closed_s - (closed.opened_s if self._closed_s is None else self._closed_s)
-            self.open_s += took_s
-            self.worker_s += took_s * closed.present
+            duration_s = closed.closed_s - (closed.opened_s if self._closed_s is None else self._closed_s)
+            self.open_s += duration_s
+            self.worker_s += duration_s * closed.present
             self._closed_s = closed.closed_s
         self.samples += sum(row.metrics.get("samples", 0.0) for row in actions.rows)
 

@@ -31,9 +31,9 @@ def suggest_speedups(
 
     `uses_s` is the breakdown of `spent` plus the time after its last event batch.
     """
-    least_s = max(MUCH * sum(uses_s.values()), SHORT_S)
+    threshold_s = max(MUCH * sum(uses_s.values()), SHORT_S)
     for use, use_s in sorted(uses_s.items(), key=lambda item: -item[1]):
-        if use_s >= least_s and (sentence := _suggest(use, spec, spent, workers)):
+        if use_s >= threshold_s and (sentence := _suggest(use, spec, spent, workers)):
             yield sentence
 
 

@@ -81,7 +81,7 @@ class TimeBreakdown:
             self.rounds += 1
             self.waited_for += closed.wait_for
             self.stepped_s += max(0.0, closed.closed_s - closed.met_s - self._held_s)
-        if any(given.work.counts is Counts.QUORUM for given in actions.submit):
+        if any(assignment.work.counts is Counts.QUORUM for assignment in actions.submit):
             self._resting_s = None
             self.started_s = batch.now_s if self.started_s is None else self.started_s
 
@@ -121,6 +121,6 @@ class TimeBreakdown:
     def _count_elsewhere(self, answer: Answer, now_s: float) -> None:
         """Count an evaluation on the aggregator, which blocks every worker's next step."""
         if answer.counts is Counts.ASIDE and self._resting_s is not None:
-            held_s = min(answer.round_trip_s, now_s - self._resting_s)
-            self._uses_s[TimeCategory.EVALUATION] += held_s * len(self._there)
-            self._held_s, self._resting_s = self._held_s + held_s, now_s
+            blocked_s = min(answer.round_trip_s, now_s - self._resting_s)
+            self._uses_s[TimeCategory.EVALUATION] += blocked_s * len(self._there)
+            self._held_s, self._resting_s = self._held_s + blocked_s, now_s

@@ -75,23 +75,23 @@ class Timings:
 
     def collect_gradient_times(self) -> dict[str, list[float]]:
         """Return each worker's gradient times. An unfinished gradient counts with its elapsed time."""
-        drawn = {worker: list(trips_s) for worker, trips_s in self.gradients_s.items()}
+        times_s = {worker: list(trips_s) for worker, trips_s in self.gradients_s.items()}
         for worker, elapsed_s in self.unfinished_s().items():
-            drawn.setdefault(worker, []).append(elapsed_s)
-        return dict(sorted(drawn.items()))
+            times_s.setdefault(worker, []).append(elapsed_s)
+        return dict(sorted(times_s.items()))
 
     def remove_contention(self) -> dict[str, list[float]]:
         """Return `collect_gradient_times` with each worker's transfers scaled down to their mean in rounds that waited
         for all.
         """
-        drawn = self.collect_gradient_times()
+        times_s = self.collect_gradient_times()
         for worker, full_s in self.full_transfers_s.items():
             transfers_s = self.transfers_s.get(worker, full_s)
             if (mean_s := fmean(transfers_s)) > fmean(full_s):
                 excess = 1 - fmean(full_s) / mean_s
-                for at, transfer_s in enumerate(transfers_s):
-                    drawn[worker][at] -= excess * transfer_s
-        return drawn
+                for index, transfer_s in enumerate(transfers_s):
+                    times_s[worker][index] -= excess * transfer_s
+        return times_s
 
     def _record_round(self, closed: ClosedRound) -> None:
         counted = self._counted.pop(closed.round, [])

@@ -25,8 +25,8 @@ class MyTask(Task):
     def data(self, split: Split) -> TensorDataset:
         """Return (inputs, targets) pairs, both int64 [WINDOW]; the targets are shifted by one byte."""
         files = sorted(Path(sysconfig.get_path("stdlib")).glob(FILES[split]))
-        most = 200_000 if split == Split.TRAIN else 20_000  # keeps evaluation quick
-        text = b"".join(file.read_bytes() for file in files)[:most]
+        limit = 200_000 if split == Split.TRAIN else 20_000  # keeps evaluation quick
+        text = b"".join(file.read_bytes() for file in files)[:limit]
         windows = torch.frombuffer(bytearray(text), dtype=torch.uint8).long().unfold(0, WINDOW + 1, WINDOW)
         return TensorDataset(windows[:, :-1], windows[:, 1:])
 

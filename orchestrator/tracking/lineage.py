@@ -40,12 +40,12 @@ def log_inputs(
     folder: Path,
     splits: Sequence[str],
     parents: Sequence[ParentRun],
-    divided: Mapping[str, str],
+    partition_tags: Mapping[str, str],
 ) -> None:
     """Log the datasets and parent models. Idempotent. Inputs that cannot be read here, such as a site's data, are
     skipped.
 
-    For `divided`, see `FinalRecord`.
+    For `partition_tags`, see `FinalRecord`.
 
     Cost: Loads the task's data.
     """
@@ -53,10 +53,10 @@ def log_inputs(
     logged = {model.model_id for model in (found.model_inputs if found else [])}
     models = [model_id for model_id in _find_parent_models(run, parents) if model_id not in logged]
     with mute_logging():
-        datasets = list(_describe_datasets(started, folder, splits, divided))
+        datasets = list(_describe_datasets(started, folder, splits, partition_tags))
     run.client.log_inputs(run.run_id, datasets, [*map(LoggedModelInput, models)])
-    if models and (own := find_logged_model(run)) is not None:
-        run.client.set_logged_model_tags(own.model_id, {PARENTS: json.dumps(sorted({*models, *logged}))})
+    if models and (logged_model := find_logged_model(run)) is not None:
+        run.client.set_logged_model_tags(logged_model.model_id, {PARENTS: json.dumps(sorted({*models, *logged}))})
 
 
 def hash_split(task: Task, split: Split) -> tuple[str, int]:
@@ -75,14 +75,14 @@ def _to_bytes(tensor: torch.Tensor) -> bytes:
 
 
 def _describe_datasets(
-    started: Started, folder: Path, splits: Sequence[str], divided: Mapping[str, str]
+    started: Started, folder: Path, splits: Sequence[str], partition_tags: Mapping[str, str]
 ) -> Iterator[DatasetInput]:
     if not splits:
         return
     add_import_paths(*started.paths)
     spec = parse_stored(started.spec)
-    given, task = spec.task, load_task_with_previous(spec, RunFolder(folder))
-    source = CodeDatasetSource({"mlflow.source.name": given}).to_json()
+    task_path, task = spec.task, load_task_with_previous(spec, RunFolder(folder))
+    source = CodeDatasetSource({"mlflow.source.name": task_path}).to_json()
     for split in map(Split, splits):
         try:
             hashed, samples = hash_split(task, split)
@@ -90,8 +90,11 @@ def _describe_datasets(
             _log.warning("data_not_described", exc_info=True, extra={"split": split})
             continue
         profile = json.dumps({"num_rows": samples})
-        name = given.rpartition(":")[2]
-        tags = {MLFLOW_DATASET_CONTEXT: CONTEXTS.get(split, str(split)), **(divided if split is Split.TRAIN else {})}
+        name = task_path.rpartition(":")[2]
+        tags = {
+            MLFLOW_DATASET_CONTEXT: CONTEXTS.get(split, str(split)),
+            **(partition_tags if split is Split.TRAIN else {}),
+        }
         yield DatasetInput(
             Dataset(f"{name}.{split}", hashed, "code", source, profile=profile),
             [InputTag(key, value) for key, value in tags.items()],
@@ -117,5 +120,5 @@ def _find_parent_runs(run: MlflowRun, parent: ParentRun) -> Sequence[str]:
         experiment = run.client.get_run(parent.run_id).info.experiment_id
     except MlflowException:
         return []
-    which = f"tags.`{MLFLOW_PARENT_RUN_ID}` = '{parent.run_id}' AND tags.`{CHILD}` = '{parent.child}'"
-    return [found.info.run_id for found in run.client.search_runs([experiment], which)]
+    query = f"tags.`{MLFLOW_PARENT_RUN_ID}` = '{parent.run_id}' AND tags.`{CHILD}` = '{parent.child}'"
+    return [found.info.run_id for found in run.client.search_runs([experiment], query)]

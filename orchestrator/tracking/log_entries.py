@@ -138,7 +138,9 @@ class EntrySampler:
         if before is not None and slot > before:
             return actions.closed, actions.rows
         endless = any(row.frequent for row in actions.rows)
-        closed = [] if endless else [one for one in actions.closed if one.round <= FIRST_ROUNDS]
-        left_out = set() if endless else {one.round for one in actions.closed} - {one.round for one in closed}
+        closed = [] if endless else [round_ for round_ in actions.closed if round_.round <= FIRST_ROUNDS]
+        left_out = (
+            set() if endless else {round_.round for round_ in actions.closed} - {round_.round for round_ in closed}
+        )
         rows = (row for row in actions.rows if row.step not in left_out)
         return closed, [row for row in rows if row.step <= FIRST_ROUNDS or not row.frequent]

@@ -55,10 +55,10 @@ def _iter_round_metrics(entry: Entry) -> Iterator[tuple[str, float, int]]:
 
 def _iter_span_metrics(span: Span) -> Iterator[tuple[str, float]]:
     """Yield a span's metrics for all workers together, and for each worker if there are few."""
-    everyone = [trip_s for worker in span.workers for trip_s in worker.round_trips_s]
-    all_workers = WorkerSpan(ALL, everyone, sum(worker.late for worker in span.workers))
-    few = span.workers if len(span.workers) <= MAX_WORKERS_SHOWN else ()
-    for worker in (all_workers, *few) if everyone else ():
+    all_trips_s = [trip_s for worker in span.workers for trip_s in worker.round_trips_s]
+    all_workers = WorkerSpan(ALL, all_trips_s, sum(worker.late for worker in span.workers))
+    shown = span.workers if len(span.workers) <= MAX_WORKERS_SHOWN else ()
+    for worker in (all_workers, *shown) if all_trips_s else ():
         for name, value in zip(("p50_s", "p90_s", "p99_s"), compute_quantiles(worker.round_trips_s), strict=True):
             yield f"round_trip_{name}/{worker.worker}", value
         yield f"late_share/{worker.worker}", worker.late / len(worker.round_trips_s)

@@ -69,5 +69,5 @@ def _log_child(run: MlflowRun, child: ChildRun, paths: Sequence[str], zero_ms: i
     return remark
 
 
-def _to_unix_ms(zero_ms: int, at_s: float) -> int:
-    return zero_ms + round(at_s * 1000)
+def _to_unix_ms(zero_ms: int, time_s: float) -> int:
+    return zero_ms + round(time_s * 1000)

@@ -25,11 +25,11 @@ MS = 1_000_000  # in ns
 class RunTrace:
     """The spans of one engine process. All engines of a run add to one trace, and gaps between them are waits.
 
-    `begins` is true for a run's first engine. Spans are sent in batches to OTEL_EXPORTER_OTLP_ENDPOINT, and are lost if
+    `is_new` is true for a run's first engine. Spans are sent in batches to OTEL_EXPORTER_OTLP_ENDPOINT, and are lost if
     the collector is unreachable.
     """
 
-    def __init__(self, started: Started, *, begins: bool) -> None:
+    def __init__(self, started: Started, *, is_new: bool) -> None:
         self._zero_ns = get_start_ms(started) * MS
         ids = sha256(f"{started.run} {started.started_at}".encode()).digest()
         self._root = SpanContext(
@@ -42,23 +42,25 @@ class RunTrace:
         self._tracer = self._provider.get_tracer(__name__)
         within = _make_parent_context(self._root)
         self._waited_ns = round(1e9 * float(queue_tags.get("ripieno.waited_s", 0)))
-        if begins and self._waited_ns:
+        if is_new and self._waited_ns:
             self._tracer.start_span("wait", within, start_time=self._zero_ns - self._waited_ns).end(self._zero_ns)
-        now_ns = self._zero_ns if begins else time.time_ns()
+        now_ns = self._zero_ns if is_new else time.time_ns()
         self._engine = self._tracer.start_span("engine", within, start_time=now_ns)
 
     def add(self, rounds: Sequence[ClosedRound]) -> None:
         """Add a span for each closed round."""
         within = _make_parent_context(self._engine.get_span_context())
         for closed in rounds:
-            opened_ns, closed_ns = (self._zero_ns + round(1e9 * at_s) for at_s in (closed.opened_s, closed.closed_s))
+            opened_ns, closed_ns = (
+                self._zero_ns + round(1e9 * time_s) for time_s in (closed.opened_s, closed.closed_s)
+            )
             attributes = {"round": closed.round, "wait_for": closed.wait_for, "arrived": closed.arrived}
             self._tracer.start_span("round", within, attributes=attributes, start_time=opened_ns).end(closed_ns)
 
-    def end(self, outcome: str, *, over: bool) -> None:
-        """End the engine's span, and the run's span if `over`. Blocks until the spans are sent or have failed."""
+    def end(self, outcome: str, *, finished: bool) -> None:
+        """End the engine's span, and the run's span if `finished`. Blocks until the spans are sent or have failed."""
         self._engine.end()
-        if over:
+        if finished:
             attributes = {"outcome": outcome}
             self._tracer.start_span(
                 "run", Context(), attributes=attributes, start_time=self._zero_ns - self._waited_ns

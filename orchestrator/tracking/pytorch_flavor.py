@@ -40,18 +40,20 @@ def export_traced(model: nn.Module, calls: Sequence[Call], folder: Path, logged:
     `mlflow.pytorch.save_model` writes the same files, but takes several seconds longer: it imports Lightning and scans
     all installed packages.
     """
-    call = max(calls, key=lambda one: sum(tensor.numel() for _, tensor in one.tensors()))  # a size of 1 would be fixed
-    dynamic = _find_dynamic([dict(one.tensors()) for one in calls], tokens=True)
+    call = max(
+        calls, key=lambda example: sum(tensor.numel() for _, tensor in example.tensors())
+    )  # a size of 1 would be fixed
+    dynamic = _find_dynamic([dict(example.tensors()) for example in calls], tokens=True)
     (folder / DATA).mkdir(parents=True)
     torch.export.save(_trace(model, call, dynamic), folder / DATA / GRAPH)
     loaded = torch.export.load(folder / DATA / GRAPH).module()
-    results = [_run(model, one) for one in calls]
+    results = [_run(model, example) for example in calls]
     checks = list(zip(calls, results, strict=True))
     with suppress(Exception):  # the first dimension need not be the batch
         single = Call(*tree_map_only(Tensor, lambda x: x[:1] if x.dim() else x, (call.args, dict(call.kwargs))))
         checks.append((single, _run(model, single)))
-    for one, expected in checks:
-        actual = _run(loaded, one)
+    for example, expected in checks:
+        actual = _run(loaded, example)
         torch.testing.assert_close(tree_leaves(actual), tree_leaves(expected), rtol=1e-3, atol=1e-4, equal_nan=True)
     inputs, outputs = Schema(list(_make_specs(dict(call.tensors()), dynamic))), results[0]
     mlmodel = describe_model(logged, ModelSignature(inputs, _make_output_schema(results)))
@@ -111,7 +113,7 @@ def _find_dynamic(examples: Sequence[Mapping[str, Tensor]], *, tokens: bool = Fa
     for name, tensor in examples[0].items():
         sizes = zip(*(example[name].shape for example in examples), strict=True)
         length = 1 if tokens and tensor.dim() == 2 and not tensor.is_floating_point() else 0
-        dynamic[name] = {dim for dim, seen in enumerate(sizes) if dim <= length or len(set(seen)) > 1}
+        dynamic[name] = {dim for dim, observed in enumerate(sizes) if dim <= length or len(set(observed)) > 1}
     return dynamic
 
 

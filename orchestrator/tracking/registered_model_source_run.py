@@ -16,12 +16,12 @@ REGISTRY = "models:/"
 def find_source_run(uri: str, registered: str) -> str:
     """Return the run id for models:/NAME@ALIAS, models:/NAME/VERSION or models:/NAME/latest."""
     client = MlflowClient(tracking_uri=uri, registry_uri=uri)
-    name, at, alias = registered.removeprefix(REGISTRY).partition("@")
-    if at:
+    name, separator, alias = registered.removeprefix(REGISTRY).partition("@")
+    if separator:
         return str(client.get_model_version_by_alias(name, alias).run_id)
     name, _, version = name.rpartition("/")
     if version == "latest":
-        version = str(max(int(one.version) for one in client.search_model_versions(f"name = '{name}'")))
+        version = str(max(int(each.version) for each in client.search_model_versions(f"name = '{name}'")))
     return str(client.get_model_version(name, version).run_id)
 
 

@@ -17,8 +17,8 @@ UPLOAD_TIMEOUT_S = 3600
 
 def get_timeout_s() -> int:
     """Return the present timeout."""
-    given = os.environ.get(VARIABLE, "")
-    return int(given) if given.isdecimal() else FIRST_TIMEOUT_S
+    text = os.environ.get(VARIABLE, "")
+    return int(text) if text.isdecimal() else FIRST_TIMEOUT_S
 
 
 def raise_timeout(timeout_s: int) -> None:

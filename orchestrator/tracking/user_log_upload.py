@@ -82,13 +82,13 @@ class UserRecords:
         if items:
             self._send(kind, partial(self._run.client.log_batch, self._run.run_id, synchronous=True, **{kind: items}))
 
-    def _send(self, what: str, request: Callable[[], object]) -> None:
+    def _send(self, description: str, request: Callable[[], object]) -> None:
         """Make a request. One that can never succeed must not hold up the later ones."""
         try:
             request()
         except (FileNotFoundError, IsADirectoryError, NotADirectoryError, FileExistsError):
-            self.rejected[what] = None
+            self.rejected[description] = None
         except MlflowException as error:
             if error.error_code != "INVALID_PARAMETER_VALUE" or not self._run.is_active():
                 raise
-            self.rejected[what] = None
+            self.rejected[description] = None

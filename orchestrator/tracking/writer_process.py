@@ -138,7 +138,7 @@ class Writer:
     def close(self) -> None:
         """Flush the trace. Called after the report, so that the engine does not wait for the collector."""
         if self._spans is not None:
-            self._spans.end(self._outcome, over=self._outcome in ("done", "failed"))
+            self._spans.end(self._outcome, finished=self._outcome in ("done", "failed"))
 
     def _start_trace(self, started: Started, *, begins: bool) -> RunTrace | None:
         if not any(map(os.environ.get, COLLECTORS)):
@@ -148,7 +148,7 @@ class Writer:
         except ImportError as error:
             self._remarks.append(f"No trace was recorded ({error}); install ripieno[opentelemetry].")
             return None
-        return RunTrace(started, begins=begins)
+        return RunTrace(started, is_new=begins)
 
     def _conclude(
         self, run: MlflowRun, started: Started, folder: Path, final: FinalRecord, records: UserRecords

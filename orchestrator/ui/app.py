@@ -44,14 +44,14 @@ class NotSignedIn(RipienoError):
         return "The token is missing or invalid. Use the token in the access file that `ripieno access USER` prints."
 
 
-def create_app(source: Source, visitors: Authenticator | None = None) -> Starlette:
+def create_app(source: Source, authenticator: Authenticator | None = None) -> Starlette:
     """Create the application. `visitors=None` disables sign-in, for a server that listens only on loopback."""
-    own = Client(source.state)
+    local_client = Client(source.state)
 
     def client_of(request: Request) -> Client:
-        if visitors is None:
-            return own
-        if (client := visitors.client(request.cookies.get(TOKEN_COOKIE, ""))) is None:
+        if authenticator is None:
+            return local_client
+        if (client := authenticator.client(request.cookies.get(TOKEN_COOKIE, ""))) is None:
             raise NotSignedIn
         return client
 
@@ -62,8 +62,8 @@ def create_app(source: Source, visitors: Authenticator | None = None) -> Starlet
         return HTMLResponse(await run_in_threadpool(render_html, page, source.state))
 
     async def all_runs(request: Request) -> Response:
-        most = ALL if "all" in request.query_params else MOST_OVER
-        return await shown(request, lambda client: OverviewPage(source, client, most))
+        limit = ALL if "all" in request.query_params else MOST_OVER
+        return await shown(request, lambda client: OverviewPage(source, client, limit))
 
     async def one_run(request: Request) -> Response:
         return await shown(request, lambda client: RunPage(source, client, request.path_params["run"]))
@@ -77,7 +77,7 @@ def create_app(source: Source, visitors: Authenticator | None = None) -> Starlet
 
     async def sign_in(request: Request) -> Response:
         token = await _read_form_field(request, "token")
-        if visitors is not None and await run_in_threadpool(visitors.client, token) is None:
+        if authenticator is not None and await run_in_threadpool(authenticator.client, token) is None:
             raise NotSignedIn
         response = RedirectResponse("/", status_code=303)
         response.set_cookie(TOKEN_COOKIE, token, httponly=True, samesite="strict", secure=request.url.scheme == "https")
@@ -103,7 +103,7 @@ def create_app(source: Source, visitors: Authenticator | None = None) -> Starlet
             Route("/sign-in", sign_in, methods=["POST"]),
             Route("/{name}", file),
         ],
-        middleware=[Middleware(SecurityMiddleware, local=visitors is None)],
+        middleware=[Middleware(SecurityMiddleware, local=authenticator is None)],
         exception_handlers={RipienoError: refused},
     )
 
@@ -128,11 +128,11 @@ def get_http_status(error: Exception) -> int:
     return 409 if isinstance(error, Refused) else 500
 
 
-def _send_action(client: Client, run: str, what: str, number: str) -> None:
+def _send_action(client: Client, run: str, action: str, number: str) -> None:
     """Send an action on a run to the controller. Raises Refused or NobodyServes."""
-    match what:
+    match action:
         case "pause" | "resume" | "cancel":
-            getattr(client, what)(run)
+            getattr(client, action)(run)
         case "priority" if number.removeprefix("-").isdecimal():
             client.priority(run, int(number))
         case _:

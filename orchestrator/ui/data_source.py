@@ -31,12 +31,12 @@ class Source:
     """Thread-safe access to the runs and the controller.
 
     Attributes:
-        told: Function that returns the output of `ripieno show` for a run's folder.
+        describe_run: Function that returns the output of `ripieno show` for a run's folder.
         elsewhere: True if the controller's files are on another machine.
     """
 
-    def __init__(self, state: Path, told: Callable[[Path], str]) -> None:
-        self.state, self.told = state, told
+    def __init__(self, state: Path, describe_run: Callable[[Path], str]) -> None:
+        self.state, self.told = state, describe_run
         self.known, self.followers = RunCache(state), Followers()
         self._access = find_access_file(state)
         self.elsewhere = self._access != get_local_access_file(state)

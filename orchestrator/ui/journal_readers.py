@@ -31,9 +31,9 @@ T = TypeVar("T")
 class RunObserver:
     """An `Observer` that accumulates a run's chart data and progress."""
 
-    def __init__(self, figures: ProgressTracker, site_tracker: SiteTracker) -> None:
+    def __init__(self, progress: ProgressTracker, site_tracker: SiteTracker) -> None:
         self.history, self.attendance = History(), site_tracker
-        self._figures, self._read_s = figures, time.monotonic()
+        self._figures, self._read_s = progress, time.monotonic()
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.history.seen(batch, actions)
@@ -68,10 +68,10 @@ class SharedFollower:
         with self._lock:
             return self._follower.tables()
 
-    def read_state(self, tell: Callable[[RunObserver], T]) -> T:
-        """Call `tell` with the accumulated state, while holding the lock."""
+    def read_state(self, read: Callable[[RunObserver], T]) -> T:
+        """Call `read` with the accumulated state, while holding the lock."""
         with self._lock:
-            return tell(self._follower.observer)
+            return read(self._follower.observer)
 
 
 class Followers:

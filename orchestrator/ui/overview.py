@@ -51,33 +51,33 @@ class FinishedRow(NamedTuple):
 
 
 def build_overview(
-    queue: Queue, runs: Sequence[Run], frames: Mapping[str, Frame], cluster: Cluster | None, now_s: float, most: int
+    queue: Queue, runs: Sequence[Run], frames: Mapping[str, Frame], cluster: Cluster | None, now_s: float, limit: int
 ) -> Mapping[str, Any]:
     """Return the content of each section.
 
     Args:
         runs: Runs in the state folder, newest first.
         frames: Progress of some of the running runs.
-        most: Maximum number of finished runs to show.
+        limit: Maximum number of finished runs to show.
     """
     queued = {run.run: run for run in queue.runs if run.status not in FINISHED_STATUSES}
     local = [run for run in runs if run.name not in queued]
-    going = [
+    submitted = [
         _build_submitted_row(run, frames.get(run.run), now_s)
         for run in queued.values()
         if run.status in ACTIVE_STATUSES
     ]
-    going += [_build_local_row(run, frames.get(run.name), now_s) for run in local if run.status == "running"]
-    over = [
+    submitted += [_build_local_row(run, frames.get(run.name), now_s) for run in local if run.status == "running"]
+    finished = [
         *(_build_remote_finished_row(run) for run in queue.runs if run.status in FINISHED_STATUSES),
         *_build_finished_rows(local),
     ]
     return {
         "problem": queue.problem,
-        "going": going,
+        "going": submitted,
         "waiting": [_build_waiting_row(run, now_s) for run in queued.values() if run.status not in ACTIVE_STATUSES],
         "machines": None if cluster is None else (list(list_pool_usage(cluster)), cluster.dashboard),
-        "over": (over[:most], len(over)),
+        "over": (finished[:limit], len(finished)),
     }
 
 
@@ -141,8 +141,8 @@ def _format_age(since_s: float, now_s: float) -> str:
     return format_duration(max(60.0, now_s - since_s)) if now_s - since_s >= 60 else f"{max(0, int(now_s - since_s))} s"
 
 
-def _format_date(at_s: float) -> str:
-    return f"{datetime.fromtimestamp(at_s):%b %d %H:%M}"
+def _format_date(time_s: float) -> str:
+    return f"{datetime.fromtimestamp(time_s):%b %d %H:%M}"
 
 
 class AllocationRow(NamedTuple):
@@ -172,6 +172,6 @@ def list_pool_usage(cluster: Cluster) -> Iterator[PoolUsage]:
 
 
 def _build_allocation_row(holder: Holder) -> AllocationRow:
-    more = f"{holder.more:.1f} times as fast" if holder.more else ""
-    where = ", ".join(f"{host} ({workers})" for host, workers in sorted(holder.hosts.items()))
-    return AllocationRow(holder.run, holder.size, more, where)
+    speedup = f"{holder.more:.1f} times as fast" if holder.more else ""
+    hosts = ", ".join(f"{host} ({workers})" for host, workers in sorted(holder.hosts.items()))
+    return AllocationRow(holder.run, holder.size, speedup, hosts)

@@ -70,23 +70,23 @@ class Page(Protocol):
 
 
 class NoSuchPage(BadInput):
-    """The requested run is unknown. `away` explains why it may exist anyway, or is ""."""
+    """The requested run is unknown. `unreachable` explains why it may exist anyway, or is ""."""
 
-    def __init__(self, run: str, away: str) -> None:
-        super().__init__(run, away)
-        self.run, self.away = run, away
+    def __init__(self, run: str, unreachable: str) -> None:
+        super().__init__(run, unreachable)
+        self.run, self.away = run, unreachable
 
     def __str__(self) -> str:
         return f"Run {self.run!r} was not found. {self.away}".rstrip()
 
 
 class OverviewPage:
-    """The overview page. `most` limits the number of finished runs."""
+    """The overview page. `limit` limits the number of finished runs."""
 
     title = "Runs"
 
-    def __init__(self, source: Source, client: Client, most: int) -> None:
-        self._source, self._client, self._most = source, client, most
+    def __init__(self, source: Source, client: Client, limit: int) -> None:
+        self._source, self._client, self._most = source, client, limit
 
     def look(self) -> PageContent:
         source, queue = self._source, self._source.queue(self._client)
@@ -133,14 +133,14 @@ class RunPage:
         self._told: tuple[str, Mapping[str, str]] = "", {}  # cached details, and the status that they describe
 
     def look(self) -> PageContent:
-        queued, away = self._query_controller()
+        queued, unreachable = self._query_controller()
         run = None if self._source.elsewhere else self._source.known.find(self.title)
         if run is None and queued is None:
-            raise NoSuchPage(self.title, away)
+            raise NoSuchPage(self.title, unreachable)
         read = JournalContent() if run is None else self._read(run)
         frame = read.frame if queued is None or queued.status in FINISHED_STATUSES else queued.frame
         sections = {
-            "problem": (away if run is None or run.status in UNFINISHED else "") or read.problem,
+            "problem": (unreachable if run is None or run.status in UNFINISHED else "") or read.problem,
             "heading": run_page.build_heading(self.title, run, queued, [] if run is None else _list_stages(run)),
             "asks": (self.title, [*run_page.list_actions(queued)]),
             "now": None if frame is None else run_page.build_progress(frame),
@@ -163,7 +163,7 @@ class RunPage:
         return None, ""
 
     def _read(self, run: Run) -> JournalContent:
-        goes_on = run.status == "running"
+        continues = run.status == "running"
         try:
             followed = self._source.followers.of(run.folder)
             complete = followed.read_on(READ_S)
@@ -172,12 +172,14 @@ class RunPage:
 
         tables = load_tables(RunFolder(run.folder).results) or followed.tables()
         return JournalContent(
-            draw=lambda: followed.read_state(lambda seen: build_run_charts(run, seen.history, tables)),
-            frame=followed.read_state(RunObserver.frame) if goes_on and complete else None,
+            draw=lambda: followed.read_state(lambda observer: build_run_charts(run, observer.history, tables)),
+            frame=followed.read_state(RunObserver.frame) if continues and complete else None,
             best=run_page.list_best_trials(tables[TRIALS]) if TRIALS in tables else (),
-            sites=followed.read_state(lambda seen: seen.attendance.told(RunFolder(run.folder))),
-            results={} if goes_on else followed.read_state(lambda seen: select_headline_metrics(run, seen.history)),
-            up_to_s=None if complete else followed.read_state(lambda seen: seen.history.elapsed_s),
+            sites=followed.read_state(lambda observer: observer.attendance.told(RunFolder(run.folder))),
+            results={}
+            if continues
+            else followed.read_state(lambda observer: select_headline_metrics(run, observer.history)),
+            up_to_s=None if complete else followed.read_state(lambda observer: observer.history.elapsed_s),
         )
 
     def _log(self, queued: Submitted | None) -> str:

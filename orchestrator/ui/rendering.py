@@ -31,12 +31,12 @@ TEMPLATES = load_templates(Path(__file__).parent)
 
 def render_html(page: Page, state: Path) -> str:
     """Render the page without its charts, which come with the first event. Raises like `Page.look`."""
-    look = page.look()
+    content = page.look()
     return TEMPLATES.get_template("live.html").render(
         title=page.title,
         state=state,
-        sections={name: _render_section(name, shows) for name, shows in look.sections.items()},
-        draws=look.draw is not None,
+        sections={name: _render_section(name, data) for name, data in content.sections.items()},
+        draws=content.draw is not None,
     )
 
 
@@ -49,16 +49,16 @@ async def stream_events(page: Page) -> AsyncIterator[str]:
     """Yield events until the client disconnects. The first has the whole page, which may have changed since loading."""
     before, draw_s = dict[str, Any](), 0.0
     while True:
-        began_s = time.monotonic()
-        look = await run_in_threadpool(_read_page, page)
-        now = {**look.sections, **({CHARTS: before[CHARTS]} if CHARTS in before else {})}
-        looked_s = time.monotonic()
-        if look.draw is not None and looked_s >= draw_s:
-            now[CHARTS] = await run_in_threadpool(look.draw)
-            draw_s = looked_s + max(DRAW_EVERY_S, IDLE_RATIO * (time.monotonic() - looked_s))
+        start_s = time.monotonic()
+        content = await run_in_threadpool(_read_page, page)
+        now = {**content.sections, **({CHARTS: before[CHARTS]} if CHARTS in before else {})}
+        collected_s = time.monotonic()
+        if content.draw is not None and collected_s >= draw_s:
+            now[CHARTS] = await run_in_threadpool(content.draw)
+            draw_s = collected_s + max(DRAW_EVERY_S, IDLE_RATIO * (time.monotonic() - collected_s))
         yield await run_in_threadpool(_format_event, before, now)
         before = now
-        await sleep(max(LOOK_EVERY_S, IDLE_RATIO * (looked_s - began_s)) if look.complete else CATCH_UP_PAUSE_S)
+        await sleep(max(LOOK_EVERY_S, IDLE_RATIO * (collected_s - start_s)) if content.complete else CATCH_UP_PAUSE_S)
 
 
 def _read_page(page: Page) -> PageContent:
@@ -70,16 +70,16 @@ def _read_page(page: Page) -> PageContent:
 
 def _format_event(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Format the changed sections as an event. Without changes, send a comment, which detects a closed connection."""
-    changed = {name: shows for name, shows in now.items() if name not in before or before[name] != shows}
+    changed = {name: data for name, data in now.items() if name not in before or before[name] != data}
     if not changed:
         return ":\n\n"
-    update: dict[str, Any] = {"sections": {name: _render_section(name, shows) for name, shows in changed.items()}}
+    update: dict[str, Any] = {"sections": {name: _render_section(name, data) for name, data in changed.items()}}
     if CHARTS in changed:
         update["charts"] = [convert_chart(chart) for chart in changed[CHARTS]]
     return f"data: {encode_script_json(update)}\n\n"
 
 
-def _render_section(name: str, shows: Any) -> Markup:
+def _render_section(name: str, data: Any) -> Markup:
     """Render a section without whitespace between elements, so that live.js has fewer nodes to compare."""
     macro = getattr(TEMPLATES.get_template("sections.html").module, name)
-    return Markup(BETWEEN_TAGS.sub("><", macro(shows).strip()))
+    return Markup(BETWEEN_TAGS.sub("><", macro(data).strip()))

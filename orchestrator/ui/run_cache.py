@@ -46,12 +46,12 @@ class RunCache:
             folders, runs = self._newest_first(), []
             until_s = time.monotonic() + for_s
             for folder in folders:
-                seen, stamp = self._seen.get(folder.path.name), folder.stamp()
-                if seen is None or seen.stamp != stamp or seen.run.status == "running":
+                cached, stamp = self._seen.get(folder.path.name), folder.stamp()
+                if cached is None or cached.stamp != stamp or cached.run.status == "running":
                     if time.monotonic() > until_s:
                         break
-                    seen = self._seen[folder.path.name] = _CachedRun(stamp, read_status_or_damage(folder.path))
-                runs.append(seen.run)
+                    cached = self._seen[folder.path.name] = _CachedRun(stamp, read_status_or_damage(folder.path))
+                runs.append(cached.run)
             return runs
 
     def find(self, name: str) -> Run | None:

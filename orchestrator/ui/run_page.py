@@ -164,7 +164,7 @@ def _build_worker_row(line: WorkerStatus) -> WorkerRow:
     )
 
 
-def build_site_rows(asked: Sequence[SiteStatus]) -> Sequence[SiteRow]:
+def build_site_rows(statuses: Sequence[SiteStatus]) -> Sequence[SiteRow]:
     """Build a row for each connected, lost, missing or rejected site."""
     states = {"here": "blue", "has not come": "pale"}
     return [
@@ -174,5 +174,5 @@ def build_site_rows(asked: Sequence[SiteStatus]) -> Sequence[SiteRow]:
             states.get(site.status, "red"),
             f"{site.updates:,}" if site.updates else "",
         )
-        for site in asked
+        for site in statuses
     ]

@@ -21,21 +21,25 @@ SHUTDOWN_GRACE_S = 1
 
 
 def serve(
-    address: Address, state: Path, told: Callable[[Path], str], certificate: Path | None, tell: Callable[[str], None]
+    address: Address,
+    state: Path,
+    describe_run: Callable[[Path], str],
+    certificate: Path | None,
+    notify: Callable[[str], None],
 ) -> None:
     """Serve until Ctrl-C. Sign-in is required unless the address is a loopback address.
 
     Args:
-        told: Function that returns the output of `ripieno show` for a run's folder.
+        describe_run: Function that returns the output of `ripieno show` for a run's folder.
         certificate: PEM file with the certificate and key, or None for plain HTTP.
-        tell: Callback that receives the server's URL.
+        notify: Callback that receives the server's URL.
 
     Raises:
         OSError: The address cannot be bound.
     """
-    visitors = None if is_local(address.host) else Authenticator(state)
+    authenticator = None if is_local(address.host) else Authenticator(state)
     config = uvicorn.Config(
-        create_app(Source(state, told), visitors),
+        create_app(Source(state, describe_run), authenticator),
         log_level="error",
         server_header=False,
         timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
@@ -43,6 +47,6 @@ def serve(
     )
     with address.listen() as listening:
         host = get_host_address() if address.host in WILDCARD_HOSTS else address.host
-        there = Address(host, listening.getsockname()[1])
-        tell(f"{'https' if certificate else 'http'}://{there}")
+        bound = Address(host, listening.getsockname()[1])
+        notify(f"{'https' if certificate else 'http'}://{bound}")
         uvicorn.Server(config).run([listening])

@@ -35,8 +35,8 @@ def summarize_stored_spec(spec: Mapping[str, Any]) -> str:
 def describe_stored_spec(spec: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Describe a stored spec as (label, text) rows; only its task if it is damaged or from a newer release."""
     try:
-        wanted = parse_stored(spec)
-        task = [("task", wanted.task)] if wanted.task else []
-        return [*task, *get_verb(wanted).describe(wanted)]
+        parsed = parse_stored(spec)
+        task = [("task", parsed.task)] if parsed.task else []
+        return [*task, *get_verb(parsed).describe(parsed)]
     except ValueError:
         return [("task", str(spec.get("task", "?")))]

@@ -31,15 +31,15 @@ def load_callback(path: str) -> Callback:
         return require_callback(found())
 
 
-def require_callback(given: object) -> Callback:
+def require_callback(callback: object) -> Callback:
     """Return the object if it is a callback without misspelled hooks. Raises CallbackInvalid."""
-    if not isinstance(given, Callback):
-        raise CallbackInvalid(f"{given!r} is not an instance of ripieno.Callback")
-    for name in dir(given):
-        if name.startswith("on_") and name not in HOOKS and callable(getattr(given, name)):
-            near = did_you_mean(name, HOOKS)
-            raise CallbackInvalid(f"Ripieno never calls {name}(){near} The hooks are {', '.join(HOOKS)}")
-    return given
+    if not isinstance(callback, Callback):
+        raise CallbackInvalid(f"{callback!r} is not an instance of ripieno.Callback")
+    for name in dir(callback):
+        if name.startswith("on_") and name not in HOOKS and callable(getattr(callback, name)):
+            suggestion = did_you_mean(name, HOOKS)
+            raise CallbackInvalid(f"Ripieno never calls {name}(){suggestion} The hooks are {', '.join(HOOKS)}")
+    return callback
 
 
 def check_callbacks(spec: Spec) -> Iterator[Violation]:

@@ -69,21 +69,21 @@ class _Node:
 
     def serve(self) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
-        while (given := self._session.take()) is not None:
-            work = assignment_from_proto(given.assignment, self._session.worker).work
+        while (received := self._session.take()) is not None:
+            work = assignment_from_proto(received.assignment, self._session.worker).work
             started_s = time.monotonic()
             end = self._find_port() if work.kind == FIND_PORT else self._run_command(work.params)
-            self._answer(given, end, time.monotonic() - started_s)
+            self._answer(received, end, time.monotonic() - started_s)
 
-    def _note_termination(self, given: ReceivedWork) -> None:
-        params: Mapping[str, Any] = assignment_from_proto(given.assignment, self._session.worker).work.params
+    def _note_termination(self, received: ReceivedWork) -> None:
+        params: Mapping[str, Any] = assignment_from_proto(received.assignment, self._session.worker).work.params
         self._terminated_start = params["start"]
-        self._answer(given, ({}, None), 0.0)
+        self._answer(received, ({}, None), 0.0)
 
-    def _answer(self, given: ReceivedWork, end: End, took_s: float) -> None:
-        attempt, (metrics, failure) = given.assignment.attempt, end
-        result = Result(attempt.work_id, attempt.attempt, self._session.worker, {}, metrics, took_s, 0.0, failure)
-        self._session.answer(given, result_to_proto(result))
+    def _answer(self, received: ReceivedWork, end: End, duration_s: float) -> None:
+        attempt, (metrics, failure) = received.assignment.attempt, end
+        result = Result(attempt.work_id, attempt.attempt, self._session.worker, {}, metrics, duration_s, 0.0, failure)
+        self._session.answer(received, result_to_proto(result))
 
     def _find_port(self) -> End:
         with socket.create_server(("", 0)) as listener:

@@ -91,8 +91,8 @@ class SiteConfig:
     processes: int = 1
 
 
-def join(site: SiteConfig, say: Callable[[str], None]) -> None:
-    """Take part in successive runs at the server's address, reporting progress through `say`.
+def join(site: SiteConfig, notify: Callable[[str], None]) -> None:
+    """Take part in successive runs at the server's address, reporting progress through `notify`.
 
     Returns after one run if `site.once` is set, and otherwise when no new run appears in time.
 
@@ -107,25 +107,25 @@ def join(site: SiteConfig, say: Callable[[str], None]) -> None:
     released = False
     while True:
         try:
-            with WorkerSession(credentials, identity.name, patience_s=site.patience_s, tell=say) as session:
+            with WorkerSession(credentials, identity.name, patience_s=site.patience_s, tell=notify) as session:
                 if session.welcome() is not None:
                     released = False
-                    _take_part(site, identity.name, session, say)
+                    _take_part(site, identity.name, session, notify)
         except Refused as refused:
             raise SiteRejected(identity.name, str(address), refused.reason) from None
         except EngineGone as gone:
             if not released:
                 _check_config(site)  # its certificate may have expired meanwhile
                 raise ServerUnreachable(str(address), site.patience_s, gone.last) from None
-            say(f"left: no server at {address} for {site.patience_s:g} s")
+            notify(f"left: no server at {address} for {site.patience_s:g} s")
             return
         if session.replaced:
             raise SiteRejected(identity.name, str(address), session.ended)
         if site.once:
-            say(f"left: {session.ended}")
+            notify(f"left: {session.ended}")
             return
         released = True
-        say(f"{session.ended}; waiting up to {site.patience_s:g} s for the run to resume or for a new run to start")
+        notify(f"{session.ended}; waiting up to {site.patience_s:g} s for the run to resume or for a new run to start")
         time.sleep(PAUSE_S)
 
 
@@ -156,19 +156,19 @@ def _check_config(site: SiteConfig) -> tuple[Identity, Address]:
     return identity, address
 
 
-def _take_part(site: SiteConfig, name: str, session: WorkerSession, say: Callable[[str], None]) -> None:
+def _take_part(site: SiteConfig, name: str, session: WorkerSession, notify: Callable[[str], None]) -> None:
     """Work for one session. On CannotJoin, send the reason to the server before raising."""
     welcome = session.welcome()
     assert welcome is not None
     try:
         training = TaskSettings.from_engine(welcome.settings)
-        say(f"joined run {welcome.run} at {site.address} as {name}: {training.task}, data {site.data}")
+        notify(f"joined run {welcome.run} at {site.address} as {name}: {training.task}, data {site.data}")
         execute = _make_executor(site, training, session)
     except (CannotJoin, ValueError) as error:
         session.close(f"the site cannot take part: {error}")
         raise CannotJoin(str(error)) from error
     for work, result in serve_work(session, execute):
-        say(_describe_result(work, result))
+        notify(_describe_result(work, result))
         if result.failure is not None and result.failure.cause is Cause.DEVICE_ERROR:
             session.close("the site's device failed")
             raise CannotJoin(
@@ -215,11 +215,11 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
     return make_executor(SharedValues(session.folder), context, make_sharded_runner(training, session.interrupted))
 
 
-def set_data_folder(task: Task, given: str, data: Path) -> None:
-    """Point the task, named `given`, at the site's data. Raises CannotJoin if it has no `folder` attribute."""
+def set_data_folder(task: Task, folder: str, data: Path) -> None:
+    """Point the task, named `folder`, at the site's data. Raises CannotJoin if it has no `folder` attribute."""
     if not hasattr(task, "folder"):
         raise CannotJoin(
-            f"task {given!r} has no attribute 'folder' to receive this site's data path. Add one to the class, such "
+            f"task {folder!r} has no attribute 'folder' to receive this site's data path. Add one to the class, such "
             'as `folder = Path("/somewhere")`, and read the data from self.folder'
         )
     task.folder = data.resolve()

@@ -13,8 +13,8 @@ _commands: list[str] = []  # this process's arguments, if it is a CLI command
 
 def get_hash_seed() -> str:
     """Return the hash seed for a new run: this process's PYTHONHASHSEED, or "0" if that is random."""
-    given = os.environ.get(HASH_SEED, "")
-    return given if given.isdecimal() else "0"
+    text = os.environ.get(HASH_SEED, "")
+    return text if text.isdecimal() else "0"
 
 
 def init_command() -> None:

@@ -73,7 +73,7 @@ def request_all_workers(started: Started, spec: Spec, resize: Resize) -> None:
 
 
 def make_ray_pool_opener(
-    ahead: Prestart,
+    prestart: Prestart,
     scaling: Scaling = request_all_workers,
     stopped: Callable[[], bool] = lambda: False,
     describe: DescribeMembers | None = None,
@@ -89,13 +89,13 @@ def make_ray_pool_opener(
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
         try:
-            ahead.wait()
+            prestart.wait()
             fork_server, host = (
-                select_fork_server(ahead.fork_server, spec, started.hash_seed),
-                find_own_host(ahead.address),
+                select_fork_server(prestart.fork_server, spec, started.hash_seed),
+                find_own_host(prestart.address),
             )
             code = pack_code(started.folder, started.paths) if host else {}
-            launcher = RayLauncher(ahead.address, fork_server, code, waits, spec.resources.placement)
+            launcher = RayLauncher(prestart.address, fork_server, code, waits, spec.resources.placement)
             return open_remote_pool(started, spec, values, launcher, host=host, scaling=scaling, describe=describe)
         except ClusterError as error:  # the run can still be resumed
             raise NoPlace(f"{error} Then continue with `ripieno resume {started.run}`.") from error
@@ -177,15 +177,15 @@ def find_own_host(address: str | None) -> str:
         return get_node_host(address)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((host, int(port)))  # selects the route without sending anything
-        own: str = probe.getsockname()[0]
-    if ip_address(own).is_loopback:
-        own = get_node_host(address)
-    return "" if ip_address(own).is_loopback else own  # a single-machine Ray
+        local_host: str = probe.getsockname()[0]
+    if ip_address(local_host).is_loopback:
+        local_host = get_node_host(address)
+    return "" if ip_address(local_host).is_loopback else local_host  # a single-machine Ray
 
 
 def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials) -> Sequence[Member]:
     """Describe the processes to launch: any aggregator, then each worker."""
-    first, most = spec.section.first_workers, 0 if spec.served else spec.section.most_workers
+    first, max_workers = spec.section.first_workers, 0 if spec.served else spec.section.most_workers
     needs = get_worker_resources(spec)
     slow = spec.inject.slow
     factors = {slow.worker: slow.factor} if slow is not None else {}
@@ -206,7 +206,7 @@ def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials)
                 needed=number < first,
                 hosts=count_worker_hosts(spec),
             )
-            for number in range(most)
+            for number in range(max_workers)
         ),
     ]
 

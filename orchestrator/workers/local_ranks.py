@@ -41,7 +41,7 @@ class LocalRanks:
     Args:
         folder: See `RankSettings`.
         interrupted: Returns whether rank 0 should stop and return its completed steps.
-        least_s: Minimum time before hang detection starts.
+        min_timeout_s: Minimum time before hang detection starts.
     """
 
     def __init__(
@@ -50,9 +50,9 @@ class LocalRanks:
         folder: Path,
         slow_factor: float = 1.0,
         interrupted: Callable[[], bool] = lambda: False,
-        least_s: float = LEAST_S,
+        min_timeout_s: float = LEAST_S,
     ) -> None:
-        self._training, self._folder, self._least_s = training, folder, least_s
+        self._training, self._folder, self._least_s = training, folder, min_timeout_s
         self._slow_factor, self._interrupted = slow_factor, interrupted
         self._answered, self._longest_s = 0, 0.0  # excludes the first answer, which includes start-up
         self._names: list[str] = []  # local ranks, then remote hosts
@@ -61,23 +61,23 @@ class LocalRanks:
         self._stacks: list[Path] = []
 
     def begin(
-        self, meeting: Rendezvous, host: int = 0, address: str = LOOPBACK, others: Mapping[str, Connection] = {}
+        self, rendezvous: Rendezvous, host: int = 0, address: str = LOOPBACK, others: Mapping[str, Connection] = {}
     ) -> None:
         """Fork the ranks from this process's fork server.
 
         Args:
-            host: This host's index in `meeting`.
+            host: This host's index in `rendezvous`.
             address: The address at which other hosts reach this one.
             others: Connections to the other hosts by address. Each answers like a single rank.
         """
         fork_server = ForkServer.get_inherited() or ForkServer.new()
-        interface, where = ("lo", "") if len(meeting.ranks) == 1 else (find_interface(address), f" on {address}")
-        for rank in meeting.on(host):
+        interface, location = ("lo", "") if len(rendezvous.ranks) == 1 else (find_interface(address), f" on {address}")
+        for rank in rendezvous.on(host):
             parent_end, child_end = socket.socketpair()
             stacks = self._folder / f".stacks-{secrets.token_hex(8)}"
             settings = RankSettings(
                 training=self._training,
-                meeting=meeting,
+                meeting=rendezvous,
                 host=host,
                 rank=rank,
                 interface=interface,
@@ -96,21 +96,21 @@ class LocalRanks:
             self._children.append(child)
             self._stacks.append(stacks)
             self._connections.append(Connection(parent_end.detach()))
-            self._names.append(f"process {rank}{where}")
+            self._names.append(f"process {rank}{location}")
         self._connections += others.values()
         self._names += [f"host at {other}" for other in others]
 
-    def do(self, asked: bytes) -> list[RankReply]:
+    def do(self, request: bytes) -> list[RankReply]:
         """Send a work item to all ranks and return their answers, omitting ranks blocked on a failed one.
 
         Raises GangEnded.
         """
         for connection in self._connections:
             with suppress(BrokenPipeError, ConnectionResetError):  # detected when reading the answer
-                connection.send_bytes(asked)
-        asked_s = time.monotonic()
+                connection.send_bytes(request)
+        sent_s = time.monotonic()
         answers = self._collect_answers()
-        self._longest_s = max(self._longest_s, time.monotonic() - asked_s) if self._answered else 0.0
+        self._longest_s = max(self._longest_s, time.monotonic() - sent_s) if self._answered else 0.0
         self._answered += 1
         return answers
 
@@ -120,8 +120,8 @@ class LocalRanks:
             child.close()
         for connection in self._connections:
             connection.close()
-        for of_them in (self._children, self._connections, self._stacks, self._names):
-            of_them.clear()
+        for by_rank in (self._children, self._connections, self._stacks, self._names):
+            by_rank.clear()
 
     def _collect_answers(self) -> list[RankReply]:
         found: dict[int, RankReply] = {}
@@ -157,5 +157,5 @@ class LocalRanks:
         """Raise GangEnded if a rank is stuck outside a collective. Otherwise the pool's timeout applies."""
         processes = [RankProcess(child.pid, file) for child, file in zip(self._children, self._stacks, strict=True)]
         if found := find_hung_rank(processes):
-            number, where = found
-            raise GangEnded(f"this worker's {self._names[number]} hung while the other ranks waited for it: {where}")
+            number, location = found
+            raise GangEnded(f"this worker's {self._names[number]} hung while the other ranks waited for it: {location}")

@@ -46,12 +46,12 @@ class GangMember(Member):
             _, metrics = self._gang.execute(work._replace(params={**work.params, SHARDED: True}))
             return {}, {**metrics, RANKS: float(self._gang.ranks)}
 
-    def _forward(self, work: Work, more: Mapping[str, Json] = {}) -> Outcome:
+    def _forward(self, work: Work, extra_params: Mapping[str, Json] = {}) -> Outcome:
         """Run control work on the ranks. A late gradient in progress stops at its next micro-batch."""
         self._reduce_waits = work.kind == "reduce"
         with self._busy:
             self._reduce_waits, self._gang.interrupted = False, lambda: not self._queue.empty()
-            params = {**work.params, **more, TRAINER: self._trainer, SHARDED: True}
+            params = {**work.params, **extra_params, TRAINER: self._trainer, SHARDED: True}
             try:
                 return self._gang.execute(work._replace(params=params))
             except GangEnded as ended:  # the next work item restarts the gang

@@ -40,13 +40,13 @@ class Gang:
         values: Path,
         slow_factor: float = 1.0,
         interrupted: Callable[[], bool] = lambda: False,
-        least_s: float = LEAST_S,
+        min_timeout_s: float = LEAST_S,
         secret: str = "",
     ) -> None:
         self._training, self._values = training, values
         self._further, self._secret = get_peer_hosts(), secret
-        self.interrupted, self._least_s = interrupted, least_s
-        self._crew = LocalRanks(training, values, slow_factor, lambda: self.interrupted(), least_s)
+        self.interrupted, self._least_s = interrupted, min_timeout_s
+        self._crew = LocalRanks(training, values, slow_factor, lambda: self.interrupted(), min_timeout_s)
         self.ranks = 0  # currently running
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
@@ -62,7 +62,9 @@ class Gang:
             self.close()
             raise
         if failure := select_reply(answers).failure:
-            in_step = all(one.failure and one.failure.cause in (Cause.CANCELLED, Cause.NETWORK) for one in answers)
+            in_step = all(
+                answer.failure and answer.failure.cause in (Cause.CANCELLED, Cause.NETWORK) for answer in answers
+            )
             if not (SHARDED in work.params and in_step):  # otherwise keep the ranks and their replica shards
                 self.close()  # the ranks may be out of sync
             if work.kind == "trial" and failure.cause is Cause.OUT_OF_MEMORY:

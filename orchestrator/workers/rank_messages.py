@@ -89,4 +89,4 @@ class RankReply(msgspec.Struct, frozen=True):
 
 def select_reply(replies: Sequence[RankReply]) -> RankReply:
     """Return the reply that stands for all: the first device error, else the first failure, else the first."""
-    return min(replies, key=lambda one: 2 if one.failure is None else one.failure.cause is not Cause.DEVICE_ERROR)
+    return min(replies, key=lambda reply: 2 if reply.failure is None else reply.failure.cause is not Cause.DEVICE_ERROR)

@@ -39,8 +39,8 @@ def serve(argument: str) -> None:
     """Execute work items until the worker disconnects."""
     settings = msgspec.json.decode(argument, type=RankSettings)
     connection = Connection(os.dup(0))
-    with Path(os.devnull).open() as nothing:
-        os.dup2(nothing.fileno(), 0)  # user code may read stdin
+    with Path(os.devnull).open() as devnull:
+        os.dup2(devnull.fileno(), 0)  # user code may read stdin
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     enable_dumps(Path(settings.stacks))
     warnings.filterwarnings("ignore", category=FutureWarning, module=r"torch\.distributed")  # triggered by DeepSpeed
@@ -58,8 +58,8 @@ def serve(argument: str) -> None:
         return (outputs if ranks.rank == 0 else {}), metrics
 
     stop = WorkerChannel(connection)
-    pace = Slowdown(1.0 if ranks.rank else settings.slow_factor, stop.asked)  # slowing rank 0 slows all ranks
-    execute = pace.wrap_executor(make_executor(values, replace(context, interrupted=pace.look), run))
+    slowdown = Slowdown(1.0 if ranks.rank else settings.slow_factor, stop.asked)  # slowing rank 0 slows all ranks
+    execute = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.look), run))
     with suppress(EOFError):
         while True:
             request = msgspec.msgpack.decode(stop.next_work(), type=RankRequest)
@@ -117,14 +117,14 @@ class GangValues(SharedValues):
 
 def _init_process_group(settings: RankSettings) -> Ranks:
     """Join the process group and set the environment variables that DeepSpeed reads."""
-    rendezvous, own = settings.meeting, settings.meeting.on(settings.host)
+    rendezvous, local_ranks = settings.meeting, settings.meeting.on(settings.host)
     rank, ranks, device = settings.rank, sum(rendezvous.ranks), resolve_device(settings.training.device)
-    local_rank = rank - own.start
+    local_rank = rank - local_ranks.start
     os.environ |= {
         "RANK": str(rank),
         "LOCAL_RANK": str(local_rank),
         "WORLD_SIZE": str(ranks),
-        "LOCAL_WORLD_SIZE": str(len(own)),
+        "LOCAL_WORLD_SIZE": str(len(local_ranks)),
         "MASTER_ADDR": rendezvous.address,
         "MASTER_PORT": str(rendezvous.port),
         "GLOO_SOCKET_IFNAME": settings.interface,

@@ -90,14 +90,14 @@ def _restore_sigterm_handler() -> None:
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))
 
 
-def select_fork_server(given: ForkServer | None, spec: Spec, hashed_by: str) -> ForkServer:
+def select_fork_server(existing: ForkServer | None, spec: Spec, hashed_by: str) -> ForkServer:
     """Return the given fork server if it suits this run's workers, or else a new, unstarted one."""
     if spec.command is not None or spec.searches_objective:  # their workers need no torch
-        return given or ForkServer.new()
+        return existing or ForkServer.new()
     modules = (*WORKER_MODULES, *(TRAINER_MODULES[spec.trainer.name] if spec.trainer else ()))
     environment = build_worker_environment(spec, hashed_by)
-    suits = given is not None and given.environment == environment and set(modules) <= set(given.modules)
-    return given if given is not None and suits else ForkServer.new(modules, environment)
+    reusable = existing is not None and existing.environment == environment and set(modules) <= set(existing.modules)
+    return existing if existing is not None and reusable else ForkServer.new(modules, environment)
 
 
 def build_worker_environment(spec: Spec, hashed_by: str) -> Mapping[str, str]:

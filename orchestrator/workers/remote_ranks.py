@@ -33,10 +33,13 @@ def serve(argument: str) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if settings.training.device != "cpu":
         select_nccl_interface(settings.endpoint)
-    of_engine = Path(settings.endpoint.folder)
-    reap(of_engine.parent, SHARED_PREFIX)
-    own = Path(f"{of_engine}-{settings.name}-{secrets.token_hex(8)}")
-    with socket.socket(fileno=os.dup(0)) as listener, closing(SharedFolder(own, create=True, scratch=True)) as folder:
+    engine_folder = Path(settings.endpoint.folder)
+    reap(engine_folder.parent, SHARED_PREFIX)
+    local_folder = Path(f"{engine_folder}-{settings.name}-{secrets.token_hex(8)}")
+    with (
+        socket.socket(fileno=os.dup(0)) as listener,
+        closing(SharedFolder(local_folder, create=True, scratch=True)) as folder,
+    ):
         for worker in accept_peers(listener, settings.endpoint.secret):
             with closing(worker), suppress(EOFError, OSError):
                 _run_ranks(worker, settings.training, folder.path)
@@ -50,12 +53,12 @@ def _run_ranks(worker: Connection, training: TaskSettings, folder: Path) -> None
         return worker.poll() and bool(worker.recv_bytes())
 
     part = msgspec.msgpack.decode(worker.recv_bytes(), type=HostSettings)
-    with closing(LocalRanks(training, folder, interrupted=is_released, least_s=part.least_s)) as crew:
-        crew.begin(part.meeting, part.host, get_local_address(worker))
+    with closing(LocalRanks(training, folder, interrupted=is_released, min_timeout_s=part.least_s)) as ranks:
+        ranks.begin(part.meeting, part.host, get_local_address(worker))
         while True:
             request = worker.recv_bytes()
             try:
-                answered = select_reply(crew.do(request))
+                answered = select_reply(ranks.do(request))
             except GangEnded as ended:
                 answered = RankReply(ended=str(ended))
             worker.send_bytes(msgspec.msgpack.encode(answered))

@@ -32,14 +32,14 @@ def make_sharded_runner(training: TaskSettings, interrupted: Callable[[], bool])
             refs = {name: Ref(GIVEN + name) for name in inputs.keys() & {"weights"}}
             for name, ref in refs.items():
                 values.put(ref, inputs[name])
-            made: Mapping[str, Ref] = {}
+            produced: Mapping[str, Ref] = {}
             try:
-                made, metrics = gang(Work(context.work_id, 0, kind, refs, {**params, TRAINER: {"engine": "fsdp"}}))
-                outputs = {name: values.get(ref) for name, ref in made.items()}
+                produced, metrics = gang(Work(context.work_id, 0, kind, refs, {**params, TRAINER: {"engine": "fsdp"}}))
+                outputs = {name: values.get(ref) for name, ref in produced.items()}
             except GangEnded as ended:
                 raise WorkFailed(Failure(Cause.LOST_WORKER, str(ended))) from ended
             finally:
-                values.release([*refs.values(), *made.values()])
+                values.release([*refs.values(), *produced.values()])
             return outputs, {name: metric for name, metric in metrics.items() if name != RANKS}
 
         return do

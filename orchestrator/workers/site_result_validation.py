@@ -63,16 +63,17 @@ def _check_fields(work: Work, result: Result) -> str:
     missing = [*(expected.outputs.keys() - result.outputs.keys()), *(expected.metrics - result.metrics.keys())]
     if missing:
         return f"it is missing {', '.join(sorted(missing))}"
-    more = (result.outputs.keys() - expected.outputs) | (
+    unexpected = (result.outputs.keys() - expected.outputs) | (
         result.metrics.keys() - expected.metrics - expected.optional_metrics
     )
-    if more:
+    if unexpected:
         return (
-            f"the site's result has {len(more)} unexpected outputs or metrics, such as {min(more)[:SHOWN_CHARACTERS]!r}"
+            f"the site's result has {len(unexpected)} unexpected outputs or metrics, "
+            f"such as {min(unexpected)[:SHOWN_CHARACTERS]!r}"
         )
     for name, value in result.metrics.items():
-        least = METRIC_MINIMUMS.get(name, -MAX_METRIC)
-        if not least <= value <= MAX_METRIC:  # also catches NaN
+        minimum = METRIC_MINIMUMS.get(name, -MAX_METRIC)
+        if not minimum <= value <= MAX_METRIC:  # also catches NaN
             return f"metric {name} is {value:g}"
     return ""
 
@@ -86,8 +87,8 @@ def _check_evaluation(result: Result) -> str:
         is_named = key.startswith((METRIC, WEIGHT)) and name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH
         if key != SAMPLES and not is_named:
             return f"the site's evaluation has the unexpected metric {key[:SHOWN_CHARACTERS]!r}"
-        least = METRIC_MINIMUMS.get(key, 0.0 if key.startswith(WEIGHT) else -MAX_METRIC)
-        if not least <= value <= MAX_METRIC:  # also catches NaN
+        minimum = METRIC_MINIMUMS.get(key, 0.0 if key.startswith(WEIGHT) else -MAX_METRIC)
+        if not minimum <= value <= MAX_METRIC:  # also catches NaN
             return f"metric {key[:SHOWN_CHARACTERS]!r} is {value:g}"
     return ""
 
@@ -97,8 +98,8 @@ def _check_outputs(work: Work, result: Result, folder: SharedFolder) -> str:
     expected = EXPECTED_RESULTS[work.kind](work.params).outputs
     weights = decode(folder.read(work.inputs[WEIGHTS])) if expected and WEIGHTS in work.inputs else {}
     for output, template in expected.items():
-        if wrong := _compare_tensors(outputs[output], template(weights)):
-            return f"the site's {output} {wrong}. Check that the site builds the same model as the server"
+        if mismatch := _compare_tensors(outputs[output], template(weights)):
+            return f"the site's {output} {mismatch}. Check that the site builds the same model as the server"
     return ""
 
 
@@ -112,6 +113,6 @@ def _compare_tensors(tensors: Tensors, expected: Tensors) -> str:
             return f"has the tensor {name[:SHOWN_CHARACTERS]!r}, which the server's model does not have"
         template = expected[name]
         if tensor.shape != template.shape or tensor.dtype != template.dtype:
-            given, due = (f"{t.dtype} of shape {list(t.shape)}" for t in (tensor, template))
-            return f"has {name} as {given}, expected {due}"
+            actual, required = (f"{t.dtype} of shape {list(t.shape)}" for t in (tensor, template))
+            return f"has {name} as {actual}, expected {required}"
     return ""

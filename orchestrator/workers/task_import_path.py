@@ -23,11 +23,11 @@ def add_import_paths(*folders: Path | str) -> None:
 
     Another Ripieno checkout, in which a run was started, goes last: its tasks are found, but its own code is not used.
     """
-    given = list(dict.fromkeys(map(str, folders)))
-    copies = [folder for folder in given if _is_another_ripieno(folder)]
-    others = [folder for folder in sys.path if folder not in given]
+    paths = list(dict.fromkeys(map(str, folders)))
+    copies = [folder for folder in paths if _is_another_ripieno(folder)]
+    others = [folder for folder in sys.path if folder not in paths]
     place = max((number for number, folder in enumerate(others, start=1) if _is_stdlib(folder)), default=0)
-    users = [folder for folder in given if folder not in copies]
+    users = [folder for folder in paths if folder not in copies]
     last = [str(ROOT), *copies] if copies else []
     sys.path[:] = dict.fromkeys([*others[:place], *users, *others[place:], *last])
 

@@ -59,13 +59,13 @@ class TaskSettings:
         return msgspec.json.encode({name: getattr(self, name) for name in names})
 
     @classmethod
-    def from_engine(cls, told: bytes) -> Self:
+    def from_engine(cls, encoded: bytes) -> Self:
         """Parse the output of `for_sites`. Raises ValueError."""
         try:
-            given = json.loads(told)
-            settings = cls(str(given["task"]), int(given["seed"]), int(given["threads"]))
-            compute = msgspec.convert({**given.get("compute", {}), "profile": None}, ComputeOptions)
-            return replace(settings, deterministic=given["deterministic"], compute=compute)
+            values = json.loads(encoded)
+            settings = cls(str(values["task"]), int(values["seed"]), int(values["threads"]))
+            compute = msgspec.convert({**values.get("compute", {}), "profile": None}, ComputeOptions)
+            return replace(settings, deterministic=values["deterministic"], compute=compute)
         except (KeyError, TypeError) as error:
             raise ValueError(f"the settings sent by the engine are invalid: {error!r}") from error
 

@@ -104,8 +104,10 @@ class _RunCalls:
         self.set_tag(run_id, RunTag(key, ""))
 
     def log_inputs(self, run_id: str, datasets: Sequence[Any] | None = None, models: object = None) -> None:
-        for given in datasets or ():
-            log_text(json.dumps(given.to_dictionary(), indent=2), f"datasets/{given.dataset.digest}.json")
+        for dataset_input in datasets or ():
+            log_text(
+                json.dumps(dataset_input.to_dictionary(), indent=2), f"datasets/{dataset_input.dataset.digest}.json"
+            )
 
     def get_logged_model(self, model_id: str, *_: object, **__: object) -> LoggedModel:
         return _models[model_id]

@@ -77,9 +77,13 @@ class Training:
         return outputs["gradient"], metrics
 
     def aggregate(
-        self, gradients: Mapping[int, Tensors], samples: list[float], further: Mapping[str, Tensors], keep_mean: bool
+        self,
+        gradients: Mapping[int, Tensors],
+        samples: list[float],
+        extra_inputs: Mapping[str, Tensors],
+        keep_mean: bool,
     ) -> tuple[Mapping[str, Tensors], Mapping[str, float]]:
-        inputs = {"weights": self.weights, "optimizer": self.state, **further}
+        inputs = {"weights": self.weights, "optimizer": self.state, **extra_inputs}
         inputs |= {f"gradient.{work_id}": gradient for work_id, gradient in gradients.items()}
         params = {
             "gradients": list(gradients),

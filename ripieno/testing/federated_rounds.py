@@ -81,10 +81,10 @@ class Federation:
         return outputs, metrics
 
     def combine(
-        self, sent: Mapping[int, tuple[str, float, Tensors]], further: Mapping[str, Tensors]
+        self, sent: Mapping[int, tuple[str, float, Tensors]], extra_inputs: Mapping[str, Tensors]
     ) -> tuple[Mapping[str, Tensors], Mapping[str, float]]:
         """Aggregate `sent`, which maps a work item's ID to (client, samples, update)."""
-        inputs = {"weights": self.weights, **further}
+        inputs = {"weights": self.weights, **extra_inputs}
         inputs |= {f"update.{work_id}": update for work_id, (_, _, update) in sent.items()}
         updates = [
             {"id": work_id, "client": name, "samples": n, "reach": self.reaches.get(work_id, 1.0)}
@@ -103,16 +103,16 @@ class Federation:
     def round(self, clients: Sequence[int]) -> None:
         """Train these clients and aggregate their updates."""
         sent: dict[int, tuple[str, float, Tensors]] = {}
-        further: dict[str, Tensors] = {"server": self.server} if self.server else {}
+        extra_inputs: dict[str, Tensors] = {"server": self.server} if self.server else {}
         for client in clients:
             outputs, metrics = self.local_update(client)
             sent[self.work_id] = (str(client), metrics["samples"], outputs["update"])
             if self.control:
-                further[f"client.{self.work_id}"] = outputs["client"]
+                extra_inputs[f"client.{self.work_id}"] = outputs["client"]
                 if client in self.states:
-                    further[f"before.{self.work_id}"] = self.states[client]
+                    extra_inputs[f"before.{self.work_id}"] = self.states[client]
                 self.states[client] = outputs["client"]
-        outputs, self.metrics = self.combine(sent, further)
+        outputs, self.metrics = self.combine(sent, extra_inputs)
         self.weights, self.server = outputs["weights"], outputs.get("server", {})
 
     def accuracy(self) -> float:

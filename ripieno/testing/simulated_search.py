@@ -41,11 +41,11 @@ class SimulatedSearch:
         if not self.running:
             return False
         segment = self.running.pop(self.random.randrange(len(self.running)))
-        chance = self.random.random()
-        if chance < self.fail:
+        draw = self.random.random()
+        if draw < self.fail:
             self.searcher.failed(segment.trial)
         else:
-            diverged = chance < self.fail + self.diverge
+            diverged = draw < self.fail + self.diverge
             score = WORST if diverged else self.value(segment.config, segment.end)
             self.scores[Checkpoint(segment.trial, segment.end)] = score
             self.searcher.told(segment.trial, score)
@@ -74,10 +74,10 @@ class SimulatedSearch:
 def copy_searcher(searcher: Searcher, make: Callable[[], Searcher]) -> Searcher:
     """Rebuild a searcher from its state after a JSON round trip."""
     state = dump_state(searcher)
-    again = make()
-    again.state = from_json(json.loads(state), again.state)
-    assert dump_state(again) == state
-    return again
+    copy = make()
+    copy.state = from_json(json.loads(state), copy.state)
+    assert dump_state(copy) == state
+    return copy
 
 
 def dump_state(searcher: Searcher) -> str:
@@ -88,15 +88,15 @@ def dump_state(searcher: Searcher) -> str:
 def score_bowl(config: Config, epochs: float) -> float:
     """Score a configuration: best at lr 0.1 and momentum 0.8, and approaching 1 with more epochs."""
     value = 1.0
-    for name, figure in config.items():
+    for name, setting in config.items():
         if name == "optimizer.lr":
-            assert isinstance(figure, float)
-            value -= abs(figure - 0.1)
+            assert isinstance(setting, float)
+            value -= abs(setting - 0.1)
         elif name == "optimizer.momentum":
-            assert isinstance(figure, float)
-            value -= abs(figure - 0.8)
-        elif isinstance(figure, int | float):
-            value -= abs(figure) / 1e6
+            assert isinstance(setting, float)
+            value -= abs(setting - 0.8)
+        elif isinstance(setting, int | float):
+            value -= abs(setting) / 1e6
     return value - 1 / (1 + epochs)
 
 

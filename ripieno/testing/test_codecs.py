@@ -36,8 +36,8 @@ def encode_vector(codec: Codec, vector: Tensor, before: Tensor | None = None) ->
 
 def assert_same(codec: Codec, found: Tensor, expected: Tensor) -> None:
     """Assert equality: bit for bit for an exact codec, else within float32 precision of the largest element."""
-    near = 0.0 if codec.exact else 1e-6 * float(expected.abs().max())
-    torch.testing.assert_close(found, expected, rtol=0, atol=near)
+    tolerance = 0.0 if codec.exact else 1e-6 * float(expected.abs().max())
+    torch.testing.assert_close(found, expected, rtol=0, atol=tolerance)
 
 
 @settings(max_examples=60, deadline=None)
@@ -59,12 +59,12 @@ def test_decoded_plus_residual_equals_the_input(name: str, size: int, exponent: 
 
 def test_error_feedback_sends_the_residual_later(codec: Codec) -> None:
     """With error feedback, the mean of the decoded values converges to a constant gradient."""
-    vector, said, before = torch.linspace(-1, 1, 5000), torch.zeros(5000), None
+    vector, total_sent, before = torch.linspace(-1, 1, 5000), torch.zeros(5000), None
     for _ in range(400):
         codes, before = encode_vector(codec, vector, before)
-        said += decode(codec, codes, vector)
-    torch.testing.assert_close(said / 400, vector, rtol=0, atol=0.3)
-    assert float((said / 400 - vector).norm() / vector.norm()) < 0.15
+        total_sent += decode(codec, codes, vector)
+    torch.testing.assert_close(total_sent / 400, vector, rtol=0, atol=0.3)
+    assert float((total_sent / 400 - vector).norm() / vector.norm()) < 0.15
 
 
 @pytest.mark.parametrize("bad", [torch.inf, torch.nan])
@@ -99,14 +99,14 @@ def test_compressed_gradient_plus_residual_equals_the_gradient(name: str) -> Non
     inputs = {"weights": training.weights}
     outputs, metrics = training.run("gradient", inputs, {**make_params(name), "block": 0})
     assert {key for key in outputs["gradient"] if key.startswith("buffer.")} == plain.keys() - {PARAMETERS}
-    further = {"gradient.1": outputs["gradient"], "weights": training.weights, "optimizer": training.state}
+    extra_inputs = {"gradient.1": outputs["gradient"], "weights": training.weights, "optimizer": training.state}
     params = {"gradients": [1], "samples": [64.0], "optimizer": training.optimizer, "clip_norm": None}
-    stepped, _ = training.run("aggregate", further, {**params, "keep_mean": True, "compression": {"name": name}})
+    stepped, _ = training.run("aggregate", extra_inputs, {**params, "keep_mean": True, "compression": {"name": name}})
     codec = make_codec({"name": name})
     assert_same(codec, stepped["mean"][PARAMETERS] + outputs["residual"][PARAMETERS], plain[PARAMETERS])
     assert metrics["sent_bytes"] < metrics["full_bytes"]
-    again, _ = training.run("gradient", {**inputs, "residual": outputs["residual"]}, {**make_params(name), "block": 0})
-    assert fingerprint(again["residual"]) != fingerprint(outputs["residual"])
+    second, _ = training.run("gradient", {**inputs, "residual": outputs["residual"]}, {**make_params(name), "block": 0})
+    assert fingerprint(second["residual"]) != fingerprint(outputs["residual"])
 
 
 @pytest.mark.parametrize("name", sorted(CODECS))

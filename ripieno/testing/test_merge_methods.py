@@ -125,7 +125,7 @@ def test_the_order_of_the_sources_changes_nothing(method: MergeMethod, seed: int
 def test_a_frozen_tensor_comes_through_bit_for_bit(method: MergeMethod, seed: int, shape: tuple[int, ...]) -> None:
     base, sources = generate_inputs(method, seed, shape)
     frozen = sources[0]
-    tensor, how = merge_tensor(
+    tensor, treatment = merge_tensor(
         method,
         method.options({}),
         "weight",
@@ -133,7 +133,7 @@ def test_a_frozen_tensor_comes_through_bit_for_bit(method: MergeMethod, seed: in
         [frozen.clone() for _ in sources],
     )
     assert torch.equal(tensor, frozen)
-    assert how is TensorOrigin.ALIKE
+    assert treatment is TensorOrigin.ALIKE
 
 
 @given(seed=st.integers(0, 2**32), shape=st.sampled_from(SHAPES))
@@ -151,20 +151,20 @@ def test_a_merge_is_the_one_in_float64_rounded_once(method: MergeMethod, seed: i
     exact = run_merge(method, *cast_inputs(base, sources, torch.float64))
     tensor = run_merge(method, base, sources)
     distance = (tensor.double() - exact).abs()
-    for neighbour in find_neighbors(tensor):
-        further = distance > (neighbour.double() - exact).abs() * (1 + 1e-9)  # the neighbor of 0 toward zero is NaN
-        assert not bool(further.any())
+    for neighbor in find_neighbors(tensor):
+        farther = distance > (neighbor.double() - exact).abs() * (1 + 1e-9)  # the neighbor of 0 toward zero is NaN
+        assert not bool(farther.any())
 
 
 def test_integers_are_copied_and_statistics_averaged_whatever_the_method(method: MergeMethod) -> None:
     base, sources = generate_inputs(method, 3, (4,))
     counts = [torch.tensor(number) for number in range(len(sources))]
-    tensor, how = merge_tensor(method, method.options({}), "n", None if base is None else torch.tensor(9), counts)
-    assert (int(tensor), how) == (0 if base is None else 9, TensorOrigin.COPIED)
+    tensor, treatment = merge_tensor(method, method.options({}), "n", None if base is None else torch.tensor(9), counts)
+    assert (int(tensor), treatment) == (0 if base is None else 9, TensorOrigin.COPIED)
     variances = [torch.full((4,), float(number)) for number in range(len(sources))]
     start = None if base is None else torch.full((4,), 5.0)
-    tensor, how = merge_tensor(method, method.options({}), "bn.running_var", start, variances)
-    assert how is TensorOrigin.AVERAGED
+    tensor, treatment = merge_tensor(method, method.options({}), "bn.running_var", start, variances)
+    assert treatment is TensorOrigin.AVERAGED
     assert torch.allclose(tensor, torch.stack(variances).mean(0))
 
 

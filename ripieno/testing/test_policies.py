@@ -18,22 +18,24 @@ Decision = tuple[State, Mapping[str, Gpus]]
 
 
 def simulate_cluster(
-    policy: Policy, seed: int, cycles: int = 25, *, shared: bool = True, most_nodes: int = 6
+    policy: Policy, seed: int, cycles: int = 25, *, shared: bool = True, max_nodes: int = 6
 ) -> Iterator[Decision]:
     """Yield every decision on a small cluster. A third of the jobs are elastic. `shared` allows user shares."""
     random = Random(seed)
-    nodes, most = random.randint(1, most_nodes), random.choice([1, 4, 8])
+    nodes, node_size = random.randint(1, max_nodes), random.choice([1, 4, 8])
     shares = random.choice([{}, {"ann": 3.0, "ben": 1.0}]) if shared else {}
     jobs: list[Job] = []
     number = 0
     for cycle in range(cycles):
         for _ in range(random.randint(0, 4)):
-            jobs.append(_generate_job(random, f"{number:03}", cycle * CYCLE_S, nodes * most))
+            jobs.append(_generate_job(random, f"{number:03}", cycle * CYCLE_S, nodes * node_size))
             number += 1
-        state = State(cycle * CYCLE_S, nodes, most, jobs, shares)
+        state = State(cycle * CYCLE_S, nodes, node_size, jobs, shares)
         placed = policy.place(state)
         yield state, placed
-        jobs = [went for job in jobs if (went := _advance_job(job, placed.get(job.id, {}), state.now_s)).left > 0]
+        jobs = [
+            advanced for job in jobs if (advanced := _advance_job(job, placed.get(job.id, {}), state.now_s)).left > 0
+        ]
 
 
 def _generate_job(random: Random, name: str, now_s: float, gpus: int) -> Job:
@@ -44,15 +46,15 @@ def _generate_job(random: Random, name: str, now_s: float, gpus: int) -> Job:
     return Job(name, user, now_s, sizes, () if random.random() < 0.5 else [size**0.8 for size in sizes], left)
 
 
-def _advance_job(job: Job, held: Gpus, now_s: float) -> Job:
+def _advance_job(job: Job, allocation: Gpus, now_s: float) -> Job:
     """Return a job after one cycle on these GPUs. A job that ran has measured speeds afterward."""
-    gpus = sum(held.values())
+    gpus = sum(allocation.values())
     served_gpu_s = job.served_gpu_s + gpus * CYCLE_S
     return structs.replace(
         job,
-        held=held,
-        changed_s=now_s if held != job.held else job.changed_s,
-        speeds=job.speeds or ([size**0.8 for size in job.sizes] if held else ()),
+        held=allocation,
+        changed_s=now_s if allocation != job.held else job.changed_s,
+        speeds=job.speeds or ([size**0.8 for size in job.sizes] if allocation else ()),
         left=job.left - CYCLE_S * (gpus > 0),
         served_gpu_s=served_gpu_s,
         long_s=job.long_s or (now_s + CYCLE_S if served_gpu_s >= LONG_GPU_S / 100 else None),
@@ -64,22 +66,22 @@ def _advance_job(job: Job, held: Gpus, now_s: float) -> Job:
 def test_no_node_gives_more_than_it_has_and_a_gang_is_whole_or_absent(name: str, seed: int) -> None:
     for state, placed in simulate_cluster(POLICIES[name](), seed):
         used = Counter[int]()
-        for held in placed.values():
-            used.update(held)
+        for allocation in placed.values():
+            used.update(allocation)
         assert all(0 <= node < state.nodes and count <= state.gpus_per_node for node, count in used.items())
         jobs = {job.id: job for job in state.jobs}
         assert placed.keys() <= jobs.keys()
-        for job, held in ((jobs[name], held) for name, held in placed.items()):
-            size = sum(held.values())
-            assert min(held.values()) >= 1
+        for job, allocation in ((jobs[name], allocation) for name, allocation in placed.items()):
+            size = sum(allocation.values())
+            assert min(allocation.values()) >= 1
             assert size == job.sizes[0] if job.rigid else size <= max(job.sizes)
-            assert not job.held or size != sum(job.held.values()) or held == job.held or name == "goodput"
+            assert not job.held or size != sum(job.held.values()) or allocation == job.held or name == "goodput"
 
 
 @pytest.mark.parametrize("name", POLICIES)
 @given(st.integers(0, 10**6), st.integers(1, 8))
 def test_a_node_that_has_less_than_before_gives_no_more_than_that(name: str, seed: int, left: int) -> None:
-    for state, _ in simulate_cluster(POLICIES[name](), seed, most_nodes=1):
+    for state, _ in simulate_cluster(POLICIES[name](), seed, max_nodes=1):
         gpus = min(left, state.gpus)
         jobs = [
             structs.replace(
@@ -91,7 +93,7 @@ def test_a_node_that_has_less_than_before_gives_no_more_than_that(name: str, see
             for job in state.jobs
         ]
         placed = POLICIES[name]().place(State(state.now_s, 1, gpus, jobs, state.shares))
-        assert sum(sum(held.values()) for held in placed.values()) <= gpus
+        assert sum(sum(allocation.values()) for allocation in placed.values()) <= gpus
 
 
 @pytest.mark.parametrize("name", POLICIES)

@@ -28,11 +28,11 @@ def quorum(request: pytest.FixtureRequest) -> Quorum:
 def decide_all(quorum: Quorum, history: Sequence[Evidence]) -> list[Decision]:
     """Decide on each evidence in turn, passing on the previous decision's memory."""
     memory: Json = None
-    made = []
+    decisions = []
     for evidence in history:
-        made.append(quorum.decide(evidence._replace(memory=memory)))
-        memory = made[-1].memory
-    return made
+        decisions.append(quorum.decide(evidence._replace(memory=memory)))
+        memory = decisions[-1].memory
+    return decisions
 
 
 @given(history=histories)
@@ -57,7 +57,7 @@ def test_neither_the_order_of_workers_nor_the_unit_of_time_means_anything(
     quorum: Quorum, history: list[Evidence], exponent: int
 ) -> None:
     unit = 2.0**exponent
-    turned = [
+    transformed = [
         evidence._replace(
             round_trips=dict(reversed(list(evidence.round_trips.items()))),
             in_flight_s=dict(reversed(list(evidence.in_flight_s.items()))),
@@ -68,7 +68,7 @@ def test_neither_the_order_of_workers_nor_the_unit_of_time_means_anything(
         evidence._replace(
             now_s=evidence.now_s * unit,
             round_trips={
-                name: [RoundTrip(ended_s * unit, took_s * unit, done) for ended_s, took_s, done in trips]
+                name: [RoundTrip(ended_s * unit, duration_s * unit, done) for ended_s, duration_s, done in trips]
                 for name, trips in evidence.round_trips.items()
             },
             arrivals=[Arrivals(h, [offset * unit for offset in offsets]) for h, offsets in evidence.arrivals],
@@ -77,14 +77,14 @@ def test_neither_the_order_of_workers_nor_the_unit_of_time_means_anything(
         for evidence in history
     ]
     decided = decide_all(quorum, history)
-    assert decide_all(quorum, turned) == decided
+    assert decide_all(quorum, transformed) == decided
     assert [decision.wait_for for decision in decide_all(quorum, scaled)] == [decision.wait_for for decision in decided]
 
 
 @given(evidence=evidences)
 def test_asked_again_in_the_same_round_it_says_the_same(quorum: Quorum, evidence: Evidence) -> None:
-    once = quorum.decide(evidence)
-    assert quorum.decide(evidence._replace(memory=once.memory)) == once
+    first = quorum.decide(evidence)
+    assert quorum.decide(evidence._replace(memory=first.memory)) == first
 
 
 @given(history=histories, fewer=st.integers(1, 20))

@@ -32,13 +32,13 @@ def averaging(name: str) -> dict[str, Any]:
 
 def train_clients(federation: Federation, clients: int) -> tuple[Sent, dict[str, Tensors]]:
     """Train some clients, and return their updates and their client state."""
-    sent, further = {}, {}
+    sent, extra_inputs = {}, {}
     for client in range(clients):
         outputs, metrics = federation.local_update(client)
         sent[federation.work_id] = (str(client), metrics["samples"], outputs["update"])
         if "client" in outputs:
-            further[f"client.{federation.work_id}"] = outputs["client"]
-    return sent, further
+            extra_inputs[f"client.{federation.work_id}"] = outputs["client"]
+    return sent, extra_inputs
 
 
 @pytest.fixture(params=sorted(RULES))
@@ -48,11 +48,11 @@ def name(request: pytest.FixtureRequest) -> str:
 
 def test_the_order_of_arrival_changes_no_bit(name: str) -> None:
     federation = Federation(rule(name), architecture="batch norm")
-    sent, further = train_clients(federation, 4)
+    sent, extra_inputs = train_clients(federation, 4)
     results = []
     for order in (sorted(sent), sorted(sent, reverse=True), [5, 3, 2, 4]):
         federation.work_id = 100
-        outputs, metrics = federation.combine({work_id: sent[work_id] for work_id in order}, further)
+        outputs, metrics = federation.combine({work_id: sent[work_id] for work_id in order}, extra_inputs)
         results.append(({key: fingerprint(value) for key, value in outputs.items()}, metrics))
     assert results[0] == results[1] == results[2]
 
@@ -61,16 +61,16 @@ def test_a_single_clients_weights_come_through_bit_for_bit(name: str) -> None:
     if RULES[name].control in ("feddyn", "custom"):
         pytest.skip("client state may move the model beyond its clients")
     federation = Federation(averaging(name), architecture="batch norm")
-    sent, further = train_clients(federation, 1)
-    outputs, _ = federation.combine(sent, further)
+    sent, extra_inputs = train_clients(federation, 1)
+    outputs, _ = federation.combine(sent, extra_inputs)
     assert fingerprint(outputs["weights"]) == fingerprint(sent[2][2])
 
 
 def test_clients_that_did_not_move_leave_the_weights_where_they_are(name: str) -> None:
     federation = Federation(averaging(name), architecture="batch norm")
-    still = {PARAMETERS: torch.zeros_like(federation.weights[PARAMETERS])}
+    zero_update = {PARAMETERS: torch.zeros_like(federation.weights[PARAMETERS])}
     sent: Sent = {number: (str(number), 10.0 * number, federation.weights) for number in (1, 2, 3)}
-    outputs, metrics = federation.combine(sent, {f"client.{number}": still for number in sent})
+    outputs, metrics = federation.combine(sent, {f"client.{number}": zero_update for number in sent})
     moved = outputs["weights"][PARAMETERS] - federation.weights[PARAMETERS]
     assert moved.abs().max() <= 1e-7
     assert metrics["update_norm"] <= 1e-5
@@ -78,14 +78,14 @@ def test_clients_that_did_not_move_leave_the_weights_where_they_are(name: str) -
 
 def test_inputs_are_not_modified_and_outputs_are_the_callers(name: str) -> None:
     federation = Federation(rule(name), architecture="batch norm")
-    sent, further = train_clients(federation, 3)
-    sent = {number: (who, n, decode(b"".join(encode(value)))) for number, (who, n, value) in sent.items()}
+    sent, extra_inputs = train_clients(federation, 3)
+    sent = {number: (client, n, decode(b"".join(encode(value)))) for number, (client, n, value) in sent.items()}
     federation.weights = decode(b"".join(encode(federation.weights)))  # read only
-    given = [federation.weights, *further.values(), *(value for _, _, value in sent.values())]
-    before = [fingerprint(value) for value in given]
-    outputs, _ = federation.combine(sent, further)
+    all_inputs = [federation.weights, *extra_inputs.values(), *(value for _, _, value in sent.values())]
+    before = [fingerprint(value) for value in all_inputs]
+    outputs, _ = federation.combine(sent, extra_inputs)
     after = {key: fingerprint(value) for key, value in outputs.items()}
-    assert [fingerprint(value) for value in given] == before
+    assert [fingerprint(value) for value in all_inputs] == before
     federation.weights = outputs["weights"]
     federation.local_update(0)
     assert {key: fingerprint(value) for key, value in outputs.items()} == after
@@ -93,8 +93,8 @@ def test_inputs_are_not_modified_and_outputs_are_the_callers(name: str) -> None:
 
 def test_float_buffers_lie_between_the_clients_and_others_come_from_the_lowest_work_id(name: str) -> None:
     federation = Federation(rule(name), architecture="batch norm")
-    sent, further = train_clients(federation, 4)
-    outputs, _ = federation.combine(sent, further)
+    sent, extra_inputs = train_clients(federation, 4)
+    outputs, _ = federation.combine(sent, extra_inputs)
     tracked = "buffer.2.num_batches_tracked"
     if name == "fine_tuning":
         assert outputs["weights"][tracked] > sent[2][2][tracked]  # the server trains further
@@ -113,13 +113,13 @@ def test_float_buffers_lie_between_the_clients_and_others_come_from_the_lowest_w
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
 def test_an_update_that_is_not_finite_is_left_out(name: str, bad: float) -> None:
     federation = Federation(rule(name), architecture="batch norm")
-    sent, further = train_clients(federation, 3)
+    sent, extra_inputs = train_clients(federation, 3)
     federation.work_id = 100
-    expected, _ = federation.combine({number: sent[number] for number in (2, 4)}, further)
+    expected, _ = federation.combine({number: sent[number] for number in (2, 4)}, extra_inputs)
     poisoned = {**sent[3][2], PARAMETERS: sent[3][2][PARAMETERS].clone()}
     poisoned[PARAMETERS][7] = bad
     federation.work_id = 100
-    outputs, metrics = federation.combine({**sent, 3: ("1", 60.0, poisoned)}, further)
+    outputs, metrics = federation.combine({**sent, 3: ("1", 60.0, poisoned)}, extra_inputs)
     assert metrics["dropped"] == 1
     assert metrics["counted"] == 2
     for key, value in expected.items():
@@ -128,10 +128,10 @@ def test_an_update_that_is_not_finite_is_left_out(name: str, bad: float) -> None
 
 def test_an_update_of_no_countable_samples_is_left_out(name: str) -> None:
     federation = Federation(rule(name))
-    sent, further = train_clients(federation, 2)
-    who, _, value = sent[2]
+    sent, extra_inputs = train_clients(federation, 2)
+    client, _, value = sent[2]
     for samples in (0.0, -3.0, float("nan"), float("inf")):
-        _, metrics = federation.combine({**sent, 2: (who, samples, value)}, further)
+        _, metrics = federation.combine({**sent, 2: (client, samples, value)}, extra_inputs)
         assert metrics["dropped"] == 1, samples
         assert isfinite(metrics["update_norm"])
 
@@ -159,14 +159,14 @@ def test_an_update_of_another_model_is_refused(name: str) -> None:
 
 def test_it_counts_clients_samples_and_how_far_the_weights_went(name: str) -> None:
     federation = Federation(rule(name))
-    sent, further = train_clients(federation, 3)
-    outputs, metrics = federation.combine(sent, further)
+    sent, extra_inputs = train_clients(federation, 3)
+    outputs, metrics = federation.combine(sent, extra_inputs)
     assert metrics["counted"] == 3
     assert metrics["samples"] == sum(samples for _, samples, _ in sent.values())
     moved = (outputs["weights"][PARAMETERS].double() - federation.weights[PARAMETERS].double()).norm().item()
     assert metrics["update_norm"] == pytest.approx(moved, rel=1e-9)
     assert -1 <= metrics["coherence"] <= 1
-    assert all(isfinite(figure) for figure in metrics.values())
+    assert all(isfinite(value) for value in metrics.values())
 
 
 def test_an_unknown_rule_is_refused_with_the_nearest() -> None:

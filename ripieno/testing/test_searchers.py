@@ -40,28 +40,28 @@ def whole(make: Make) -> SimulatedSearch:
 def test_any_order_of_results_ends_and_no_trial_runs_twice_at_once(
     make: Make, scope: Scope, seed: int, slots: int, diverge: float, fail: float
 ) -> None:
-    play = SimulatedSearch(make(scope), score_bowl, Random(seed), slots, diverge, fail).run()
-    assert play.searcher.finished
-    assert play.searcher.next() is None
-    assert not list(play.searcher.needed())
-    assert len({segment.trial for segment in play.begun}) == scope.trials
+    search = SimulatedSearch(make(scope), score_bowl, Random(seed), slots, diverge, fail).run()
+    assert search.searcher.finished
+    assert search.searcher.next() is None
+    assert not list(search.searcher.needed())
+    assert len({segment.trial for segment in search.begun}) == scope.trials
 
 
 @given(scope=scopes, seed=seeds, **rough)
 def test_budgets_and_trials_stay_within_the_scope(
     make: Make, scope: Scope, seed: int, slots: int, diverge: float, fail: float
 ) -> None:
-    play = SimulatedSearch(make(scope), score_bowl, Random(seed), slots, diverge, fail).run()
-    assert all(0 < segment.end <= scope.epochs for segment in play.begun)
-    assert all(0 <= segment.trial < scope.trials for segment in play.begun)
+    search = SimulatedSearch(make(scope), score_bowl, Random(seed), slots, diverge, fail).run()
+    assert all(0 < segment.end <= scope.epochs for segment in search.begun)
+    assert all(0 <= segment.trial < scope.trials for segment in search.begun)
 
 
 @given(scope=scopes, space=spaces, seed=seeds, diverge=rough["diverge"])
 def test_every_config_lies_in_the_space(make: Make, scope: Scope, space: Space, seed: int, diverge: float) -> None:
-    play = SimulatedSearch(
+    search = SimulatedSearch(
         make(replace(scope, space=space)), lambda config, epochs: epochs, Random(seed), 3, diverge
     ).run()
-    assert all(segment.config in space for segment in play.begun)
+    assert all(segment.config in space for segment in search.begun)
 
 
 @given(scope=scopes, seed=seeds, at=st.integers(0, 30), **rough)
@@ -79,10 +79,10 @@ def test_a_searcher_out_of_its_state_has_the_same_future(
 
 @given(scope=scopes, seed=seeds)
 def test_while_something_runs_or_is_left_to_do_it_is_not_finished(make: Make, scope: Scope, seed: int) -> None:
-    play = SimulatedSearch(make(scope), score_bowl, Random(seed), slots=2)
-    while play.step():
-        if play.running:
-            assert not play.searcher.finished
+    search = SimulatedSearch(make(scope), score_bowl, Random(seed), slots=2)
+    while search.step():
+        if search.running:
+            assert not search.searcher.finished
 
 
 def test_it_trains_for_about_as_many_epochs_as_it_says(whole: SimulatedSearch) -> None:
@@ -102,5 +102,5 @@ def test_the_best_trial_is_trained_for_the_whole_budget(whole: SimulatedSearch) 
 
 
 def test_no_configuration_is_begun_twice(whole: SimulatedSearch) -> None:
-    begun = [repr(sorted(segment.config.items())) for segment in whole.begun if segment.source is None]
-    assert len(begun) == len(set(begun))
+    configs = [repr(sorted(segment.config.items())) for segment in whole.begun if segment.source is None]
+    assert len(configs) == len(set(configs))

@@ -77,7 +77,7 @@ def test_fifo_stops_lower_priorities_for_a_higher_one_and_nobody_else(seed: int)
 @pytest.mark.parametrize("name", ["las", "goodput"])
 @given(st.integers(0, 10**6))
 def test_nobody_waits_for_lower_priorities_and_who_may_keep_what_it_has_does(name: str, seed: int) -> None:
-    for state, placed in simulate_cluster(Ranked(POLICIES[name]()), seed, shared=False, most_nodes=1):
+    for state, placed in simulate_cluster(Ranked(POLICIES[name]()), seed, shared=False, max_nodes=1):
         jobs = Ranked.seen(state).jobs
         given_up = state.gpus - sum(sum(held.values()) for held in placed.values())
         for priority in range(3):  # the lowest first; given_up: what could be had from lower ones

@@ -77,7 +77,7 @@ def test_adapters_learn_on_a_quantized_base(tmp_path, quantization):
 def test_the_rank_that_hangs_is_named(tmp_path):
     with closing(SharedFolder(tmp_path / "values", create=True)) as folder:
         SharedValues(folder).put(Ref("w"), run_kind("init", {}, {"model": {}}, Context(Sleepy(), 1))[0]["weights"])
-        gang = Gang(TaskSettings(TASK, 1, device=GPU, ranks=2), folder.path, least_s=2.0)
+        gang = Gang(TaskSettings(TASK, 1, device=GPU, ranks=2), folder.path, min_timeout_s=2.0)
         params = {**PARAMS, "trainer": {**PARAMS["trainer"], "engine": "fsdp"}}
         for number in (1, 2):
             gang.execute(Work(number, 0, "local_steps", {"weights": Ref("w")}, params))

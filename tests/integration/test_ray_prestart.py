@@ -41,7 +41,7 @@ def test_it_is_connected_and_forks_what_workers_import_and_ends_with_its_block(r
 def test_a_gate_that_refuses_leaves_nothing_of_it(ray_cluster: str) -> None:
     ahead = Prestart(ray_cluster)
     with pytest.raises(SpecInvalid, match="module 'nowhere'"), ahead:
-        check({**SPEC, "task": "nowhere:Task"}, meanwhile=lambda spec: begin(ahead, spec))
+        check({**SPEC, "task": "nowhere:Task"}, prestart=lambda spec: begin(ahead, spec))
     until(lambda: ahead.fork_server is not None and gone(ahead.fork_server) and not ray.is_initialized(), within_s=120)
 
 
@@ -49,5 +49,5 @@ def test_a_gate_that_refuses_leaves_nothing_of_it(ray_cluster: str) -> None:
 def test_it_is_not_begun_for_a_spec_that_is_wrong_in_itself(wrong: dict[str, object]) -> None:
     begun: list[Spec] = []
     with pytest.raises(SpecInvalid):
-        check({**SPEC, **wrong}, meanwhile=begun.append)
+        check({**SPEC, **wrong}, prestart=begun.append)
     assert not begun

@@ -39,7 +39,7 @@ class Grid(FullBudgetSearcher):
         ] = 3,
     ) -> None:
         self._configs = list(islice(_iterate_grid(scope, values), scope.trials))
-        super().__init__(replace(scope, trials=len(self._configs)), self._get_grid_point, learns=False)
+        super().__init__(replace(scope, trials=len(self._configs)), self._get_grid_point, model_based=False)
 
     def _get_grid_point(self, scope: Scope, trial: int, attempt: int, history: Sequence[TrialRecord]) -> Config:
         """Return the trial's grid point; a `Sampler` without duplicates."""

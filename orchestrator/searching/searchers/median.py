@@ -93,8 +93,8 @@ class Median:
             state.bests.append([])
         bests = state.bests[member.turns - 1]
         insort(bests, member.best if score > WORST else WORST)
-        poor = len(bests) >= self._compared and member.best < bests[len(bests) // 2]
-        member.stopped = poor or score == WORST or self._end(member.turns) == self._scope.epochs
+        below_median = len(bests) >= self._compared and member.best < bests[len(bests) // 2]
+        member.stopped = below_median or score == WORST or self._end(member.turns) == self._scope.epochs
         if not member.stopped:
             state.waiting.append(trial)
 

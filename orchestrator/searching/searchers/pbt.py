@@ -178,10 +178,10 @@ class Pbt:
         running = [member.config for member in self.state.members if member.running]
         return suggest_pb2(space, gains, running, donor.epochs / self._scope.epochs, random)
 
-    def _can_donate(self, donor: int, taker: int) -> bool:
-        """Return True if `taker` may copy `donor`. A finished donor would leave no epochs to train."""
+    def _can_donate(self, donor: int, recipient: int) -> bool:
+        """Return True if `recipient` may copy `donor`. A finished donor would leave no epochs to train."""
         member = self.state.members[donor]
-        return donor != taker and self._has_valid_score(member) and member.epochs < self._scope.epochs
+        return donor != recipient and self._has_valid_score(member) and member.epochs < self._scope.epochs
 
 
 def perturb_config(space: Space, config: Config, resample: float, random: Random) -> Config:

@@ -15,4 +15,4 @@ class RandomSearch(FullBudgetSearcher):
     """
 
     def __init__(self, scope: Scope) -> None:
-        super().__init__(scope, sample_uniform, learns=False)
+        super().__init__(scope, sample_uniform, model_based=False)

@@ -11,4 +11,4 @@ class Sobol(FullBudgetSearcher):
     """Quasi-random search: a Sobol' sequence covers the space more evenly than random samples."""
 
     def __init__(self, scope: Scope) -> None:
-        super().__init__(scope, sample_sobol, learns=False)
+        super().__init__(scope, sample_sobol, model_based=False)

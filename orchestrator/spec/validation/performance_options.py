@@ -45,13 +45,13 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         yield from _reject_all({("profile",): spec.profile}, why, ("federate", "clients"))
 
 
-def find_hook_conflict(spec: Spec, *, of_steps: bool) -> Keys | None:
-    """Return the key of an option under which no hook is called, or with `of_steps`, no step hook."""
+def find_hook_conflict(spec: Spec, *, has_step_hooks: bool) -> Keys | None:
+    """Return the key of an option under which no hook is called, or with `has_step_hooks`, no step hook."""
     conflicts: dict[Keys, object] = {
         (spec.verb, "trainer"): spec.trainer,
         ("search", "method", "autohas"): spec.search and spec.search.autohas,
-        ("train", "overlap"): of_steps and spec.train and spec.train.overlap,
-        ("federate", "together"): of_steps and spec.federate and spec.federate.together > 1,
+        ("train", "overlap"): has_step_hooks and spec.train and spec.train.overlap,
+        ("federate", "together"): has_step_hooks and spec.federate and spec.federate.together > 1,
     }
     return next((keys for keys, value in conflicts.items() if value), None)
 
@@ -60,7 +60,7 @@ def _validate_hooks(spec: Spec) -> Iterator[Violation]:
     used: dict[Keys, object] = {("sparse",): spec.sparse, ("watch",): spec.watch}
     if not spec.task:
         yield from _reject_all(used, "applies only to a Task", ("task",))
-    elif (conflict := find_hook_conflict(spec, of_steps=True)) is not None:
+    elif (conflict := find_hook_conflict(spec, has_step_hooks=True)) is not None:
         active = {**used, ("watch",): spec.compute.hooks.watch}
         yield from _reject_all(active, f"cannot be combined with {format_keys(conflict)}", conflict)
     if spec.federate is not None and spec.federate.personal:

@@ -28,14 +28,14 @@ MODEL_NAME_PATTERN = re.compile(
 def validate_workers(spec: Spec) -> Iterator[Violation]:
     """Validate `workers` and `min_workers` of the spec's first stage."""
     section, keys = spec.section, (spec.verb, "workers")
-    n, least = section.workers, section.min_workers
+    n, minimum = section.workers, section.min_workers
     if not isinstance(n, int):
         if n.min > n.max:
             why = f"is {n.min} but {format_keys(keys)}.max is {n.max}. Use min <= {n.max} or max >= {n.min}."
             yield reject((*keys, "min"), why, (*keys, "max"))
-        if least is not None:
+        if minimum is not None:
             why = (
-                f"is {least}, but {format_keys(keys)} is the range {n}, which already sets the minimum. Remove the "
+                f"is {minimum}, but {format_keys(keys)} is the range {n}, which already sets the minimum. Remove the "
                 "min_workers key."
             )
             yield reject((spec.verb, "min_workers"), why, keys)
@@ -45,9 +45,9 @@ def validate_workers(spec: Spec) -> Iterator[Violation]:
                 "number of workers, or set resources.placement to pack."
             )
             yield reject(keys, why, ("resources", "placement"))
-    elif least is not None and least > n:
-        fix = f"Use min_workers <= {n} or workers >= {least}."
-        why = f"is {least} but {format_keys(keys)} is {n}, so the run could never start. {fix}"
+    elif minimum is not None and minimum > n:
+        fix = f"Use min_workers <= {n} or workers >= {minimum}."
+        why = f"is {minimum} but {format_keys(keys)} is {n}, so the run could never start. {fix}"
         yield reject((spec.verb, "min_workers"), why, keys)
 
 
@@ -110,13 +110,16 @@ def validate_serve(spec: Spec) -> Iterator[Violation]:
         yield reject(
             ("serve", "address"), "is missing. Set the address to listen on: ripieno run SPEC --serve HOST:PORT."
         )
-    if twice := sorted(name for name, times in Counter(serve.sites).items() if times > 1):
-        yield reject(("serve", "sites"), f"lists {', '.join(twice)} more than once. Remove the duplicates.")
+    if duplicates := sorted(name for name, times in Counter(serve.sites).items() if times > 1):
+        yield reject(("serve", "sites"), f"lists {', '.join(duplicates)} more than once. Remove the duplicates.")
     for keys, section in served:
         if (n := section.most_workers) > (named := len(serve.sites)):
-            most: Keys = ("workers",) if isinstance(section.workers, int) else ("workers", "max")
-            why = f"is {n} but serve.sites lists only {named}. Use {format_keys(most)} <= {named}, or list more sites."
-            yield reject((*keys, *most), why, ("serve", "sites"))
+            max_keys: Keys = ("workers",) if isinstance(section.workers, int) else ("workers", "max")
+            why = (
+                f"is {n} but serve.sites lists only {named}. Use {format_keys(max_keys)} <= {named}, "
+                "or list more sites."
+            )
+            yield reject((*keys, *max_keys), why, ("serve", "sites"))
 
 
 def validate_registered_name(spec: Spec) -> Iterator[Violation]:

@@ -62,11 +62,11 @@ def _validate_same_model(stage: Spec, prefix: Keys, model: Mapping[str, Any]) ->
     """Reject model arguments that differ from those the weights were trained with."""
     for name, value in stage.section.model.items():
         if name not in model or model[name] != value:
-            given = repr(model[name]) if name in model else "not set"
+            shown = repr(model[name]) if name in model else "not set"
             keys = (*prefix, stage.verb, "model", name)
             yield reject(
                 keys,
-                f"is {value!r}, but in the previous stage's model, {name} is {given}. Remove {format_keys(keys)}, so "
+                f"is {value!r}, but in the previous stage's model, {name} is {shown}. Remove {format_keys(keys)}, so "
                 "that both stages build the same model.",
             )
 

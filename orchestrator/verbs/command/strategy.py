@@ -66,9 +66,9 @@ class GangRestarts:
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, master = self.state, self._workers[0]
         if state.running:
-            doomed = [worker for worker, requested in state.running.items() if not requested] if state.ended else []
-            state.running.update(dict.fromkeys(doomed, True))
-            return [self._make_work(TERMINATE, worker, {"start": state.starts - 1}) for worker in doomed]
+            to_stop = [worker for worker, requested in state.running.items() if not requested] if state.ended else []
+            state.running.update(dict.fromkeys(to_stop, True))
+            return [self._make_work(TERMINATE, worker, {"start": state.starts - 1}) for worker in to_stop]
         if self.finished or state.finding_port:
             return ()
         port, state.port = state.port, 0

@@ -72,8 +72,8 @@ def _find_load_error(spec: Spec, model: FoundModel, source: Source, context: Con
         return why and f"{why}. Set {spec.verb}.model to the arguments that the checkpoint was trained with."
     load = stream_initial_weights if spec.compute.shards_weights else load_pretrained
     try:
-        given = {name: source.tensor(name) for name in source.headers}
-        load(spec.section.built, given, replace(context, room=allocate_on_disk))
+        tensors = {name: source.tensor(name) for name in source.headers}
+        load(spec.section.built, tensors, replace(context, room=allocate_on_disk))
     except Exception as error:  # the user's start() may raise anything
         return f"cannot be loaded: {type(context.task).__name__}.start(): {describe_user_error(error)}."
     return ""

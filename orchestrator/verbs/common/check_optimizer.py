@@ -9,20 +9,21 @@ from ripieno.orchestrator.spec.shared_sections import Optimizer
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
 
 
-def check_optimizer_section(where: Keys, optimizer: Optimizer) -> Iterator[Violation]:
+def check_optimizer_section(section_keys: Keys, optimizer: Optimizer) -> Iterator[Violation]:
     """Yield the constructor's errors, each attributed to the option that causes it."""
     settings = optimizer.settings
     if frozen := [group.match for group in optimizer.groups if "frozen" in (group.model_extra or {})]:
         why = (
-            f"`frozen` is not an optimizer option. To freeze parameters, use {format_keys((where[0], 'frozen'))}: "
+            "`frozen` is not an optimizer option. To freeze parameters, "
+            f"use {format_keys((section_keys[0], 'frozen'))}: "
             f"{frozen}."
         )
-        yield Violation(((*where, "groups"),), f"{format_keys((*where, 'groups'))}: {why}")
+        yield Violation(((*section_keys, "groups"),), f"{format_keys((*section_keys, 'groups'))}: {why}")
         return
     while why := find_optimizer_error(settings):
         option = find_invalid_option(settings, why)
-        keys: Keys = (*where, option)
-        yield Violation((keys, (*where, "name")), f"{format_keys(keys)}: {why}")
+        keys: Keys = (*section_keys, option)
+        yield Violation((keys, (*section_keys, "name")), f"{format_keys(keys)}: {why}")
         if option == "name":
             return
         settings = _drop_option(settings, option)

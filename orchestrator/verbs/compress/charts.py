@@ -24,13 +24,13 @@ def chart_sizes(table: pa.Table) -> Iterator[Chart]:
     sizes = [row["size_bytes"] for row in rows]
     data = [Series([min(sizes) / 1.1, max(sizes) * 1.1], [float(metadata["bound"])] * 2, "bound", "gray", "dashed")]
     for status, color in COLORS.items():
-        if own := [row for row in rows if row["status"] == status]:
-            x, y, hover = ([row[column] for row in own] for column in ("size_bytes", "value", "label"))
-            data.append(Series(x, y, status, color, "dots", hover, [str(row["number"] or "") for row in own]))
+        if matching := [row for row in rows if row["status"] == status]:
+            x, y, hover = ([row[column] for row in matching] for column in ("size_bytes", "value", "label"))
+            data.append(Series(x, y, status, color, "dots", hover, [str(row["number"] or "") for row in matching]))
     chosen = next((row["label"] for row in rows if row["status"] == "chosen"), "the source")
-    about = "the chosen model is the leftmost one that is not worse than the dashed bound"
+    caption = "the chosen model is the leftmost one that is not worse than the dashed bound"
     y_label = f"validation {metadata['metric']}"
-    yield Chart(f"chosen: {chosen}", about, data, "file size (bytes)", y_label, log_x=True, height=380)
+    yield Chart(f"chosen: {chosen}", caption, data, "file size (bytes)", y_label, log_x=True, height=380)
 
 
 def chart_layers(table: pa.Table) -> Iterator[Chart]:
@@ -38,6 +38,6 @@ def chart_layers(table: pa.Table) -> Iterator[Chart]:
     largest = {row["name"] for row in sorted(rows, key=lambda row: -row["elements"])[:MAX_LAYERS]}
     rows = [row for row in rows if row["name"] in largest]
     bars = Series([8 * row["size_bytes"] / row["elements"] for row in rows], list(range(len(rows))), kind="bars")
-    about = "what each of the largest matrices takes in the chosen model's file"
+    caption = "what each of the largest matrices takes in the chosen model's file"
     names = [row["name"] for row in rows]
-    yield Chart("size by layer", about, [bars], "bits per weight", y_ticks=names, height=140 + 22 * len(rows))
+    yield Chart("size by layer", caption, [bars], "bits per weight", y_ticks=names, height=140 + 22 * len(rows))

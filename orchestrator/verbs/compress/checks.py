@@ -74,7 +74,9 @@ def check_compress(spec: Spec, context: Context | None) -> Iterator[Violation]:
         except (Exception, SystemExit):  # the dry run reports a model that cannot be built
             pass
     if compress.count_candidates() <= MAX_CANDIDATES:
-        problems = (_find_problem(one, shapes, has_task=context is not None) for one in compress.list_candidates())
+        problems = (
+            _find_problem(candidate, shapes, has_task=context is not None) for candidate in compress.list_candidates()
+        )
         for problem in dict.fromkeys(filter(None, problems)):
             yield Violation((METHOD,), f"compress.method: {problem.rstrip('.')}.")
 

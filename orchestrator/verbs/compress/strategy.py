@@ -98,15 +98,15 @@ class Compression:
         self.state = State()
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
-        state, room = self.state, sum(idle.free.values())
+        state, free_slots = self.state, sum(idle.free.values())
         if not state.entries:
-            return [self._add_entry("init", {"given": START}, {"source": True})] if room else []
+            return [self._add_entry("init", {"given": START}, {"source": True})] if free_slots else []
         works: list[Work] = []
-        while state.todo and len(works) < room:
+        while state.todo and len(works) < free_slots:
             number = state.todo.pop(0)
             if (evaluation := state.entries[number].evaluation) is not None and not state.entries[number].failure:
                 works.extend(self._make_work(number, request) for request in evaluation.take_requests())
-        while state.samples and len(state.entries) <= len(self.settings.candidates) and len(works) < room:
+        while state.samples and len(state.entries) <= len(self.settings.candidates) and len(works) < free_slots:
             params = {**self.settings.shared, "methods": self.settings.candidates[len(state.entries) - 1]}
             works.append(self._add_entry("compress_model", {"weights": self.source.weights}, params))
         return works
@@ -147,15 +147,15 @@ class Compression:
         return self.state.entries[self.state.chosen]
 
     def held(self) -> Iterable[Ref]:
-        held = set() if self.state.samples else {START}
+        refs = set() if self.state.samples else {START}
         for entry in self.state.entries:
-            held.update((entry.file, entry.weights), entry.evaluation.refs() if entry.evaluation else ())
-        return held - {NONE}
+            refs.update((entry.file, entry.weights), entry.evaluation.refs() if entry.evaluation else ())
+        return refs - {NONE}
 
     def compute_loss(self, entry: Entry, split: str = "validation") -> float:
         """Return how much worse than the source an entry is; NaN if it has no finite metric."""
-        source, own = (one.metrics.get(f"{split}_{self.settings.metric}", nan) for one in (self.source, entry))
-        loss = source - own if self.settings.mode == "max" else own - source
+        source, value = (each.metrics.get(f"{split}_{self.settings.metric}", nan) for each in (self.source, entry))
+        loss = source - value if self.settings.mode == "max" else value - source
         return loss if isfinite(loss) else nan
 
     def is_within_bound(self, entry: Entry) -> bool:
@@ -187,7 +187,7 @@ class Compression:
         self._begin_evaluation(number, "validation")
 
     def _require_candidate(self, failed: Entry, traceback: str) -> None:
-        if sum(bool(one.failure) for one in self.state.entries) == len(self.settings.candidates):
+        if sum(bool(each.failure) for each in self.state.entries) == len(self.settings.candidates):
             raise RunFailed(f"every candidate failed, the last with: {failed.failure}", traceback=traceback)
 
     def _begin_evaluation(self, number: int, split: str) -> None:

@@ -28,9 +28,13 @@ def load_prior_record(spec: Spec, visited: frozenset[Path] = frozenset()) -> Pri
     """Return the history of a run's initial models, assuming the same clients. `local.privacy.before` overrides it."""
     record = PrivacyRecord.combine(_trace(source, spec, visited) for source in _list_parents(spec))
     private = spec.federate and spec.federate.local.privacy
-    given = tuple(PrivacyEvent(one.part, one.times, one.noise_multiplier) for one in private.before) if private else ()
-    if given and given != list_events(record.samples):
-        return PrivacyRecord(record.clients, {f"before#{index}{event}": event for index, event in enumerate(given)})
+    declared = (
+        tuple(PrivacyEvent(steps.part, steps.times, steps.noise_multiplier) for steps in private.before)
+        if private
+        else ()
+    )
+    if declared and declared != list_events(record.samples):
+        return PrivacyRecord(record.clients, {f"before#{index}{event}": event for index, event in enumerate(declared)})
     return record
 
 
@@ -61,7 +65,11 @@ def save_privacy_events(events: Sequence[PrivacyEvent], results: Path) -> None:
 
 def _list_parents(spec: Spec) -> Iterator[str]:
     if spec.merge is not None:
-        yield from (one if isinstance(one, str) else one.path for one in (*spec.merge.sources, spec.merge.base) if one)
+        yield from (
+            source if isinstance(source, str) else source.path
+            for source in (*spec.merge.sources, spec.merge.base)
+            if source
+        )
     if start := getattr(spec.section, "start", None):
         yield start
     if spec.previous and spec.predict is None:

@@ -116,7 +116,11 @@ def _check_budgets(spec: Spec, federate: Federate, samples: int) -> Iterator[Vio
 
 
 def _check_budget(
-    keys: Keys, privacy: GaussianMechanism, sums: tuple[float, int], said: str, before: tuple[PrivacyEvent, ...] = ()
+    keys: Keys,
+    privacy: GaussianMechanism,
+    sums: tuple[float, int],
+    description: str,
+    before: tuple[PrivacyEvent, ...] = (),
 ) -> Iterator[Violation]:
     """Check one privacy budget, including the privacy loss `before` of earlier runs on the same data."""
     from ripieno.trainers.errors import AccountantMissing
@@ -124,9 +128,9 @@ def _check_budget(
 
     noise = privacy.noise_multiplier
     try:
-        if (epsilon := compute_epsilon(*sums, noise, privacy.delta, before)) <= (most := privacy.epsilon or inf):
+        if (epsilon := compute_epsilon(*sums, noise, privacy.delta, before)) <= (budget := privacy.epsilon or inf):
             return
-        if (spent := compute_epsilon(1.0, 0, noise, privacy.delta, before)) >= most:
+        if (spent := compute_epsilon(1.0, 0, noise, privacy.delta, before)) >= budget:
             named = isinstance(privacy, SamplePrivacy) and privacy.before
             subject = (
                 f"the steps in {format_keys(keys)}.before"
@@ -138,16 +142,16 @@ def _check_budget(
                 if named
                 else "Raise the epsilon budget, or set federate.start to another model."
             )
-            why = f"is {most:g}, but {subject} already spent {spent:.3g} of this privacy budget. {fix}"
+            why = f"is {budget:g}, but {subject} already spent {spent:.3g} of this privacy budget. {fix}"
             yield reject((*keys, "epsilon"), why, (*keys, "before") if named else ("federate", "start"))
             return
-        enough = find_noise_multiplier(*sums, most, privacy.delta, before)
+        required = find_noise_multiplier(*sums, budget, privacy.delta, before)
     except AccountantMissing as error:
         yield reject(keys, f"needs a privacy accountant: {error}.")
         return
-    why = f"is {most:g}, but {said} would spend an epsilon of {epsilon:.3g} with noise_multiplier {noise:g}."
+    why = f"is {budget:g}, but {description} would spend an epsilon of {epsilon:.3g} with noise_multiplier {noise:g}."
     yield reject(
-        (*keys, "epsilon"), f"{why} Use noise_multiplier: {enough:g}, or fewer rounds.", (*keys, "noise_multiplier")
+        (*keys, "epsilon"), f"{why} Use noise_multiplier: {required:g}, or fewer rounds.", (*keys, "noise_multiplier")
     )
 
 

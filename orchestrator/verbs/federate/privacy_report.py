@@ -48,16 +48,16 @@ def report_sample_privacy_bound(spec: Spec, each: int) -> Pairs:
     return [(SAMPLES, f"at most {epsilon}, for a client with {each:,} samples that takes part in {whole}")]
 
 
-def collect_sample_privacy_events(spec: Spec, exposed: PrivateStepCounts) -> Sequence[PrivacyEvent]:
+def collect_sample_privacy_events(spec: Spec, step_counts: PrivateStepCounts) -> Sequence[PrivacyEvent]:
     """Return the privacy events of earlier runs, followed by that of this run's most exposed client."""
     assert spec.federate is not None
     local = spec.federate.local
-    if local.privacy is None or not exposed.samples:
+    if local.privacy is None or not step_counts.samples:
         return ()
     noise, delta = local.privacy.noise_multiplier, local.privacy.delta
     found = [
         PrivacyEvent(compute_sampling(int(samples), local.batch_size, 1)[0], int(steps), noise)
-        for samples, steps in exposed.most()
+        for samples, steps in step_counts.most()
     ]
     return (*list_events(load_prior_record(spec).samples), max(found, key=lambda sums: compute_epsilon(*sums, delta)))
 

@@ -96,8 +96,8 @@ def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
         ("personal",): (federate.personal, "the global model's personal parameters are untrained; see own_accuracy"),
         ("together",): (federate.together > 1, "clients that are trained at once hold out no samples"),
     }
-    for path, (given, why) in conflicts.items():
-        if given:
+    for path, (is_set, why) in conflicts.items():
+        if is_set:
             other: Keys = ("federate", *path)
             yield reject(keys, f"cannot be combined with {format_keys(other)}: {why}. Remove one of them.", other)
     if federate.evaluate_clients and federate.evaluate_clients.split != "validation" and not federate.real:
@@ -142,11 +142,11 @@ def _validate_draw(federate: Federate) -> Iterator[Violation]:
             f"has client {unknown[0]}, but the clients are numbered 0 to {federate.population - 1}. Remove that entry."
         )
         yield reject((*keys, "trace"), why, ("federate", "clients"))
-    if wrong := [
+    if invalid := [
         client for client, spans in federate.draw.trace.items() if any(not 1 <= first <= last for first, last in spans)
     ]:
         why = (
-            f"has an invalid range for client {wrong[0]}. Write each range of rounds as [first, last], with 1 <= "
+            f"has an invalid range for client {invalid[0]}. Write each range of rounds as [first, last], with 1 <= "
             "first <= last."
         )
         yield reject((*keys, "trace"), why)
@@ -235,7 +235,7 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
         related: tuple[Keys, ...] = (QUORUM, ("federate", "over_sample"), ("federate", "deadline_s"))
         yield reject(keys, why, *related)
     conflicting = {"personal": federate.personal, "compression": federate.compression}
-    for name in (name for name, given in conflicting.items() if given):
+    for name in (name for name, is_set in conflicting.items() if is_set):
         yield reject(
             keys,
             f"{text} {name} handles each client separately. Remove federate.together or federate.{name}.",
@@ -249,14 +249,14 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
         yield reject(keys, why, ("federate", "local", "privacy"))
     used: dict[Keys, str] = {(): optimizer.name}
     used |= {("groups", number): group.name for number, group in enumerate(optimizer.groups) if group.name}
-    for where, name in used.items():
+    for location, name in used.items():
         if name.lower() not in ELEMENTWISE:
             why = (
                 f"is {name}, but federate.together needs an optimizer that updates each element independently. Use "
                 "one of "
             )
             why += f"{', '.join(sorted(ELEMENTWISE))}, or remove {format_keys(keys)}."
-            yield reject((*OPTIMIZER[:-1], *where, "name"), why, keys)
+            yield reject((*OPTIMIZER[:-1], *location, "name"), why, keys)
 
 
 def _validate_privacy(federate: Federate) -> Iterator[Violation]:
@@ -287,13 +287,13 @@ def _validate_privacy(federate: Federate) -> Iterator[Violation]:
         why += f"Use clients_per_round >= {min(MIN_PRIVATE_CLIENTS, federate.population)}."
         yield reject(keys, why, ("federate", "clients_per_round"))
 
-    most = federate.needed / 10
+    limit = federate.needed / 10
     if (
         federate.privacy is not None
         and federate.privacy.quantile is not None
-        and federate.privacy.noise_multiplier >= most
+        and federate.privacy.noise_multiplier >= limit
     ):
-        why = f"needs noise_multiplier < {most:g} with {federate.needed} clients per round. "
+        why = f"needs noise_multiplier < {limit:g} with {federate.needed} clients per round. "
         why += "Lower federate.privacy.noise_multiplier, or raise federate.clients_per_round."
         yield reject((*keys, "quantile"), why, (*keys, "noise_multiplier"), ("federate", "clients_per_round"))
 
@@ -304,18 +304,18 @@ def _uses_sgd(federate: Federate) -> bool:
 
 def _validate_cohort(federate: Federate) -> Iterator[Violation]:
     population, key = federate.population, ("federate", "workers" if federate.real else "clients")
-    if (wanted := federate.clients_per_round or 0) > population:
-        why = f"is {wanted} but there are {population} clients ({format_keys(key)}). Use at most {population}."
+    if (cohort := federate.clients_per_round or 0) > population:
+        why = f"is {cohort} but there are {population} clients ({format_keys(key)}). Use at most {population}."
         yield reject(("federate", "clients_per_round"), why, key)
     elif not federate.aggregation.rule.is_buffered and federate.asked > population:
-        most = population / federate.needed
+        limit = population / federate.needed
         why = (
             f"is {federate.over_sample:g}, so each round would sample {federate.asked} clients, but there are only "
             f"{population}. "
         )
         keys: Keys = ("federate", "clients_per_round")
         yield reject(
-            ("federate", "over_sample"), f"{why}Use at most {most:g}, or lower {format_keys(keys)}.", keys, key
+            ("federate", "over_sample"), f"{why}Use at most {limit:g}, or lower {format_keys(keys)}.", keys, key
         )
     if federate.at_least > federate.needed:
         why = (

@@ -94,9 +94,11 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
 
 
 def _build_client_evaluation(federate: Federate) -> ClientEvaluationSettings | None:
-    if (given := federate.evaluate_clients) is None:
+    if (options := federate.evaluate_clients) is None:
         return None
-    return ClientEvaluationSettings(given.every.rounds if given.every else federate.rounds, given.clients, given.split)
+    return ClientEvaluationSettings(
+        options.every.rounds if options.every else federate.rounds, options.clients, options.split
+    )
 
 
 def _needs_only_mean(federate: Federate) -> bool:
@@ -109,14 +111,16 @@ def _needs_only_mean(federate: Federate) -> bool:
 
 def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:
     """Return the DP-SGD settings as work item parameters."""
-    before = [[one.part, one.times, one.noise_multiplier] for one in privacy.before]
+    before = [[steps.part, steps.times, steps.noise_multiplier] for steps in privacy.before]
     return {**privacy.model_dump(), "before": before}
 
 
 def _build_client_sampling(federate: Federate) -> ClientSampling:
-    given = federate.draw
+    options = federate.draw
     part = federate.part if federate.privacy else None
-    return ClientSampling(given.by == "samples", part, tuple(given.day), given.trace, given.dropout, given.speeds)
+    return ClientSampling(
+        options.by == "samples", part, tuple(options.day), options.trace, options.dropout, options.speeds
+    )
 
 
 def _encode_partition(spec: Spec, federate: Federate) -> Mapping[str, Json]:
@@ -144,8 +148,8 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     federate = _get_section(spec)
     pairs = []
     if federate.aggregation.rule.uses_proxy:
-        there = min(federate.proxy.samples, local.samples(Split(federate.proxy.split)))
-        pairs.append(("proxy set", f"{format_count(there, 'samples')} of the {federate.proxy.split} split"))
+        proxy_samples = min(federate.proxy.samples, local.samples(Split(federate.proxy.split)))
+        pairs.append(("proxy set", f"{format_count(proxy_samples, 'samples')} of the {federate.proxy.split} split"))
     if federate.real:
         return [("data", "each site's own"), *pairs, *report_sample_privacy_bound(spec, EXAMPLE_SITE_SAMPLES)]
     samples = local.samples(Split.TRAIN)
@@ -193,8 +197,10 @@ def _describe_clients(federate: Federate) -> str:
 
 
 def _describe_partition(federate: Federate) -> str:
-    given = {name: value for name, value in federate.partition.options.model_dump().items() if value not in (None, "")}
-    options = ", ".join(f"{name} {value}" for name, value in given.items())
+    configured = {
+        name: value for name, value in federate.partition.options.model_dump().items() if value not in (None, "")
+    }
+    options = ", ".join(f"{name} {value}" for name, value in configured.items())
     return f"{federate.partition.name} ({options})" if options else federate.partition.name
 
 

@@ -36,14 +36,14 @@ def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
     from ripieno.trainers.errors import ClientIdsMissing
 
     named = [(name, options.get("data", "")) for recipe in merge.method for name, options in recipe.items()]
-    asking = [name for name, data in named if name == "regmean_plusplus" or "own" in (data or "")]  # type: ignore[operator]
-    if not asking:
+    needing_data = [name for name, data in named if name == "regmean_plusplus" or "own" in (data or "")]  # type: ignore[operator]
+    if not needing_data:
         return
     try:
         context.clients(Natural(merge.most_sources))
     except ClientIdsMissing as error:
         why = (
-            f"is {asking[0]}, which needs the training data of each model to merge, but the dataset does not say "
+            f"is {needing_data[0]}, which needs the training data of each model to merge, but the dataset does not say "
             "which samples belong to which model"
         )
         yield reject(("merge", "method"), f"{why}: {error.problem}.", ("task",))

@@ -65,8 +65,8 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
         why = "is measured against the base model, but there is none. Set merge.base, such as base: run:RUN."
         yield reject(("merge", "negative_flips"), why, BASE)
     if merge.parents is not None:
-        for keys, given in ((SOURCES, merge.sources), (BASE, merge.base)):
-            if given:
+        for keys, value in ((SOURCES, merge.sources), (BASE, merge.base)):
+            if value:
                 why = (
                     f"is set, but {format_keys(PARENTS)} already trains the models to merge and their base model. "
                     f"Remove {format_keys(keys)} or {format_keys(PARENTS)}."

@@ -126,10 +126,10 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path]:
     if spec.of_files:  # the sources are read in place
         return {}
     sources = [source for source in merge.sources if isinstance(source, SourceFile)]
-    given = {f"source.{number}": Path(source.path) for number, source in enumerate(sources)}
+    inputs = {f"source.{number}": Path(source.path) for number, source in enumerate(sources)}
     if isinstance(merge.base, SourceFile):
-        given["base"] = Path(merge.base.path)
-    return given
+        inputs["base"] = Path(merge.base.path)
+    return inputs
 
 
 def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:

@@ -32,15 +32,15 @@ def validate_constraints(spec: Spec, space: Space) -> Iterator[Violation]:
         return
     known = {parameter.name for _, parameter in walk_parameters(space)}
     configs = [space.sample(Random(number)) for number in range(DRAWS)] if search.constraints and known else []
-    sound = True
+    valid = True
     for number, text in enumerate(search.constraints):
         keys: Keys = ("search", "constraints", number)
         if why := find_syntax_error(text, known) or _find_evaluation_error(
             replace(space, constraints=(text,)), configs
         ):
-            sound = False
+            valid = False
             yield reject(keys, f"is {text!r}, which {why}")
-    found = sum(map(space.allows, configs)) if sound else DRAWS
+    found = sum(map(space.allows, configs)) if valid else DRAWS
     if configs and found < FEWEST:
         alternative = (
             "Narrow the ranges in search.space instead."
@@ -62,9 +62,9 @@ def find_syntax_error(text: str, known: set[str]) -> str:
         named = list(find_constraint_names(text))
     except ConstraintInvalid as error:
         return f"{error}."
-    strange = next((name for name in named if name not in known), None)
-    if strange is not None:
-        return f"uses {strange}, a name that is not in search.space{did_you_mean(strange, sorted(known))}"
+    unknown = next((name for name in named if name not in known), None)
+    if unknown is not None:
+        return f"uses {unknown}, a name that is not in search.space{did_you_mean(unknown, sorted(known))}"
     return "" if named else "uses no parameter of search.space."
 
 

@@ -76,8 +76,8 @@ def _build_pruner(search: Search) -> Pruner | None:
 
 def _build_sampler(spec: Spec) -> Searcher:
     options = get_search_section(spec).method.options
-    learns = options.propose not in ("evenly", "sobol")
-    return FullBudgetSearcher(build_scope(spec), SAMPLERS[options.propose](options.startup), learns=learns)
+    model_based = options.propose not in ("evenly", "sobol")
+    return FullBudgetSearcher(build_scope(spec), SAMPLERS[options.propose](options.startup), model_based=model_based)
 
 
 def _read_pickle(spec: Spec) -> Mapping[str, Tensors]:

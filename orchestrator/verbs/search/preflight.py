@@ -55,7 +55,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
         parameter.name: (*SPACE, *keys) for keys, parameter in reversed([*walk_parameters(space)])
     }
     message: set[str] = set()
-    tried: set[str] = set()
+    checked: set[str] = set()
     for _, config in cover_options(discretize(space, 2)):
         settings = get_trial_defaults(search).of(config)["optimizer"]
         assert isinstance(settings, Mapping)
@@ -63,9 +63,9 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
             settings = {**settings, "lr": search.optimizer.lr}
         if not isinstance(settings["name"], str):
             continue
-        if (text := json.dumps(settings, sort_keys=True)) in tried:
+        if (text := json.dumps(settings, sort_keys=True)) in checked:
             continue
-        tried.add(text)
+        checked.add(text)
         if why := find_optimizer_error(settings):
             name = find_invalid_option(settings, why)
             keys = places.get(f"optimizer.{name}", ("search", "optimizer", name))
@@ -118,7 +118,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     space, faults = read_space(search.space)
     categories = discretize(space, 2) if not faults else ()
     whole = apply_constraints(spec, space)
-    seen, more = {_make_config_key(first)}, {}
+    seen, extra_plans = {_make_config_key(first)}, {}
     for number, config in cover_options(categories):
         if not (all(is_valid_value(name, value) for name, value in config.items()) and whole.allows(config)):
             continue  # already reported, or excluded by a constraint
@@ -130,9 +130,9 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         if (key := _make_config_key(plan)) not in seen:
             seen.add(key)
             name = categories[number].name
-            more[f"{name}={config[name]!r}"] = plan
+            extra_plans[f"{name}={config[name]!r}"] = plan
     return StageDryRun(
-        first, {"optimizer": ("search", "optimizer")}, ((("search",), search),), more, tuple(search.objectives)
+        first, {"optimizer": ("search", "optimizer")}, ((("search",), search),), extra_plans, tuple(search.objectives)
     )
 
 

@@ -40,19 +40,19 @@ def check_search_models(task: Task, training: TrialSettings, space: Space) -> It
     except (Exception, SystemExit):  # already reported
         return
     categories = discretize(space, 2)
-    tried: set[str] = set()
-    begun_s = monotonic()
+    checked: set[str] = set()
+    start_s = monotonic()
     for number, config in cover_options(categories):
-        if monotonic() - begun_s > BUDGET_S:
+        if monotonic() - start_s > BUDGET_S:
             return
         name, arguments = categories[number].name, training.model_of(config)
         if (
             not name.startswith("model.")
             or not space.allows(config)
-            or (text := json.dumps(arguments, sort_keys=True)) in tried
+            or (text := json.dumps(arguments, sort_keys=True)) in checked
         ):
             continue
-        tried.add(text)
+        checked.add(text)
         if raised := _try_model(task, arguments):
             call = f"{type(task).__name__}.model({name.removeprefix('model.')}={config[name]!r})"
             yield Violation((keys[number], ("task",)), f"{format_keys(keys[number])}: {call} raises {raised}.")

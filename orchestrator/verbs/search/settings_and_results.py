@@ -54,7 +54,7 @@ def get_search_section(spec: Spec) -> Search:
 def build_trial_settings(spec: Spec) -> TrialPlan:
     """Build the settings that all trials share."""
     search = get_search_section(spec)
-    samples, learns = search.validation_samples or 0, spec.times.hard_deadline_s is None
+    samples, adaptive_timeout = search.validation_samples or 0, spec.times.hard_deadline_s is None
     return TrialPlan(
         replace(get_trial_defaults(search), keep_groups=spec.behavior >= 2),
         search.metric,
@@ -63,13 +63,13 @@ def build_trial_settings(spec: Spec) -> TrialPlan:
         validation=samples,
         objectives=search.objectives,
         epochs=search.epochs,
-        deadline=learns,
+        deadline=adaptive_timeout,
         folds=search.folds or 0,
         send_epochs=spec.behavior >= 2,
     )
 
 
-def build_trial_rows(table: TrialTable, keep: int, course: TrialPlan) -> Sequence[TrialRow]:
+def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[TrialRow]:
     """Return one row per trial, in start order.
 
     The best `keep` trials, whose weights are stored, have a rank and the configuration that produced their value.
@@ -82,7 +82,7 @@ def build_trial_rows(table: TrialTable, keep: int, course: TrialPlan) -> Sequenc
             trial=number,
             rank=ranks.get(number),
             status=trial.status,
-            value=course.shown(trial.score) if trial.score > WORST else None,
+            value=plan.shown(trial.score) if trial.score > WORST else None,
             epochs=trial.epochs,
             seconds=trial.seconds,
             worker=trial.worker,
@@ -91,7 +91,7 @@ def build_trial_rows(table: TrialTable, keep: int, course: TrialPlan) -> Sequenc
             config=configs.get(number, trial.config),
             points=trial.points,
             cause=trial.cause,
-            objectives={name: trial.others.get(name) for name in course.objectives},
+            objectives={name: trial.others.get(name) for name in plan.objectives},
             on_front=number in table.front,
         )
         for number, trial in sorted(table.trials.items())
@@ -125,8 +125,8 @@ def summarize_front(rows: Sequence[TrialRow], metric: str) -> Pairs:
     front = sorted((row for row in rows if row.on_front), key=lambda row: row.rank or len(rows) + 1)
     metrics = [{metric: row.value, **row.objectives} for row in front[:SHOWN_FRONT]]
     texts = [
-        ", ".join(f"{name} {format_objective(value)}" for name, value in of.items() if value is not None)
-        for of in metrics
+        ", ".join(f"{name} {format_objective(value)}" for name, value in objective.items() if value is not None)
+        for objective in metrics
     ]
     heads = [f"Pareto front of {len(front)}", *[""] * len(front)]
     return [(head, f"trial {row.trial}: {text}") for head, row, text in zip(heads, front, texts, strict=False)]

@@ -78,9 +78,9 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
             f"search.{'known' if search.known else 'start_from'}, or set search.method to asha."
         )
         yield reject(("search", "known" if search.known else "start_from"), why, ("search", "method"))
-    for number, one in enumerate(search.known if not faults else ()):
-        if one.config not in space:
-            why = f"is {dict(one.config)}, which is not in search.space. Give every parameter a value in its range."
+    for number, config in enumerate(search.known if not faults else ()):
+        if config.config not in space:
+            why = f"is {dict(config.config)}, which is not in search.space. Give every parameter a value in its range."
             yield reject(("search", "known", number, "config"), why, ("search", "space"))
     yield from _validate_objectives(search)
 
@@ -173,13 +173,13 @@ def _validate_names(space: Space) -> Iterator[Violation]:
     for place, parameter in walk_parameters(space):
         keys, name, domain = (*SPACE, *place), parameter.name, parameter.domain
         if not is_parameter_name(name):
-            near = did_you_mean(name, PLAIN)
-            yield reject(keys, f"is not a searchable parameter{near} Allowed: {ALLOWED}.")
-        elif (wanted := EXPECTED_VALUES.get(name)) is not None:
+            suggestion = did_you_mean(name, PLAIN)
+            yield reject(keys, f"is not a searchable parameter{suggestion} Allowed: {ALLOWED}.")
+        elif (expected := EXPECTED_VALUES.get(name)) is not None:
             values = [option.value for option in domain.options] if isinstance(domain, Choice) else [domain.low]
-            wrong = [value for value in values if not is_valid_value(name, value)]
-            if wrong:
-                yield reject(keys, f"includes {wrong[0]!r}, but each value must be {wanted}.")
+            invalid = [value for value in values if not is_valid_value(name, value)]
+            if invalid:
+                yield reject(keys, f"includes {invalid[0]!r}, but each value must be {expected}.")
 
 
 def is_valid_value(name: str, value: object) -> bool:
@@ -203,10 +203,10 @@ def _validate_pbt(search: Search, quantile: float, space: Space) -> Iterator[Vio
         if why:
             yield reject(keys, f"{why}. Remove it, or use method: asha.", ("search", "method"))
     if quantile and int(quantile * search.trials + 1e-9) == 0:
-        fewest = ceil(1 / quantile)
+        minimum = ceil(1 / quantile)
         why = (
             f"is {search.trials}, but pbt replaces the worst {quantile * 100:g}% of the trials, which would be less "
-            f"than one trial. Use search.trials >= {fewest}."
+            f"than one trial. Use search.trials >= {minimum}."
         )
         yield reject(("search", "trials"), why, ("search", "method"))
 
@@ -278,7 +278,7 @@ def _validate_groups(search: Search, options: AutohasOptions) -> Iterator[Violat
     if faults:  # reported by the search rules
         return
     decisions = discretize(space, options.values)
-    known = list(dict.fromkeys(one.name for one in decisions if one.name.startswith(MODEL)))
+    known = list(dict.fromkeys(decision.name for decision in decisions if decision.name.startswith(MODEL)))
     for number, name in enumerate(options.group_by):
         if name not in known:
             fix = f"Use {' or '.join(known)}." if known else "Remove it."
@@ -297,9 +297,10 @@ def _validate_quorum(search: Search, options: AutohasOptions) -> Iterator[Violat
     if not quorum.needs.isdisjoint(needs := (Need.GRADIENTS, Need.STEPS, Need.PARTS)):
         why = f"is {quorum.name}, which needs gradients, but autohas candidates return none. "
         yield reject((*AUTOHAS, "quorum"), f"{why}Use {list_quorums_without(*needs)}.")
-    drawn = options.candidates or max(4, search.most_workers)
-    if (k := quorum.results or 0) > drawn:
+    candidates = options.candidates or max(4, search.most_workers)
+    if (k := quorum.results or 0) > candidates:
         why = (
-            f"is {k} but each policy update tries only {drawn} candidates, so no update could finish. Use k <= {drawn}."
+            f"is {k} but each policy update tries only {candidates} candidates, so no update could finish. "
+            f"Use k <= {candidates}."
         )
         yield reject((*AUTOHAS, "quorum", quorum.name, "k"), why, (*AUTOHAS, "candidates"))

@@ -51,7 +51,7 @@ def build_scope(spec: Spec) -> Scope:
     """Build the searcher's scope."""
     search = get_search_section(spec)
     space, _ = read_space(search.space)
-    known = tuple(TrialRecord(one.config, to_score(one.value, search.direction)) for one in search.known)
+    known = tuple(TrialRecord(config.config, to_score(config.value, search.direction)) for config in search.known)
     return Scope(add_constraints(spec, space), spec.seed, search.trials, search.epochs, known)
 
 
@@ -146,8 +146,8 @@ def _summarize_trials(trials: Trials, rows: Sequence[TrialRow]) -> Pairs:
     confirming = whole * len(trials.confirmation.runs)
     counts = ", ".join(f"{count} {status}" for status, count in sorted(statuses.items()))
     found = len(trials.candidates)
-    few = f" the {found} usable configurations" if 0 < found < trials.settings.top else ""
-    confirmation = f", and {format_amount(confirming)} to confirm{few}"
+    note = f" the {found} usable configurations" if 0 < found < trials.settings.top else ""
+    confirmation = f", and {format_amount(confirming)} to confirm{note}"
     chosen, plan = trials.chosen, trials.settings.course
     confirmed = f", mean of {trials.settings.seeds} runs from scratch" if chosen.confirmed else ""
     if plan.folds:
@@ -170,11 +170,16 @@ def _summarize_trials(trials: Trials, rows: Sequence[TrialRow]) -> Pairs:
 def _plan_trials(spec: Spec, local: LocalTask) -> Pairs:
     search, samples = get_search_section(spec), local.samples(Split.TRAIN)
     epochs, confirming = build_searcher(spec).epochs, _count_confirmation_epochs(search)
-    more = f", and {format_amount(confirming)} to confirm the best" if confirming else ""
+    confirm_note = f", and {format_amount(confirming)} to confirm the best" if confirming else ""
     possible = Proposals(build_scope(spec), sample_uniform).trials
-    few = possible < search.trials and search.method.name != "pbt"  # pbt members may have equal configurations
-    trials = f"{possible} (all configurations of the space)" if few else f"{search.trials}"
-    return [("data", f"{samples:,} samples"), ("trials", f"{trials}, {format_count(epochs, 'epochs')} in total{more}")]
+    exhausts_space = (
+        possible < search.trials and search.method.name != "pbt"
+    )  # pbt members may have equal configurations
+    trials = f"{possible} (all configurations of the space)" if exhausts_space else f"{search.trials}"
+    return [
+        ("data", f"{samples:,} samples"),
+        ("trials", f"{trials}, {format_count(epochs, 'epochs')} in total{confirm_note}"),
+    ]
 
 
 def _describe_trials(spec: Spec) -> str:
@@ -191,13 +196,13 @@ def _describe(spec: Spec) -> Pairs:
     search = get_search_section(spec)
     method = f"{search.method.name}{get_search_method(spec).describe(spec)}"
     confirm = search.confirm
-    then = (
+    confirm_note = (
         f"the best {confirm.top} on {confirm.seeds} seeds each"
         if confirm
         else "no retraining; the best trial's weights are the final model"
     )
     if search.folds and confirm:
-        then = "the best configuration, trained on the whole training split"
+        confirm_note = "the best configuration, trained on the whole training split"
     start = [("start", f"every trial from {search.start}")] if search.start is not None else []
     split = f"{search.folds}-fold cross-validation" if search.folds else "validation"
     criterion = f"{'highest' if search.direction == 'max' else 'lowest'} {split} {search.metric}"
@@ -207,13 +212,15 @@ def _describe(spec: Spec) -> Pairs:
         ("chosen by", criterion),
         *start,
         *describe_space(search),
-        ("confirmation", then),
+        ("confirmation", confirm_note),
     ]
 
 
 def describe_space(search: Search) -> Pairs:
     """Describe the parameters and the constraints, one per row."""
-    ranges = [_describe_range(keys[-1], one.domain) for keys, one in walk_parameters(read_space(search.space)[0])]
+    ranges = [
+        _describe_range(keys[-1], parameter.domain) for keys, parameter in walk_parameters(read_space(search.space)[0])
+    ]
     listed = (("space", ranges), ("constraint", search.constraints))
     return [("" if number else label, text) for label, texts in listed for number, text in enumerate(texts)]
 

@@ -51,13 +51,13 @@ def _check_continues(spec: Spec, train: Train, run: str, context: Context | None
     except BadInput as error:
         yield reject(keys, f"{str(error).rstrip('.')}.")
         return
-    same = {"model": train.model, "frozen": train.frozen, "optimizer.name": train.optimizer.name.lower()}
+    must_match = {"model": train.model, "frozen": train.frozen, "optimizer.name": train.optimizer.name.lower()}
     previous = {
         "model": before.spec["train"]["model"],
         "frozen": before.spec["train"].get("frozen", []),
         "optimizer.name": before.spec["train"]["optimizer"]["name"].lower(),
     }
-    for name, current in same.items():
+    for name, current in must_match.items():
         if previous[name] != current:
             why = (
                 f"is {before.run}, whose train.{name} was {previous[name]}, but this spec has {current}. "
@@ -70,7 +70,7 @@ def _check_continues(spec: Spec, train: Train, run: str, context: Context | None
             "train.epochs, which counts the epochs of both runs."
         )
         yield reject(("train", "epochs"), why, keys)
-    if context is not None and previous == same:
+    if context is not None and previous == must_match:
         yield from _check_optimizer_state(train, before, context)
 
 
@@ -117,14 +117,14 @@ def check_scheduler(verb: str, schedule: Schedule, optimizer: Optimizer, steps: 
     from ripieno.trainers.errors import OptimizerInvalid, ScheduleInvalid
     from ripieno.trainers.optimizing.lr_schedules import check_schedule
 
-    where: Keys = (verb, "learning_rate_schedule")
+    keys: Keys = (verb, "learning_rate_schedule")
     try:
         settings = resolve_percentages({"name": schedule.name, **schedule.options}, steps + 1)
         assert isinstance(settings, Mapping)
         check_schedule(settings, optimizer.settings, steps)
     except ScheduleInvalid as error:
-        related = (where, (verb, "epochs"), (verb, "workers"), ("task",))
-        yield Violation(related, f"{format_keys(where)}: {error.name!r}: {error.problem.rstrip('.')}.")
+        related = (keys, (verb, "epochs"), (verb, "workers"), ("task",))
+        yield Violation(related, f"{format_keys(keys)}: {error.name!r}: {error.problem.rstrip('.')}.")
     except OptimizerInvalid:
         return
 

@@ -22,10 +22,10 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
     train = spec.train
     assert train is not None
     if (k := train.quorum.results or 0) > (n := train.most_results):
-        most = PER_ROUND if train.shared_out else locate_max_workers(spec)
-        fix = f"Use k <= {n} or {format_keys(most[1:])} >= {k}."
-        why = f"is {k} but {format_keys(most)} is {n}, so no round could finish. {fix}"
-        yield reject(("train", "quorum", train.quorum.name, "k"), why, most)
+        limit_keys = PER_ROUND if train.shared_out else locate_max_workers(spec)
+        fix = f"Use k <= {n} or {format_keys(limit_keys[1:])} >= {k}."
+        why = f"is {k} but {format_keys(limit_keys)} is {n}, so no round could finish. {fix}"
+        yield reject(("train", "quorum", train.quorum.name, "k"), why, limit_keys)
     if train.continues is not None and (train.start is not None or train.steps_itself):
         other = "start" if train.start is not None else "local_steps" if train.local_steps > 1 else "trainer"
         why = (
@@ -71,9 +71,9 @@ def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:
             f"Remove {format_keys(related)} or train.{'local_steps' if train.local_steps > 1 else 'trainer'}."
         )
         yield reject(related, why, ("train", "local_steps" if train.local_steps > 1 else "trainer"))
-    if (workers := train.most_workers) > (most := train.most_results):
-        why = f"is {workers}, but a step has at most {most} gradients, so the other workers would always be idle."
-        yield reject(locate_max_workers(spec), f"{why} Use at most {most} workers.", related)
+    if (workers := train.most_workers) > (limit := train.most_results):
+        why = f"is {workers}, but a step has at most {limit} gradients, so the other workers would always be idle."
+        yield reject(locate_max_workers(spec), f"{why} Use at most {limit} workers.", related)
     if train.compression is not None:
         why = (
             f"is {train.compression.name}, whose error feedback needs one gradient per worker and step, which "
@@ -84,11 +84,11 @@ def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:
         yield from _validate_elastic_batch(train, train.elastic_batch.max)
 
 
-def _validate_elastic_batch(train: Train, most: int) -> Iterator[Violation]:
+def _validate_elastic_batch(train: Train, limit: int) -> Iterator[Violation]:
     if train.most_results == train.shared_out:
         batch = train.shared_out * train.batch_size
         why = (
-            f"is {most}, but a step already has {batch} samples, so the batch could not grow. Use at least "
+            f"is {limit}, but a step already has {batch} samples, so the batch could not grow. Use at least "
             f"{batch + train.batch_size}."
         )
         yield reject((*ELASTIC, "max"), why, PER_ROUND)

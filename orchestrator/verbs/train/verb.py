@@ -119,8 +119,8 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
 
 
 def _build_plateau(train: Train) -> OnPlateau | None:
-    given = train.learning_rate_plateau
-    return None if given is None else OnPlateau(**{**given.model_dump(), "mode": given.direction})
+    options = train.learning_rate_plateau
+    return None if options is None else OnPlateau(**{**options.model_dump(), "mode": options.direction})
 
 
 def _encode_trainer(spec: Spec) -> dict[str, Json] | None:
@@ -146,11 +146,11 @@ def _get_goal(spec: Spec) -> Goal:
 
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
     samples, train, exchange = local.samples(Split.TRAIN), _get_section(spec), choose_exchange(spec)
-    most = ceil(count_blocks_per_epoch(samples, train.batch_size, train.drop_last) / train.local_steps)
-    fewest, slowest = ceil(most / train.most_results), ceil(most / (train.shared_out or 1))
-    rounds = f"{'' if fewest == slowest else f'{fewest:,} to '}{format_count(slowest, 'rounds')}"
+    total_blocks = ceil(count_blocks_per_epoch(samples, train.batch_size, train.drop_last) / train.local_steps)
+    min_steps, max_steps = ceil(total_blocks / train.most_results), ceil(total_blocks / (train.shared_out or 1))
+    rounds = f"{'' if min_steps == max_steps else f'{min_steps:,} to '}{format_count(max_steps, 'rounds')}"
     return [
-        ("data", f"{format_count(samples, 'samples')}: {format_count(most, 'gradients')}, {rounds} per epoch"),
+        ("data", f"{format_count(samples, 'samples')}: {format_count(total_blocks, 'gradients')}, {rounds} per epoch"),
         ("exchange", f"{exchange.path}: {exchange.why}"),
     ]
 
@@ -163,17 +163,17 @@ def _describe(spec: Spec) -> Pairs:
         ("training", f"{format_count(train.epochs, 'epochs')}, batches of {train.batch_size}, {train.optimizer}"),
     ]
     if train.shared_out:
-        most = train.elastic_batch
-        more = "" if most is None else f"; up to {most.max:,} samples with enough workers"
+        elastic = train.elastic_batch
+        growth = "" if elastic is None else f"; up to {elastic.max:,} samples with enough workers"
         batches = f"{train.shared_out} batches, divided among the workers" if train.shared_out > 1 else "1 batch"
-        pairs.append(("per step", f"{batches}{more}"))
+        pairs.append(("per step", f"{batches}{growth}"))
     if train.trainer is not None:
         each = spec.resources.per_worker
-        where = f" on {each.hosts} hosts" if each.hosts > 1 else ""
-        pairs.append(("trainer", f"{train.trainer.name}, {count_ranks(each)} processes per worker{where}"))
+        hosts_note = f" on {each.hosts} hosts" if each.hosts > 1 else ""
+        pairs.append(("trainer", f"{train.trainer.name}, {count_ranks(each)} processes per worker{hosts_note}"))
     if train.local_steps > 1:
-        meanwhile = "; overlapped with the exchange" if train.overlap else ""
-        pairs.append(("local steps", f"{train.local_steps}, then {train.outer}{meanwhile}"))
+        overlap_note = "; overlapped with the exchange" if train.overlap else ""
+        pairs.append(("local steps", f"{train.local_steps}, then {train.outer}{overlap_note}"))
     if train.compression is not None:
         pairs.append(("compression", f"{train.compression}"))
     if train.learning_rate_schedule is not None:
@@ -248,10 +248,10 @@ def _summarize_exchange(train: Train, strategy: SyncTraining) -> Pairs:
     if exchange.path != "collective":
         return warnings
     members = exchange.members.hosts
-    where = f"{format_count(len(members), 'workers')} on {format_count(len(set(members.values())), 'hosts')}"
+    membership = f"{format_count(len(members), 'workers')} on {format_count(len(set(members.values())), 'hosts')}"
     duration = f"all-reduce and step take {exchange.exchange_s:.3g} s"
     return [
-        ("exchange", f"collective in {train.exchange_dtype}, with {where} at the end of the run; {duration}"),
+        ("exchange", f"collective in {train.exchange_dtype}, with {membership} at the end of the run; {duration}"),
         *warnings,
     ]
 
@@ -292,10 +292,10 @@ def _summarize_early_stopping(strategy: SyncTraining) -> Results:
     if kept is None or best is None or stopping is None:
         return Results(rows=strategy.state.traffic.rows())
     metric, early = best[0], strategy.stopped_early
-    figure = f"validation {metric} {kept.metrics.get(f'validation_{metric}', nan):.4g}"
-    least = f" by more than {stopping.min_delta:g}" if stopping.min_delta else ""
+    best_value = f"validation {metric} {kept.metrics.get(f'validation_{metric}', nan):.4g}"
+    margin_note = f" by more than {stopping.min_delta:g}" if stopping.min_delta else ""
     why = (
-        f"yes, because {metric} did not improve{least} in {stopping.patience} consecutive evaluations"
+        f"yes, because {metric} did not improve{margin_note} in {stopping.patience} consecutive evaluations"
         if early
         else "no"
     )
@@ -306,7 +306,7 @@ def _summarize_early_stopping(strategy: SyncTraining) -> Results:
     }
     rows = [
         ("stopped early", why),
-        ("kept", f"the weights after step {kept.step:,}, epoch {format_amount(kept.epoch)}, {figure}"),
+        ("kept", f"the weights after step {kept.step:,}, epoch {format_amount(kept.epoch)}, {best_value}"),
         *strategy.state.traffic.rows(),
     ]
     return Results(tags=tags, rows=rows)

@@ -320,4 +320,4 @@ def test_of_a_search_all_are_judged_on_a_part_and_the_best_on_all(seed: int, wor
 def test_rounds_have_enough_samples_to_tell_and_enough_finalists(trials: int, samples: int, rounds: list[int]) -> None:
     space, _ = build_option_space({"alpha": {"float": [0.0, 1.0]}})
     assert OptionSearch(space, trials, 0).rounds(samples) == rounds
-    assert OptionSearch(space, trials, 0, halves=False).rounds(samples) == [samples]
+    assert OptionSearch(space, trials, 0, successive_halving=False).rounds(samples) == [samples]

@@ -59,7 +59,7 @@ def test_a_process_that_the_others_wait_for_is_named_with_its_line(
     with ExitStack() as stack:
         further = [stack.enter_context(another_host(warm(), TASK)) for _ in range(1, hosts)]
         monkeypatch.setenv(PEER_HOSTS_ENV, " ".join(further))
-        gang = Gang(TaskSettings(task, seed=1, ranks=2), values.path, least_s=1.0)
+        gang = Gang(TaskSettings(task, seed=1, ranks=2), values.path, min_timeout_s=1.0)
         for number in (1, 2):
             gang.execute(Work(number, 0, "local_steps", {"weights": Ref("w")}, PARAMS))
         with pytest.raises(GangEnded, match=rf"process 1{where} .*gpt_task.py.* in loss"):

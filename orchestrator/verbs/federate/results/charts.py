@@ -60,6 +60,6 @@ def chart_client_weights(table: pa.Table) -> Iterator[Chart]:
     for round_, client, weight in zip(columns["round"], columns["client"], columns["lambda"], strict=True):
         row, column = cells[row_of[client]], (round_ - 1) // per_column
         row[column] = max(weight, row[column])  # this argument order replaces NaN
-    heat = Heatmap(rounds, clients[::per_row], cells, ("pale", "blue"), (0, max(columns["lambda"])))
+    heatmap = Heatmap(rounds, clients[::per_row], cells, ("pale", "blue"), (0, max(columns["lambda"])))
     caption = "weight of each client in the averaged model; blank if the client did not take part in the round"
-    yield Chart("client weights λ", caption, heat, "round", "client", per_row=2)
+    yield Chart("client weights λ", caption, heatmap, "round", "client", per_row=2)

@@ -45,8 +45,8 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Pairs:
         sizes = partition["sizes"]
         several = finished.spec.federate.population if finished.spec.federate else len(sizes)
         listed = "" if several == len(sizes) else f" ({len(sizes):,} listed)"
-        least, most = int(sizes.min()), int(sizes.max())
-        samples = f"{least:,} to {most:,} samples" if least < most else f"{most:,} samples each"
+        smallest, largest = int(sizes.min()), int(sizes.max())
+        samples = f"{smallest:,} to {largest:,} samples" if smallest < largest else f"{largest:,} samples each"
         pairs.append(("clients", f"{several:,} with {samples}{listed}"))
     if "histogram" in partition:
         draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png")
@@ -114,5 +114,5 @@ def write_client_metrics(versions: Versions, folder: Path) -> Pairs:
     samples = [answer["samples"] for answer in answers.values()]
     write_arrow(pa.table({"client": [*answers], **columns, "samples": samples}), folder / "client_metrics.arrow")
     reasons = [f"{client}: {reason[:MAX_REASON_CHARACTERS]}" for client, reason in failures[:MAX_LISTED]]
-    more = [f"and {len(failures) - MAX_LISTED:,} more"] if len(failures) > MAX_LISTED else []
-    return [("not evaluated", "; ".join([*reasons, *more]))] if failures else ()
+    overflow = [f"and {len(failures) - MAX_LISTED:,} more"] if len(failures) > MAX_LISTED else []
+    return [("not evaluated", "; ".join([*reasons, *overflow]))] if failures else ()

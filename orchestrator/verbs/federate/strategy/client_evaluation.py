@@ -45,9 +45,9 @@ class ClientEvaluation(Struct):
         if self.out is not None:
             return
         assert settings.client_evaluation is not None
-        _, most, split = settings.client_evaluation
+        _, limit, split = settings.client_evaluation
         population = range(settings.population) if settings.simulated else sorted(sites)
-        chosen = Random(f"{settings.seed} evaluating clients").sample(population, min(most, len(population)))
+        chosen = Random(f"{settings.seed} evaluating clients").sample(population, min(limit, len(population)))
         self.out = dict.fromkeys(map(str, chosen))
         for client in self.out:
             simulated = {"number": int(client), "partition": settings.partition} if settings.simulated else None

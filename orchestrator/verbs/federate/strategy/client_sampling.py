@@ -75,18 +75,18 @@ class ClientPopulation(Struct):
 
 
 def sample_next_available(
-    draw: ClientSampling, crowd: ClientPopulation, wanted: int, round_: int, random: Random
+    draw: ClientSampling, population: ClientPopulation, count: int, round_: int, random: Random
 ) -> Sequence[str]:
     """Like `sample_clients`, but skip ahead to the next round with an available client. Return () if there is none."""
     return next(
-        filter(None, (sample_clients(draw, crowd, wanted, later, random) for later in draw.rounds_from(round_))), ()
+        filter(None, (sample_clients(draw, population, count, later, random) for later in draw.rounds_from(round_))), ()
     )
 
 
 def sample_clients(
-    draw: ClientSampling, crowd: ClientPopulation, wanted: int, round_: int, random: Random
+    draw: ClientSampling, population: ClientPopulation, count: int, round_: int, random: Random
 ) -> Sequence[str]:
-    """Sample up to `wanted` clients, and at least one if any is available.
+    """Sample up to `count` clients, and at least one if any is available.
 
     Source: for weighted sampling, Efraimidis, Spirakis 2006, Weighted random sampling with a reservoir.
     Cost: O(wanted) if about half of the clients or more are available. Otherwise, and for weighted or Poisson sampling,
@@ -94,39 +94,45 @@ def sample_clients(
     """
 
     def fit(client: int) -> bool:
-        return str(client) not in crowd.unfit and draw.is_available_in(client, round_)
+        return str(client) not in population.unfit and draw.is_available_in(client, round_)
 
     if draw.part is not None:
-        found = [client for client in range(crowd.population) if random.random() < draw.part and fit(client)]
-        found = found or _sample_uniformly(crowd, 1, fit, random)
+        found = [client for client in range(population.population) if random.random() < draw.part and fit(client)]
+        found = found or _sample_uniformly(population, 1, fit, random)
     elif draw.by_samples:
-        some = (client for client in range(crowd.population) if crowd.sizes[client] and fit(client))
-        found = nlargest(wanted, some, key=lambda client: random.random() ** (1 / crowd.sizes[client]))
+        nonempty = (client for client in range(population.population) if population.sizes[client] and fit(client))
+        found = nlargest(count, nonempty, key=lambda client: random.random() ** (1 / population.sizes[client]))
     else:
-        found = _sample_uniformly(crowd, wanted, fit, random)
+        found = _sample_uniformly(population, count, fit, random)
     answering = [client for client in found if not draw.dropout or random.random() >= draw.dropout]
     return [str(client) for client in answering or found[:1]]
 
 
-def select_fastest(draw: ClientSampling, crowd: ClientPopulation, clients: Sequence[str], needed: int) -> Sequence[str]:
+def select_fastest(
+    draw: ClientSampling, population: ClientPopulation, clients: Sequence[str], needed: int
+) -> Sequence[str]:
     """Return the `needed` clients that would finish first, in their original order.
 
     The others would miss the quorum, so they need not train.
     """
     if not draw.speeds:
         return clients
-    durations = {name: crowd.sizes[int(name)] / draw.speeds[int(name) % len(draw.speeds)] for name in clients}
+    durations = {name: population.sizes[int(name)] / draw.speeds[int(name) % len(draw.speeds)] for name in clients}
     first = set(sorted(clients, key=lambda name: durations[name])[:needed])
     return [name for name in clients if name in first]
 
 
-def _sample_uniformly(crowd: ClientPopulation, wanted: int, fit: Callable[[int], bool], random: Random) -> list[int]:
-    """Sample up to `wanted` clients uniformly from those that satisfy `fit`."""
+def _sample_uniformly(
+    population: ClientPopulation, count: int, fit: Callable[[int], bool], random: Random
+) -> list[int]:
+    """Sample up to `count` clients uniformly from those that satisfy `fit`."""
     found: list[int] = []
-    for tried in (wanted + len(crowd.unfit), 4 * wanted + len(crowd.unfit), crowd.population):
+    for draws in (count + len(population.unfit), 4 * count + len(population.unfit), population.population):
         found = [
-            client for client in random.sample(range(crowd.population), min(tried, crowd.population)) if fit(client)
+            client
+            for client in random.sample(range(population.population), min(draws, population.population))
+            if fit(client)
         ]
-        if len(found) >= wanted:
+        if len(found) >= count:
             break
-    return found[:wanted]
+    return found[:count]

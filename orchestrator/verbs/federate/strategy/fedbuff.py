@@ -109,10 +109,10 @@ class BufferedFederation(FederatedStrategy):
 
     def held(self) -> Iterable[Ref]:
         state = self.state
-        held = {*state.versions.refs(self.settings), state.server}
-        held.update(state.residuals.values())
-        held.update(ref for sent in (*state.buffer, *state.combining) for ref in sent.refs())
-        return held - {NONE}
+        refs = {*state.versions.refs(self.settings), state.server}
+        refs.update(state.residuals.values())
+        refs.update(ref for sent in (*state.buffer, *state.combining) for ref in sent.refs())
+        return refs - {NONE}
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -133,32 +133,32 @@ class BufferedFederation(FederatedStrategy):
     def _sample_clients(self, idle: WorkerAvailability) -> Sequence[str]:
         """Sample the clients to start now, and mark them busy."""
         state, settings = self.state, self.settings
-        wanted = settings.rounds.asked - len(state.out)
-        if wanted <= 0 or (not settings.simulated and not state.asks and len(idle.free) < settings.min_workers):
+        count = settings.rounds.asked - len(state.out)
+        if count <= 0 or (not settings.simulated and not state.asks and len(idle.free) < settings.min_workers):
             return ()
-        drawn = self._free(idle, wanted)
-        state.asks += len(drawn)
-        for client in drawn:
+        sampled = self._free(idle, count)
+        state.asks += len(sampled)
+        for client in sampled:
             state.busy[client] = None
-        return drawn
+        return sampled
 
-    def _free(self, idle: WorkerAvailability, wanted: int) -> Sequence[str]:
-        """Sample up to `wanted` clients that are neither training nor buffered.
+    def _free(self, idle: WorkerAvailability, count: int) -> Sequence[str]:
+        """Sample up to `count` clients that are neither training nor buffered.
 
         Cost: O(wanted) if at least 1/CROWDED of the simulated clients remain free, else O(clients).
         """
         state, settings = self.state, self.settings
         random = Random(f"{settings.seed} clients from draw {state.asks}")
-        if settings.simulated and (wanted + len(state.busy)) * CROWDED <= settings.population * (CROWDED - 1):
-            drawn: dict[str, None] = {}
-            while len(drawn) < wanted:
+        if settings.simulated and (count + len(state.busy)) * CROWDED <= settings.population * (CROWDED - 1):
+            sampled: dict[str, None] = {}
+            while len(sampled) < count:
                 client = str(random.randrange(settings.population))
                 if client not in state.busy:
-                    drawn[client] = None
-            return list(drawn)
-        everybody = map(str, range(settings.population)) if settings.simulated else sorted(idle.free)
-        free = [client for client in everybody if client not in state.busy and client not in state.resting]
-        return random.sample(free, min(wanted, len(free)))
+                    sampled[client] = None
+            return list(sampled)
+        all_clients = map(str, range(settings.population)) if settings.simulated else sorted(idle.free)
+        free = [client for client in all_clients if client not in state.busy and client not in state.resting]
+        return random.sample(free, min(count, len(free)))
 
     def _request_update(self, client: str) -> WorkRequest:
         state, settings = self.state, self.settings

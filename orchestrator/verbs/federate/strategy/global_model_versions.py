@@ -71,8 +71,8 @@ class Versions(Struct):
         """Yield the work to request now regardless of idle workers: initialization and evaluation parts."""
         if not self.asked:
             self.asked, self.missing = True, 1 + settings.simulated
-            given = {"given": START} if settings.started else {}
-            yield WorkRequest("init", given, {"splits": EVALUATED_SPLITS}, settings.model_place, Counts.REQUIRED)
+            inputs = {"given": START} if settings.started else {}
+            yield WorkRequest("init", inputs, {"splits": EVALUATED_SPLITS}, settings.model_place, Counts.REQUIRED)
             if settings.simulated:
                 params = {"partition": settings.partition, "sizes": settings.draw.by_sizes}
                 yield WorkRequest("partition", {}, params, Place(role=AGGREGATOR), Counts.REQUIRED)
@@ -119,8 +119,8 @@ class Versions(Struct):
                 "federate.local.optimizer.lr"
             )
         is_last = self.number >= rounds.rounds or self.stopping
-        if (wanted := settings.client_evaluation) is not None and (
-            is_last or (self.number % wanted.every == 0 and not self._awaits_clients)
+        if (client_evaluation := settings.client_evaluation) is not None and (
+            is_last or (self.number % client_evaluation.every == 0 and not self._awaits_clients)
         ):
             self.on_clients = ClientEvaluation(self.number, self.weights)
         if is_last:
@@ -141,15 +141,15 @@ class Versions(Struct):
     def combined(
         self,
         completed: WorkResult,
-        sent: Sequence[ClientUpdate],
+        updates: Sequence[ClientUpdate],
         metrics: Mapping[str, float],
         settings: FederationSettings,
     ) -> Row:
-        """Record the version aggregated from `sent`, and return its metrics row. Raises as `made` does."""
+        """Record the version aggregated from `updates`, and return its metrics row. Raises as `made` does."""
         self.made(completed, settings)
-        for one in sent:
-            self.exposed.add(one.client, one.metrics)
-        return Row(self.number, summarize_round(self.number, sent, metrics))
+        for update in updates:
+            self.exposed.add(update.client, update.metrics)
+        return Row(self.number, summarize_round(self.number, updates, metrics))
 
     def model(self, arguments: Mapping[str, Json]) -> Model | None:
         """Return the newest version."""
@@ -164,11 +164,11 @@ class Versions(Struct):
 
     def refs(self, settings: FederationSettings) -> Iterable[Ref]:
         """Return the references that may still be used, possibly including NONE."""
-        given = START if settings.started and not self.weights else NONE
+        start = START if settings.started and not self.weights else NONE
         evaluated = () if self.evaluation is None else self.evaluation.refs()
         final = () if self.final is None else self.final.refs()
         on_clients = self.on_clients.weights if self.on_clients is not None and self._awaits_clients else NONE
-        return (given, self.weights, self.partition, on_clients, *evaluated, *final)
+        return (start, self.weights, self.partition, on_clients, *evaluated, *final)
 
     @property
     def _awaits_clients(self) -> bool:

@@ -127,13 +127,13 @@ class SecureFederation(FederatedStrategy):
 
     def held(self) -> Iterable[Ref]:
         state = self.state
-        held = {
+        refs = {
             *state.versions.refs(self.settings),
             state.server,
             *(ref for shares in state.told for ref in shares.values()),
         }
-        held.update(state.sent.refs() if state.sent else ())
-        return held - {NONE}
+        refs.update(state.sent.refs() if state.sent else ())
+        return refs - {NONE}
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -205,9 +205,11 @@ class SecureFederation(FederatedStrategy):
         }
         return WorkRequest("secure_sum", inputs, params, Place(role=AGGREGATOR), Counts.REQUIRED)
 
-    def _number_outputs(self, what: str, told: Mapping[str, Ref]) -> Mapping[str, Ref]:
+    def _number_outputs(self, prefix: str, outputs: Mapping[str, Ref]) -> Mapping[str, Ref]:
         """Name each site's output by the site's index among those that sent keys."""
-        return {f"{what}.{number}": told[site] for number, site in enumerate(self.state.told[0]) if site in told}
+        return {
+            f"{prefix}.{number}": outputs[site] for number, site in enumerate(self.state.told[0]) if site in outputs
+        }
 
     @property
     def _threshold(self) -> int:
@@ -262,7 +264,7 @@ class SecureFederation(FederatedStrategy):
 
     def _handle_sum(self, completed: WorkResult) -> None:
         state = self.state
-        metrics = {name: sum(one[name] for one in state.metrics.values()) for name in ("samples", "weight")}
+        metrics = {name: sum(each[name] for each in state.metrics.values()) for name in ("samples", "weight")}
         base = state.versions.weights
         state.sent = ClientUpdate(
             completed.work.id, "all", state.versions.number, completed.result.outputs["update"], base, metrics
@@ -274,7 +276,7 @@ class SecureFederation(FederatedStrategy):
         state, metrics = self.state, dict(completed.result.metrics)
         state.server = completed.result.outputs.get("server", NONE)
         clients = [ClientUpdate(0, site, 0, NONE, NONE, metrics) for site, metrics in state.metrics.items()]
-        metrics |= {"counted": float(len(clients)), "samples": sum(one.metrics["samples"] for one in clients)}
+        metrics |= {"counted": float(len(clients)), "samples": sum(client.metrics["samples"] for client in clients)}
         row = state.versions.combined(completed, clients, metrics, self.settings)
         state.attempt = 0
         self._clear()

@@ -190,9 +190,9 @@ def counts_against_run(failure: Failure, settings: FederationSettings) -> bool:
     return failure.cause not in ((Cause.PREEMPTED, Cause.UNFIT) if settings.simulated else RECOVERABLE_CAUSES)
 
 
-def require_usable_client(left_out: ExcludedClients, unfit: int, settings: FederationSettings) -> None:
+def require_usable_client(left_out: ExcludedClients, unusable: int, settings: FederationSettings) -> None:
     """Raise RunFailed if every simulated client is unusable."""
-    if unfit >= settings.population:
+    if unusable >= settings.population:
         client, reason = next(iter(left_out.reasons.items()))
         raise RunFailed(f"none of the {settings.population:,} clients can take part; client {client}: {reason}")
 
@@ -229,14 +229,14 @@ def build_local_params(settings: FederationSettings, client: str, version: int) 
     }
 
 
-def build_combine_inputs(sent: Sequence[ClientUpdate], weights: Ref, server: Ref) -> Mapping[str, Ref]:
+def build_combine_inputs(updates: Sequence[ClientUpdate], weights: Ref, server: Ref) -> Mapping[str, Ref]:
     """Build the inputs of "combine"."""
     inputs = {"weights": weights, "server": server}
-    for one in sent:
-        inputs[one.shared or f"update.{one.work_id}"] = one.update
-        inputs[f"base.{one.work_id}"] = one.base if one.base != weights else NONE
-        inputs[f"client.{one.work_id}"] = one.state
-        inputs[f"before.{one.work_id}"] = one.before
+    for update in updates:
+        inputs[update.shared or f"update.{update.work_id}"] = update.update
+        inputs[f"base.{update.work_id}"] = update.base if update.base != weights else NONE
+        inputs[f"client.{update.work_id}"] = update.state
+        inputs[f"before.{update.work_id}"] = update.before
     return {name: ref for name, ref in inputs.items() if ref}
 
 
@@ -247,18 +247,18 @@ def build_combine_params(
 
     A reported update norm is trusted only from a simulated client without compression or noise.
     """
-    believed = settings.simulated and settings.compression is None and not settings.noisy
+    trusted = settings.simulated and settings.compression is None and not settings.noisy
     updates: Sequence[Json] = [
         {
-            "id": one.work_id,
-            "client": one.client,
-            "samples": one.metrics["samples"],
-            "weight": 1.0 if settings.draw.by_samples else one.weight,
-            "staleness": version - one.version,
-            "reach": one.reach,
-            "norm": one.metrics.get("update_norm") if believed else None,
+            "id": update.work_id,
+            "client": update.client,
+            "samples": update.metrics["samples"],
+            "weight": 1.0 if settings.draw.by_samples else update.weight,
+            "staleness": version - update.version,
+            "reach": update.reach,
+            "norm": update.metrics.get("update_norm") if trusted else None,
         }
-        for one in sent
+        for update in sent
     ]
     return {
         "updates": updates,
@@ -273,56 +273,56 @@ def build_combine_params(
     }
 
 
-def summarize_round(version: int, sent: Sequence[ClientUpdate], combined: Mapping[str, float]) -> dict[str, float]:
+def summarize_round(version: int, updates: Sequence[ClientUpdate], combined: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics of a version, counted from 1: the distribution of client losses, and the rule's metrics.
 
     `loss` is the weighted mean of the client losses, and `loss_sd` their unweighted standard deviation. `own_<name>` is
     the weighted mean for personalized models. Both also get quantiles; see `compute_client_quantiles`.
     """
-    losses = [one.metrics["loss"] for one in sent]
+    losses = [update.metrics["loss"] for update in updates]
     mean = sum(losses) / len(losses)
-    own = {name for one in sent for name in one.metrics if name.startswith(OWN)}
+    custom = {name for update in updates for name in update.metrics if name.startswith(OWN)}
     return {
         "round": float(version),
-        "loss": weighted_mean(zip(losses, (one.weight for one in sent), strict=True)),
+        "loss": weighted_mean(zip(losses, (update.weight for update in updates), strict=True)),
         "loss_sd": hypot(*(loss - mean for loss in losses)) / sqrt(len(losses)),
         "loss_min": min(losses),
         "loss_max": max(losses),
         **compute_client_quantiles("loss", losses),
-        **_summarize_clipping(sent),
-        **{metric: value for name in sorted(own) for metric, value in _summarize_personal(name, sent).items()},
+        **_summarize_clipping(updates),
+        **{metric: value for name in sorted(custom) for metric, value in _summarize_personal(name, updates).items()},
         **{name: metric for name, metric in combined.items() if name not in NOT_SHOWN},
     }
 
 
-def _summarize_clipping(sent: Sequence[ClientUpdate]) -> Mapping[str, float]:
+def _summarize_clipping(updates: Sequence[ClientUpdate]) -> Mapping[str, float]:
     """Return the fraction of clipped gradients over all clients' samples."""
-    clipped = [(one.metrics[CLIPPED], one.weight) for one in sent if CLIPPED in one.metrics]
+    clipped = [(update.metrics[CLIPPED], update.weight) for update in updates if CLIPPED in update.metrics]
     return {CLIPPED: weighted_mean(clipped)} if clipped else {}
 
 
-def _summarize_personal(name: str, sent: Sequence[ClientUpdate]) -> Mapping[str, float]:
+def _summarize_personal(name: str, updates: Sequence[ClientUpdate]) -> Mapping[str, float]:
     """Return the mean and quantiles of a personalized metric over the clients that report it."""
-    having = [one for one in sent if name in one.metrics]
-    values = [one.metrics[name] for one in having]
+    reporting = [update for update in updates if name in update.metrics]
+    values = [update.metrics[name] for update in reporting]
     return {
-        name: weighted_mean(zip(values, (one.weight for one in having), strict=True)),
+        name: weighted_mean(zip(values, (update.weight for update in reporting), strict=True)),
         **compute_client_quantiles(name, values),
     }
 
 
-def compute_gradient_signals(sent: Sequence[ClientUpdate], combined: Mapping[str, float]) -> Mapping[str, float]:
+def compute_gradient_signals(updates: Sequence[ClientUpdate], combined: Mapping[str, float]) -> Mapping[str, float]:
     """Return quorum signals that treat each update as a mean gradient times its effective step length.
 
     So gᵢ = Δᵢ / reach, and the step along their mean has the learning rate `reach`. The result is empty if that length
     is negligible, or unknown because clients do not use SGD.
     """
-    reach = sum(one.metrics.get("reach", -inf) for one in sent) / len(sent)
+    reach = sum(update.metrics.get("reach", -inf) for update in updates) / len(updates)
     if reach < LEAST_REACH:
         return {}
     return {
-        "loss": weighted_mean((one.metrics["first_loss"], one.weight) for one in sent),
-        "k": float(len(sent)),
+        "loss": weighted_mean((update.metrics["first_loss"], update.weight) for update in updates),
+        "k": float(len(updates)),
         "sum_norm2": combined["sum_norm2"] / reach**2,
         "norm2": combined["mean_norm2"] / reach**2,
         "learning_rate": reach,
@@ -338,7 +338,7 @@ def compute_client_quantiles(name: str, values: Sequence[float]) -> dict[str, fl
     if len(values) < TENTH:
         return {}
     cuts, better = quantiles(values, n=TENTH, method="inclusive"), infer_direction(name)
-    found = {f"{name}_q{10 * at}": cuts[at - 1] for at in (1, 5, 9)}
+    found = {f"{name}_q{10 * decile}": cuts[decile - 1] for decile in (1, 5, 9)}
     if better is not None:
         worst = sorted(values, reverse=better == "min")[: len(values) // TENTH]
         found[f"{name}_worst"] = sum(worst) / len(worst)

@@ -132,10 +132,10 @@ class Federation(FederatedStrategy):
 
     def held(self) -> Iterable[Ref]:
         state = self.state
-        held = {*state.versions.refs(self.settings), state.server, state.step_state}
-        held.update(*(by_client.values() for by_client in (state.memory, state.own, state.residuals)))
-        held.update(ref for sent in state.sent for ref in sent.refs())
-        return held - {NONE}
+        refs = {*state.versions.refs(self.settings), state.server, state.step_state}
+        refs.update(*(by_client.values() for by_client in (state.memory, state.own, state.residuals)))
+        refs.update(ref for sent in state.sent for ref in sent.refs())
+        return refs - {NONE}
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -147,8 +147,8 @@ class Federation(FederatedStrategy):
 
     def _make_work(self, request: WorkRequest) -> Work:
         state = self.state
-        lasting = self.settings.lasting(request.kind)
-        work = request.to_work(state.next_id, self._round, self.settings.model, lasting=lasting)
+        persistent = self.settings.lasting(request.kind)
+        work = request.to_work(state.next_id, self._round, self.settings.model, lasting=persistent)
         state.next_id += 1
         return work
 
@@ -161,14 +161,14 @@ class Federation(FederatedStrategy):
         if not settings.simulated:
             names = self._sample_sites(idle, random)
         else:
-            crowd = ClientPopulation(settings.population, state.unfit, state.versions.sizes)
-            names = sample_next_available(settings.draw, crowd, settings.rounds.asked, self._round, random)
+            population = ClientPopulation(settings.population, state.unfit, state.versions.sizes)
+            names = sample_next_available(settings.draw, population, settings.rounds.asked, self._round, random)
             if not names:
                 raise RunFailed(
                     f"federate.draw.trace leaves no client available in round {self._round} or later. Extend its "
                     "ranges, or lower federate.rounds"
                 )
-            names = select_fastest(settings.draw, crowd, names, settings.rounds.needed)
+            names = select_fastest(settings.draw, population, names, settings.rounds.needed)
         state.asked.update(dict.fromkeys(names))
         return names
 
@@ -177,18 +177,20 @@ class Federation(FederatedStrategy):
         state, settings = self.state, self.settings
         if not state.asked and len(idle.free) < settings.min_workers:
             return ()
-        wanted = settings.rounds.asked - len(state.asked)
+        count = settings.rounds.asked - len(state.asked)
         free = sorted(worker for worker in idle.free if worker not in state.asked)
-        longest_ago = [site for site in state.failing if site in free][:wanted]
+        longest_ago = [site for site in state.failing if site in free][:count]
         candidates = [site for site in free if site not in state.failing] or longest_ago
-        return random.sample(candidates, min(wanted, len(candidates)))
+        return random.sample(candidates, min(count, len(candidates)))
 
     def _request_updates(self, idle: WorkerAvailability) -> Iterator[WorkRequest]:
         """Sample clients and request their training, alone or in groups."""
         settings, clients = self.settings, self._sample_clients(idle)
         if settings.together > 1:
             return map(self._request_group, split_into_groups(clients, settings.together))
-        if 0 < settings.remote_groups < len(clients) and any(REMOTE in one.labels for one in idle.joined.values()):
+        if 0 < settings.remote_groups < len(clients) and any(
+            REMOTE in joined.labels for joined in idle.joined.values()
+        ):
             return map(self._request_group, split_into_groups(clients, ceil(len(clients) / settings.remote_groups)))
         return map(self._request_update, clients)
 
@@ -236,14 +238,16 @@ class Federation(FederatedStrategy):
             return  # its round is over
         for client in clients:
             self._exclude_client(client, failure)
-        all_did = self.settings.simulated or clients[0] in state.failing  # sites that have not failed are asked first
+        all_failed = (
+            self.settings.simulated or clients[0] in state.failing
+        )  # sites that have not failed are asked first
         if not self.settings.simulated:
             state.failing.pop(clients[0], None)
             state.failing[clients[0]] = None
             if failure.cause in RECOVERABLE_CAUSES:  # with another cause it would fail again, thousands of times
                 state.asked.pop(clients[0], None)
         if not state.out:
-            self._resample_round(failure, all_did)
+            self._resample_round(failure, all_failed)
 
     def _exclude_client(self, client: str, failure: Failure) -> None:
         state = self.state
@@ -252,11 +256,11 @@ class Federation(FederatedStrategy):
             state.unfit[client] = None
             require_usable_client(state.left_out, len(state.unfit), self.settings)
 
-    def _resample_round(self, failure: Failure, all_did: bool = True) -> None:
+    def _resample_round(self, failure: Failure, all_failed: bool = True) -> None:
         """Resample after every client of the round failed. Raise RunFailed after ATTEMPTS such failures."""
         state = self.state
         state.asked.clear()
-        state.attempt += all_did and counts_against_run(failure, self.settings)
+        state.attempt += all_failed and counts_against_run(failure, self.settings)
         if state.attempt >= ATTEMPTS:
             reason = f"all sampled clients failed in round {self._round}, {ATTEMPTS} times in a row"
             raise RunFailed(f"{reason}; last error: {failure.cause}: {failure.message}", traceback=failure.traceback)
@@ -324,9 +328,9 @@ class Federation(FederatedStrategy):
         return row
 
 
-def split_into_groups(clients: Sequence[str], most: int) -> Iterator[Sequence[str]]:
-    """Split the clients, in order, into nearly equal groups of at most `most`."""
-    parts = ceil(len(clients) / most)
+def split_into_groups(clients: Sequence[str], max_size: int) -> Iterator[Sequence[str]]:
+    """Split the clients, in order, into nearly equal groups of at most `max_size`."""
+    parts = ceil(len(clients) / max_size)
     bounds = (len(clients) * part // parts for part in range(parts + 1)) if parts else ()
     return (clients[first:last] for first, last in pairwise(bounds))
 
@@ -343,16 +347,18 @@ def split_client_results(completed: WorkResult) -> Iterator[tuple[str, dict[str,
     for name, metric in completed.result.metrics.items():
         name, _, client = name.rpartition(".")
         metrics[client][name] = metric
-    return ((client, own, _find_failure(client, own)) for client, own in metrics.items())
+    return (
+        (client, client_metrics, _find_failure(client, client_metrics)) for client, client_metrics in metrics.items()
+    )
 
 
-def _find_failure(client: str, figures: Mapping[str, float]) -> Failure | None:
+def _find_failure(client: str, metrics: Mapping[str, float]) -> Failure | None:
     """Return the failure that the client would have had if trained alone."""
-    if not figures["weight"]:
+    if not metrics["weight"]:
         return Failure(
             Cause.UNFIT, f"client {client} cannot take part: it has too few samples, or a total loss weight of 0"
         )
-    if not (isfinite(figures["loss"]) and isfinite(figures["update_norm"])):
+    if not (isfinite(metrics["loss"]) and isfinite(metrics["update_norm"])):
         problem = f"the loss of client {client} became NaN or Inf. Lower the learning rate or the local epochs."
         return Failure(Cause.NON_FINITE, problem)
     return None

@@ -50,5 +50,5 @@ def chart_cosines(table: pa.Table) -> Iterator[Chart]:
     z = [cosines[first : first + size] for first in range(0, len(cosines), size)]
     title = f"cosine similarity of the {read_metadata(table).get('compared', 'sources')}"
     caption = "a similarity of 0 means that two models are unrelated; the columns are in the same order as the rows"
-    heat = Heatmap(names, names, z, ("red", "pale", "blue"), (-1, 1))
-    yield Chart(title, caption, heat, height=160 + 22 * min(size, 24))
+    heatmap = Heatmap(names, names, z, ("red", "pale", "blue"), (-1, 1))
+    yield Chart(title, caption, heatmap, height=160 + 22 * min(size, 24))

@@ -34,10 +34,10 @@ def write_classes(strategy: Merging, values: Values, file: Path) -> Flips | None
     if len(predictions) < 2:
         return None
     targets = predictions[0]["targets"]
-    was, is_ = (one["probabilities"].argmax(dim=1) == targets for one in predictions)
-    classes, of_class = targets.unique(return_inverse=True)
-    counts = of_class.bincount(minlength=len(classes))
-    shares = [of_class.bincount(right.double(), minlength=len(classes)) / counts for right in (was, is_)]
+    before, after = (prediction["probabilities"].argmax(dim=1) == targets for prediction in predictions)
+    classes, class_indices = targets.unique(return_inverse=True)
+    counts = class_indices.bincount(minlength=len(classes))
+    shares = [class_indices.bincount(right.double(), minlength=len(classes)) / counts for right in (before, after)]
     columns = {
         "class": pa.array(classes.tolist(), pa.int64()),
         "samples": pa.array(counts.tolist(), pa.int64()),
@@ -45,7 +45,7 @@ def write_classes(strategy: Merging, values: Values, file: Path) -> Flips | None
         "merge": pa.array(shares[1].tolist(), pa.float64()),
     }
     write_arrow(pa.table(columns), file)
-    return Flips(float((was & ~is_).double().mean()), float((is_ & ~was).double().mean()))
+    return Flips(float((before & ~after).double().mean()), float((after & ~before).double().mean()))
 
 
 def write_cosines(strategy: Merging, values: Values, folder: Path) -> None:
@@ -54,9 +54,9 @@ def write_cosines(strategy: Merging, values: Values, folder: Path) -> None:
         return
     cosines = values.get(strategy.seen[COSINES])["cosines"]
     names = [entry.label for entry in strategy.sources[: len(cosines)]]
-    pairs = [(one, other) for one in range(len(names)) for other in range(len(names))]
+    pairs = [(first, other) for first in range(len(names)) for other in range(len(names))]
     columns = {
-        "source": pa.array([names[one] for one, _ in pairs], pa.string()),
+        "source": pa.array([names[first] for first, _ in pairs], pa.string()),
         "other": pa.array([names[other] for _, other in pairs], pa.string()),
         "cosine": pa.array(cosines.flatten().tolist(), pa.float64()),
     }

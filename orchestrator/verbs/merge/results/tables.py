@@ -98,45 +98,45 @@ def _compute_barrier(strategy: Merging, entry: MergeEntry) -> Mapping[str, float
 
 
 def _build_row(
-    kind: str, entry: MergeEntry, judged: SelectionMetric, more: Mapping[str, float], *, best: bool
+    kind: str, entry: MergeEntry, selection: SelectionMetric, extra: Mapping[str, float], *, best: bool
 ) -> MergeRow:
-    value, note, metrics = entry.value(judged.metric), entry.note, {**entry.figures, **more}
+    value, note, metrics = entry.value(selection.metric), entry.note, {**entry.figures, **extra}
     if NEGATIVE_FLIPS in entry.judgement:
         note = f"{note}{', ' * bool(note)}{entry.judgement[NEGATIVE_FLIPS]:.1%} negative flips"
     if not entry.judged:  # evaluated on a subset, so not comparable with the other values
-        value, note = nan, f"{note}, {format_metric(judged.metric, value)} on that subset"
+        value, note = nan, f"{note}, {format_metric(selection.metric, value)} on that subset"
     return MergeRow(
         kind, entry.label, entry.recipe, entry.options, entry.members, best, value, metrics, note, entry.judged
     )
 
 
-def _summarize(rows: Sequence[MergeRow], strategy: Merging, judged: SelectionMetric, flips: Flips | None) -> Pairs:
+def _summarize(rows: Sequence[MergeRow], strategy: Merging, selection: SelectionMetric, flips: Flips | None) -> Pairs:
     """Return summary rows: the best candidates, then the metrics before and after merging."""
     chosen, source = strategy.chosen, strategy.best_source
     assert chosen is not None
     assert source is not None
-    candidates = sorted((row for row in rows if row.kind == "candidate"), key=lambda row: -judged.score(row.value))
+    candidates = sorted((row for row in rows if row.kind == "candidate"), key=lambda row: -selection.score(row.value))
     shown = min(MAX_CANDIDATES_SHOWN, sum(row.judged for row in candidates))
     left_out = len(candidates) - shown
     listed = [
         ("candidates" if not number else "", f"{row.value:.4g} {row.label}" + (f": {row.note}" if row.note else ""))
         for number, row in enumerate(candidates[:shown])
     ]
-    more = [("", f"and {left_out} more in results/candidates.arrow")] if left_out > 0 else []
+    overflow = [("", f"and {left_out} more in results/candidates.arrow")] if left_out > 0 else []
     ends = [
         ("before", f"{source.label}: {_format_metrics(source)}"),
         ("after", f"{chosen.label}: {_format_metrics(chosen)}"),
     ]
     comparison = "better than" if strategy.is_better else "no better than"
-    where = "validation data"
+    split_name = "validation data"
     if chosen.cross_fitted:  # the verdict uses held-out folds, not the metrics shown above
-        where = f"held-out {where} ({format_metric(judged.metric, chosen.value(judged.metric))})"
+        split_name = f"held-out {split_name} ({format_metric(selection.metric, chosen.value(selection.metric))})"
     return [
         *listed,
-        *more,
+        *overflow,
         *ends,
         *_describe_flips(flips, source),
-        ("", f"the merged model is {comparison} the best input model on {where}"),
+        ("", f"the merged model is {comparison} the best input model on {split_name}"),
     ]
 
 

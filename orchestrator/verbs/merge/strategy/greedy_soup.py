@@ -38,11 +38,11 @@ class GreedySoup(Struct):
 
     def judged(self, score: float) -> bool:
         """Record the score of `next`. Accept that soup and return True only if it is strictly better."""
-        tried = self.order[self.position]
+        source = self.order[self.position]
         self.position += 1
         if not score > self.best:
             return False
-        self.members.append(tried)
+        self.members.append(source)
         self.best = score
         return True
 
@@ -50,5 +50,5 @@ class GreedySoup(Struct):
         """Return the two soups that can follow `next`: if it is accepted, and if it is rejected."""
         if self.position + 1 >= len(self.order):
             return ()
-        tried, after = self.order[self.position : self.position + 2]
-        return [*self.members, tried, after], [*self.members, after]
+        source, after = self.order[self.position : self.position + 2]
+        return [*self.members, source, after], [*self.members, after]

@@ -77,12 +77,12 @@ class Merging:
     def __init__(self, settings: MergingSettings) -> None:
         self.settings = settings
         self.state = State()
-        recipes = [wanted.recipe for wanted in settings.wanted]
+        recipes = [choice.recipe for choice in settings.wanted]
         self._soup_place = recipes.index("greedy_soup") if "greedy_soup" in recipes else None
-        spaces = enumerate(build_option_space(wanted.options)[0] for wanted in settings.wanted)
+        spaces = enumerate(build_option_space(choice.options)[0] for choice in settings.wanted)
         self._searches = {
             place: OptionSearch(
-                space, settings.trials, settings.seed, halves=settings.wanted[place].recipe != "ensemble"
+                space, settings.trials, settings.seed, successive_halving=settings.wanted[place].recipe != "ensemble"
             )
             for place, space in spaces
             if space.parameters
@@ -176,12 +176,12 @@ class Merging:
 
     def held(self) -> Iterable[Ref]:
         state = self.state
-        held = {*state.looks.held(), *state.sources.held(self.settings)}
+        refs = {*state.looks.held(), *state.sources.held(self.settings)}
         for entry in (*self.sources, *state.candidates):
             if not self._is_stale(entry):
-                held.update((entry.weights, entry.predictions))
-                held.update(entry.evaluation.refs() if entry.evaluation is not None else ())
-        return held - {NONE}
+                refs.update((entry.weights, entry.predictions))
+                refs.update(entry.evaluation.refs() if entry.evaluation is not None else ())
+        return refs - {NONE}
 
     # -- candidates -------------------------------------------------------------------------------------------------
 
@@ -189,12 +189,12 @@ class Merging:
         state = self.state
         state.sources.made(self.settings, name, completed)
         if state.sources.ready:
-            state.phase, everyone = Phase.CANDIDATES, list(range(len(self.sources)))
+            state.phase, all_sources = Phase.CANDIDATES, list(range(len(self.sources)))
             places = range(len(self.settings.wanted))
             fixed = [place for place in places if place != self._soup_place and place not in self._searches]
-            state.candidates = [self._make_candidate(place, everyone) for place in fixed]
+            state.candidates = [self._make_candidate(place, all_sources) for place in fixed]
             state.wanted = len(fixed)
-            state.todo = [*map("candidate.{}".format, range(len(fixed))), *map("source.{}".format, everyone)]
+            state.todo = [*map("candidate.{}".format, range(len(fixed))), *map("source.{}".format, all_sources)]
             for place in self._searches:
                 self._search(place)
         if completed.work.kind != "trial":
@@ -222,15 +222,15 @@ class Merging:
         self, place: int, members: list[int], searched: Mapping[str, Any] | None = None, *, speculative: bool = False
     ) -> MergeEntry:
         """Create a candidate for the method at index `place`, with the options that a search chose, if any."""
-        wanted = self.settings.wanted[place]
-        options = resolve_options(wanted.options, searched or {})
+        choice = self.settings.wanted[place]
+        options = resolve_options(choice.options, searched or {})
         arguments: Mapping[str, Any] = self.settings.model
-        if wanted.recipe == "ensemble":
+        if choice.recipe == "ensemble":
             arguments = {MEMBERS: [self.sources[member].arguments for member in members]}
-        label = format_method_label(wanted.recipe, options)
-        if wanted.recipe == "greedy_soup":
+        label = format_method_label(choice.recipe, options)
+        if choice.recipe == "greedy_soup":
             label += f" of {len(members)}"
-        entry = make_entry(label, arguments, recipe=wanted.recipe, options=options, members=members)
+        entry = make_entry(label, arguments, recipe=choice.recipe, options=options, members=members)
         entry.place, entry.searched, entry.speculative = place, dict(searched or {}), speculative
         return entry
 
@@ -238,9 +238,9 @@ class Merging:
         """Return an entry's next work: its merge, the predictions that the merge needs, or its evaluation."""
         entry = self._get_entry(name)
         if self.state.phase is Phase.TEST:
-            return self._request_evaluation(name, entry, "test", together=True)
+            return self._request_evaluation(name, entry, "test", all_at_once=True)
         if entry.weights:
-            return self._request_evaluation(name, entry, "validation", together=True)
+            return self._request_evaluation(name, entry, "validation", all_at_once=True)
         if entry.asked:
             return ()
         if entry.recipe == "ensemble" and not all(source.predictions for source in self.sources):
@@ -257,7 +257,7 @@ class Merging:
                 entry.asked = True
                 yield self._make(f"candidate.{number}", entry)
             elif entry.weights:
-                yield from self._request_evaluation(f"candidate.{number}", entry, "validation", together=False)
+                yield from self._request_evaluation(f"candidate.{number}", entry, "validation", all_at_once=False)
 
     def _is_stale(self, entry: MergeEntry) -> bool:
         """Return True for a speculative candidate that can no longer be needed."""
@@ -343,7 +343,7 @@ class Merging:
 
     # -- evaluation ---------------------------------------------------------------------------------------------------
 
-    def _request_evaluation(self, name: str, entry: MergeEntry, split: str, *, together: bool) -> Iterator[Work]:
+    def _request_evaluation(self, name: str, entry: MergeEntry, split: str, *, all_at_once: bool) -> Iterator[Work]:
         """Yield the work items that evaluate an entry on a split; see `Evaluation.together`."""
         if split in entry.metrics:
             return
@@ -355,7 +355,7 @@ class Merging:
                     return
                 samples = search.rounds(whole)[round_]
             entry.evaluation = Evaluation(split, 0, entry.weights, samples, drawn=samples < whole)
-        entry.evaluation.together = together
+        entry.evaluation.together = all_at_once
         for request in entry.evaluation.take_requests():
             inputs, params = request.inputs, {**request.params, "model": entry.arguments}
             if request.kind == "evaluate" and self.settings.negative_flips is not None:
@@ -393,8 +393,8 @@ class Merging:
             last.weights, last.note = NONE, f"eliminated after {samples:,} samples"
             state.judged += 1
         if search.is_over(self._list_method_candidates(entry.place), round_):
-            going_on = (n for n, other in enumerate(state.candidates) if other.place == entry.place and other.weights)
-            state.todo.extend(map("candidate.{}".format, going_on))
+            promoted = (n for n, other in enumerate(state.candidates) if other.place == entry.place and other.weights)
+            state.todo.extend(map("candidate.{}".format, promoted))
         self._search(entry.place)
         return [self._make_row({})]
 
@@ -438,10 +438,10 @@ class Merging:
                 entry.weights = NONE
         return ()
 
-    def _make_row(self, figures: Mapping[str, float]) -> Row:
+    def _make_row(self, metrics: Mapping[str, float]) -> Row:
         """Return a metrics row whose `progress` counts the models trained and evaluated."""
         done = self.state.sources.trained + self.state.judged
-        return Row(done, {"progress": float(done), **figures})
+        return Row(done, {"progress": float(done), **metrics})
 
     def _compare(self, number: int) -> None:
         """Compare a candidate with the best so far, and release the loser's weights."""
@@ -484,15 +484,15 @@ class Merging:
     def _score(self, entry: MergeEntry) -> float:
         return self._score_metrics(entry.judgement)
 
-    def _score_metrics(self, figures: Mapping[str, float]) -> float:
+    def _score_metrics(self, metrics: Mapping[str, float]) -> float:
         """Return the score of these metrics; WORST if the metric is missing or not finite.
 
         A model over the negative-flip limit scores below all models within it, and lower with more flips.
         """
-        flips, most = figures.get(NEGATIVE_FLIPS, 0.0), self.settings.negative_flips
-        if most is not None and flips > most:
+        flips, limit = metrics.get(NEGATIVE_FLIPS, 0.0), self.settings.negative_flips
+        if limit is not None and flips > limit:
             return WORST * (0.5 + flips / 2)
-        return to_score(figures.get(self.settings.metric, nan), self.settings.mode)
+        return to_score(metrics.get(self.settings.metric, nan), self.settings.mode)
 
     # -- work items ---------------------------------------------------------------------------------------------------
 

@@ -41,10 +41,10 @@ class OptionSearch:
     Source: TPE, see `searching.draws.tpe`; halving, see `searching.searchers.successive_halving`.
     """
 
-    def __init__(self, space: Space, trials: int, seed: int, *, halves: bool = True) -> None:
-        """With `halves`, poor candidates are eliminated on a subset of the data."""
+    def __init__(self, space: Space, trials: int, seed: int, *, successive_halving: bool = True) -> None:
+        """With `successive_halving`, poor candidates are eliminated on a subset of the data."""
         self._proposals = Proposals(Scope(space, seed, trials, epochs=1.0), make_tpe_sampler(STARTUP))
-        self._halves = halves
+        self._halves = successive_halving
 
     def rounds(self, samples: int) -> Sequence[int]:
         """Return the number of validation samples at each rung. The last rung uses all of them."""

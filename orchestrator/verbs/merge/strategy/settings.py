@@ -41,11 +41,11 @@ def format_method_label(recipe: str, options: Mapping[str, Any]) -> str:
 
 def _format_option(value: object) -> str:
     if isinstance(value, Mapping) and isinstance(by_name := value.get(MATCH), Mapping):
-        return ", ".join(f"{_format_option(one)} for {pattern}" for pattern, one in by_name.items())
+        return ", ".join(f"{_format_option(item)} for {pattern}" for pattern, item in by_name.items())
     if isinstance(value, Mapping) and EACH in value:
         return f"[{', '.join(map(_format_option, value[EACH]))}]"
     if isinstance(value, Mapping):  # a gradient over layers
-        return "…".join(_format_option(one) for values in value.values() for one in values)
+        return "…".join(_format_option(item) for values in value.values() for item in values)
     return f"{value:.4g}" if isinstance(value, float) else str(value)
 
 

@@ -59,13 +59,13 @@ class Sources(Struct):
     def ready(self) -> bool:
         return self.step is Step.READY
 
-    def take_requests(self, settings: MergingSettings, room: int) -> Sequence[MergeRequest]:
-        """Return up to `room` new work requests of the current step."""
+    def take_requests(self, settings: MergingSettings, free_slots: int) -> Sequence[MergeRequest]:
+        """Return up to `free_slots` new work requests of the current step."""
         if self.ready:
             return ()
         if not self.works:
             self.works = self._begin(settings)
-        first, self.asked = self.asked, min(self.asked + room, self.works)
+        first, self.asked = self.asked, min(self.asked + free_slots, self.works)
         return [self._make_work(settings, number) for number in range(first, self.asked)]
 
     def made(self, settings: MergingSettings, name: str, completed: WorkResult) -> None:

@@ -20,7 +20,7 @@ def store_as_residuals(files: Sequence[Path], share: float) -> Pairs:
     """
     best, *others = files
     whole_bytes = sum(file.stat().st_size for file in files)
-    packed = [one for file in others if (one := _pack_residual(file, best, share))]
+    packed = [residual for file in others if (residual := _pack_residual(file, best, share))]
     if not packed:
         return [
             (
@@ -29,12 +29,12 @@ def store_as_residuals(files: Sequence[Path], share: float) -> Pairs:
                 "search.residuals.share is too small",
             )
         ]
-    now_bytes = sum(file.stat().st_size for file in files if file.exists()) + sum(one.bytes for one in packed)
-    least = min(one.kept for one in packed)
+    now_bytes = sum(file.stat().st_size for file in files if file.exists()) + sum(residual.bytes for residual in packed)
+    min_kept = min(residual.kept for residual in packed)
     method = (
         "lossless"
-        if all(one.exact for one in packed)
-        else f"approximate (each retains at least {least:.0%} of the exact residual's squared norm)"
+        if all(residual.exact for residual in packed)
+        else f"approximate (each retains at least {min_kept:.0%} of the exact residual's squared norm)"
     )
     return [
         ("kept", f"{len(files)} trials in {describe_bytes(now_bytes)} instead of {describe_bytes(whole_bytes)}"),

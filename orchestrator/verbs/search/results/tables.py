@@ -45,7 +45,11 @@ class SearchObjectives:
 
 
 def write_search(
-    finished: FinishedRun, rows: Sequence[TrialRow], best: Sequence[KeptTrial], judged: SearchObjectives, chosen: int
+    finished: FinishedRun,
+    rows: Sequence[TrialRow],
+    best: Sequence[KeptTrial],
+    objectives: SearchObjectives,
+    chosen: int,
 ) -> Results:
     """Write the table, the plots and the best models. Return a nested run for each kept trial.
 
@@ -56,14 +60,14 @@ def write_search(
     """
     files = finished.files
     files.results.mkdir(exist_ok=True)
-    kept = _save_kept_models(finished, best, judged)
-    write_trial_files(rows, judged, chosen, files.results)
+    kept = _save_kept_models(finished, best, objectives)
+    write_trial_files(rows, objectives, chosen, files.results)
     return kept
 
 
-def write_trial_files(rows: Sequence[TrialRow], judged: SearchObjectives, chosen: int, folder: Path) -> None:
+def write_trial_files(rows: Sequence[TrialRow], objectives: SearchObjectives, chosen: int, folder: Path) -> None:
     """Write the trial table and its plots."""
-    metadata = {"metric": judged.metric, "mode": judged.mode, "chosen": str(chosen)}
+    metadata = {"metric": objectives.metric, "mode": objectives.mode, "chosen": str(chosen)}
     table = build_trial_table(rows).replace_schema_metadata(metadata)
     write_arrow(table, folder / TRIALS)
     charts = TrialCharts(table)
@@ -72,12 +76,15 @@ def write_trial_files(rows: Sequence[TrialRow], judged: SearchObjectives, chosen
     draw_charts(charts.chart_fronts(), folder / "front.png")
 
 
-def _save_kept_models(finished: FinishedRun, best: Sequence[KeptTrial], judged: SearchObjectives) -> Results:
+def _save_kept_models(finished: FinishedRun, best: Sequence[KeptTrial], objectives: SearchObjectives) -> Results:
     """Save the kept models as <rank>-trial-<number>, with ranks from 01."""
     files, search = finished.files, finished.spec.search
     assert search is not None
     files.models.mkdir(exist_ok=True)
-    written = [files.models / f"{rank:02d}-trial-{one.row.trial}.safetensors" for rank, one in enumerate(best, start=1)]
+    written = [
+        files.models / f"{rank:02d}-trial-{kept_trial.row.trial}.safetensors"
+        for rank, kept_trial in enumerate(best, start=1)
+    ]
     for trial, file in zip(best, written, strict=True):
         finished.save_model(finished.values.get(trial.weights), trial.arguments, file)
     storage = store_as_residuals(written, search.residuals.share) if search.residuals and len(written) > 1 else ()
@@ -86,13 +93,13 @@ def _save_kept_models(finished: FinishedRun, best: Sequence[KeptTrial], judged: 
         for file in written
     ]
     return Results(
-        [_build_child_run(trial, judged, model) for trial, model in zip(best, models, strict=True)], rows=storage
+        [_build_child_run(trial, objectives, model) for trial, model in zip(best, models, strict=True)], rows=storage
     )
 
 
-def _build_child_run(trial: KeptTrial, judged: SearchObjectives, model: ModelFiles | None) -> ChildRun:
+def _build_child_run(trial: KeptTrial, objectives: SearchObjectives, model: ModelFiles | None) -> ChildRun:
     """Build a trial's nested run. If its best weights are not its last, append their value."""
-    row, name = trial.row, f"validation_{judged.metric}"
+    row, name = trial.row, f"validation_{objectives.metric}"
     points = list(row.points)
     if row.value is not None and points[-1:] != [(trial.epochs, row.value)]:
         points.append((trial.epochs, row.value))

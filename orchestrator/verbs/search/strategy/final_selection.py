@@ -73,8 +73,8 @@ class FinalSelection(Struct):
         while (work := self.confirmation.ask(first_id + len(works), settings.course)) is not None:
             works.append(work._replace(round=round_, counts=Counts.ASIDE))
         if self.final is not None:
-            questions = enumerate(self.final.take_requests(), start=first_id + len(works))
-            works.extend(request.to_work(number, round_, self.arguments) for number, request in questions)
+            numbered = enumerate(self.final.take_requests(), start=first_id + len(works))
+            works.extend(request.to_work(number, round_, self.arguments) for number, request in numbered)
         return works
 
     def tell(self, completed: WorkResult, settings: FinalSelectionSettings) -> Sequence[Row]:

@@ -426,9 +426,9 @@ class ObjectiveTrials:
     def _check_limits(self) -> None:
         """End the search if it has reached a limit. Raise RunFailed if it is over and no trial is usable."""
         state, settings = self._state, self.settings
-        began_s = state.trials[0].began_s if 0 in state.trials else state.now_s
+        start_s = state.trials[0].began_s if 0 in state.trials else state.now_s
         budgets = (
-            (state.now_s - began_s, settings.budget_s, "s"),
+            (state.now_s - start_s, settings.budget_s, "s"),
             (state.steps, settings.budget_steps, "steps"),
             (state.gpu_s, settings.budget_gpu_s, "GPU-seconds"),
         )

@@ -62,16 +62,16 @@ class Confirmation(Struct):
                 confirmation.runs.append(Run(candidate))
         return confirmation
 
-    def ask(self, work_id: int, course: TrialPlan) -> Work | None:
+    def ask(self, work_id: int, plan: TrialPlan) -> Work | None:
         """Return the next work item, or None if none is ready."""
-        return self.chains.ask(work_id, course) if self.chains.ready else None
+        return self.chains.ask(work_id, plan) if self.chains.ready else None
 
-    def tell(self, completed: WorkResult, course: TrialPlan) -> TrainingSegment:
+    def tell(self, completed: WorkResult, plan: TrialPlan) -> TrainingSegment:
         """Record the result of a work item and return its chain."""
         chain = self.chains.tell(completed)
         if chain.over:
             run = self.runs[chain.key]
-            run.weights, run.score = chain.weights, course.score(course.value(completed))
+            run.weights, run.score = chain.weights, plan.score(plan.value(completed))
         return chain
 
     @property

@@ -146,9 +146,9 @@ class Trials:
             state.asked = True
             started = self.settings.started
             params = {"model": self.settings.course.training.model_of({}) if started else None}
-            given = {"given": START} if started else {}
+            inputs = {"given": START} if started else {}
             place = Place() if started and self.settings.on_workers else Place(role=AGGREGATOR)
-            works.append(Work(state.next_id, 0, "init", given, params, place, Counts.REQUIRED))
+            works.append(Work(state.next_id, 0, "init", inputs, params, place, Counts.REQUIRED))
             state.next_id += 1
         elif state.phase in (Phase.SEARCH, Phase.CONFIRM):
             for _ in range(sum(idle.free.values())):
@@ -160,8 +160,8 @@ class Trials:
             training = self.settings.course.training
             arguments = training.model_of(self.chosen.config)
             requests = (add_gang_trainer(request, training.trainer) for request in state.final.take_requests())
-            questions = enumerate(requests, start=state.next_id)
-            works.extend(request.to_work(number, 0, arguments) for number, request in questions)
+            numbered = enumerate(requests, start=state.next_id)
+            works.extend(request.to_work(number, 0, arguments) for number, request in numbered)
             state.next_id += len(works)
         return works
 
@@ -241,14 +241,14 @@ class Trials:
 
     def held(self) -> Iterable[Ref]:
         state = self._state
-        held = {*state.chains.held(), *state.table.held(), *state.confirmation.held()}
+        refs = {*state.chains.held(), *state.table.held(), *state.confirmation.held()}
         if state.phase is not Phase.TEST:
-            held.update((state.start, START if self.settings.started and state.phase is Phase.INIT else NONE))
+            refs.update((state.start, START if self.settings.started and state.phase is Phase.INIT else NONE))
         if state.chosen is not None:
-            held.add(state.chosen.weights)
+            refs.add(state.chosen.weights)
         if state.final is not None:
-            held.update(state.final.refs())
-        return held - {NONE}
+            refs.update(state.final.refs())
+        return refs - {NONE}
 
     @property
     def state(self) -> tuple[State, Any]:

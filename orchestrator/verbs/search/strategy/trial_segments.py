@@ -65,13 +65,13 @@ class TrialPlan:
     def without(self, metrics: Mapping[str, float]) -> str:
         """Return an error message if `metrics` lacks the metric or an objective, else ""."""
         if VALIDATION + self.metric not in metrics:
-            lacking, key = repr(self.metric), "metric"
+            missing_name, key = repr(self.metric), "metric"
         elif missing := self.objectives.keys() - self.others(metrics, 0.0).keys():
-            lacking, key = f"finite {min(missing)!r}", "objectives"
+            missing_name, key = f"finite {min(missing)!r}", "objectives"
         else:
             return ""
         known = sorted(name.removeprefix(VALIDATION) for name in metrics if name.startswith(VALIDATION))
-        reason = f"search.{key} names a metric that the task does not report: there is no {lacking}"
+        reason = f"search.{key} names a metric that the task does not report: there is no {missing_name}"
         return f"{reason}; available: {', '.join(known) or 'none, because there is no validation data'}"
 
     def check_metric_finite(self, metrics: Mapping[str, float]) -> str:
@@ -152,35 +152,35 @@ class SegmentQueue(Struct):
     def begin(self, chain: TrainingSegment) -> None:
         self.ready.append(chain)
 
-    def ask(self, work_id: int, course: TrialPlan, least: float = WORST) -> Work:
+    def ask(self, work_id: int, plan: TrialPlan, min_score: float = WORST) -> Work:
         """Return the next work item of the chain that has waited longest. One must be ready.
 
         Args:
-            least: The score needed for the weights to be kept. A trial that is neither kept nor continued returns no
-                weights, which saves most of the cost of a short trial.
+            min_score: The score needed for the weights to be kept. A trial that is neither kept nor continued returns
+                no weights, which saves most of the cost of a short trial.
         """
         chain = self.ready.pop(0)
         self.out[work_id] = chain
-        end = chain.at + course.every
+        end = chain.at + plan.every
         end = chain.end if end > chain.end * (1 - CLOSE) else end
         params: dict[str, Json] = {
-            **course.training.of(chain.config),
+            **plan.training.of(chain.config),
             "number": chain.number,
             "first": chain.first,
             "start": chain.at,
             "end": end,
-            "validation": course.validation,
-            "metric": course.metric,
-            **({"costs": costs} if (costs := [name for name in COSTS if name in course.objectives]) else {}),
-            **({"folds": course.folds} if course.folds else {}),
-            **({"last": True} if end == course.epochs else {}),
-            **({"epochs": course.epochs} if course.send_epochs else {}),
+            "validation": plan.validation,
+            "metric": plan.metric,
+            **({"costs": costs} if (costs := [name for name in COSTS if name in plan.objectives]) else {}),
+            **({"folds": plan.folds} if plan.folds else {}),
+            **({"last": True} if end == plan.epochs else {}),
+            **({"epochs": plan.epochs} if plan.send_epochs else {}),
         }
-        if end == chain.end and (least := least if end == course.epochs else min(least, chain.least)) > WORST:
-            params |= {LEAST: course.shown(least), "mode": course.mode}
+        if end == chain.end and (min_score := min_score if end == plan.epochs else min(min_score, chain.least)) > WORST:
+            params |= {LEAST: plan.shown(min_score), "mode": plan.mode}
         inputs = {name: ref for name, ref in (("weights", chain.weights), ("optimizer", chain.optimizer)) if ref}
-        learnt_s = max(LEAST_S, PATIENCE * self.epoch_s * (end - chain.at))
-        timeout_s = learnt_s if course.deadline and self.epoch_s else None
+        estimated_s = max(LEAST_S, PATIENCE * self.epoch_s * (end - chain.at))
+        timeout_s = estimated_s if plan.deadline and self.epoch_s else None
         place = Place(prefer=chain.worker)
         return Work(work_id, 0, "trial", inputs, params, place, late=Late.KEEP, timeout_s=timeout_s)
 

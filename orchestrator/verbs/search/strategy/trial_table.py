@@ -113,8 +113,8 @@ class TrialTable(Struct):
         trial.config, trial.status = config, Status.RUNNING
         chain = TrainingSegment(segment.trial, segment.trial, config, segment.end, least=segment.least)
         if segment.source is not None:
-            wanted = segment.source
-            source = next(kept for kept in self.kept[wanted.trial] if kept.checkpoint == wanted)
+            checkpoint_id = segment.source
+            source = next(kept for kept in self.kept[checkpoint_id.trial] if kept.checkpoint == checkpoint_id)
             chain.at, chain.weights, chain.optimizer = source.epochs, source.weights, source.optimizer
             chain.worker = source.worker
         return chain
@@ -145,8 +145,8 @@ class TrialTable(Struct):
             self.checkpoints += 1
             if others and score > WORST:
                 add_to_front(self.front, chain.key, (score, *others))
-            led = self.best(1)
-            if score > WORST and (not led or led[0] is kept or self._rank(kept) < self._rank(led[0])):
+            leader = self.best(1)
+            if score > WORST and (not leader or leader[0] is kept or self._rank(kept) < self._rank(leader[0])):
                 self.leader = kept.trial
                 return True
         return False
@@ -159,15 +159,15 @@ class TrialTable(Struct):
         """
         if self.checkpoints <= self.most:
             return
-        wanted: set[tuple[int, float]] = set(needed)
+        retained: set[tuple[int, float]] = set(needed)
         first = [*self.best(count), *self.distinct(distinct)]
         if len(first) == count + distinct and not self.front:
             self.least = min(kept.score for kept in first)
         best = {(kept.trial, kept.epochs) for kept in first}
         before, self.kept, self.checkpoints = self.kept, {}, 0
-        for kept in (one for of_trial in before.values() for one in of_trial):
+        for kept in (each for checkpoints in before.values() for each in checkpoints):
             checkpoint = kept.trial, kept.epochs  # much faster than the property
-            if checkpoint not in wanted:
+            if checkpoint not in retained:
                 if checkpoint not in best:
                     continue
                 kept.optimizer = NONE

@@ -133,11 +133,11 @@ class Evaluations:
             model.weights,
             state.samples,
             state.step,
-            told=state.newest.metrics if model.weights == state.newest.weights else None,
+            logged=state.newest.metrics if model.weights == state.newest.weights else None,
             older=state.best_version.metrics
             if model.weights == state.best_version.weights != state.newest.weights
             else None,
-            under_way=state.evaluation,
+            running=state.evaluation,
         )
         state.evaluation = None
         return self._finish_if_evaluated(state.final.rows())
