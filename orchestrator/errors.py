@@ -115,10 +115,10 @@ class RunFailed(RipienoError):
 
     def __init__(self, reason: str, recent_events: tuple[str, ...] = (), traceback: str = "") -> None:
         super().__init__(reason, recent_events, traceback)
-        self.reason, self.story, self.traceback = reason, recent_events, traceback
+        self.reason, self.recent_events, self.traceback = reason, recent_events, traceback
 
     def __str__(self) -> str:
-        return "\n".join([*([self.traceback.rstrip()] if self.traceback else []), self.reason, *self.story])
+        return "\n".join([*([self.traceback.rstrip()] if self.traceback else []), self.reason, *self.recent_events])
 
 
 def describe_recovery(run: str, started: bool) -> str:
@@ -133,10 +133,10 @@ class NoRoom(RipienoError):
 
     def __init__(self, run: str, reason: str, started: bool = True) -> None:
         super().__init__(run, reason, started)
-        self.run, self.reason, self.begun = run, reason, started
+        self.run, self.reason, self.started = run, reason, started
 
     def __str__(self) -> str:
-        return f"{self.reason} {describe_recovery(self.run, self.begun)}"
+        return f"{self.reason} {describe_recovery(self.run, self.started)}"
 
 
 class JournalHeld(BadInput):
@@ -182,19 +182,20 @@ class DecidesOtherwise(BadInput):
     """This code's decisions differ from those in a run's journal.
 
     Attributes:
-        wake: The first journal entry that differs.
-        written: Version of the code that wrote the run.
-        here: Version of this code.
+        batch: The first journal entry that differs.
+        stored_version: Version of the code that wrote the run.
+        current_version: Version of this code.
     """
 
     def __init__(self, batch: int, written: str, local: str) -> None:
         super().__init__(batch, written, local)
-        self.wake, self.written, self.here = batch, written, local
+        self.batch, self.stored_version, self.current_version = batch, written, local
 
     def __str__(self) -> str:
         return (
-            f"the run was written by {self.written}, but the installed version is {self.here}, which makes different "
-            f"decisions from journal entry {self.wake:,} on. The run was not modified. To resume or inspect it, "
+            f"the run was written by {self.stored_version}, but the installed version is {self.current_version}, "
+            "which makes different "
+            f"decisions from journal entry {self.batch:,} on. The run was not modified. To resume or inspect it, "
             "install the version that wrote it. Otherwise start a new run from its last checkpoint or model."
         )
 

@@ -53,17 +53,19 @@ class Registry(Mapping[str, T], Generic[T]):
     """
 
     def __init__(self, kind: str, built_in: Mapping[str, T]) -> None:
-        self._kind, self._ours = kind, built_in
+        self._kind, self._built_in = kind, built_in
 
     @cached_property
     def _all(self) -> Mapping[str, T]:
-        return {plugin.name: plugin.value for plugin in plugins(self._kind) if not plugin.problem} | dict(self._ours)
+        return {plugin.name: plugin.value for plugin in plugins(self._kind) if not plugin.problem} | dict(
+            self._built_in
+        )
 
     def __getitem__(self, name: str) -> T:
-        return self._ours[name] if name in self._ours else self._all[name]
+        return self._built_in[name] if name in self._built_in else self._all[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter([*self._ours, *(name for name in self._all if name not in self._ours)])
+        return iter([*self._built_in, *(name for name in self._all if name not in self._built_in)])
 
     def __len__(self) -> int:
         return len(self._all)

@@ -150,4 +150,4 @@ def _accuracy(way: Way, compression: str, seed: int, quick: bool) -> float:
 
 
 def _here(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-    return InlinePool(spec.section.most_workers, LocalTask(spec, started.paths).execute(SharedValues(values)))
+    return InlinePool(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(SharedValues(values)))

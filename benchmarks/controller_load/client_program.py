@@ -98,7 +98,9 @@ def main() -> None:
     (folder / "submitted").touch()
     while users["user1"].runs(limit=1):
         time.sleep(1.0)
-    (folder / "done").write_text(" ".join(one.run for one in Queue(folder / "runs", url).all() if one.status == "done"))
+    (folder / "done").write_text(
+        " ".join(one.run for one in Queue(folder / "runs", url).list_all() if one.status == "done")
+    )
 
 
 if __name__ == "__main__":

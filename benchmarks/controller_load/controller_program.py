@@ -30,7 +30,7 @@ class FileEngines:
     def __init__(self, folder: Path, capacity: dict[str, int]) -> None:
         self._folder, self._capacity = folder, capacity
 
-    def away(self) -> str:
+    def explain_unavailable(self) -> str:
         self._capacity["CPU"] = FINAL_CPUS if (self._folder / "submitted").exists() else CPUS
         return ""
 

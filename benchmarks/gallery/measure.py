@@ -110,4 +110,4 @@ def _stage(spec: Spec, run: str, parent: str) -> Outcome:
 
 
 def _here(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-    return InlinePool(spec.section.most_workers, LocalTask(spec, started.paths).execute(SharedValues(values)))
+    return InlinePool(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(SharedValues(values)))

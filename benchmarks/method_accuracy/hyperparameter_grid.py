@@ -109,7 +109,7 @@ def _accuracy(cell: Cell, number: int, context: Context) -> float:
 def trained_accuracy(training: TrialSettings, config: Config, number: int, epochs: float, context: Context) -> float:
     """Return the validation accuracy of a full training with seed `number`."""
     params: dict[str, Any] = {
-        **training.of(config),
+        **training.build_params(config),
         "number": number,
         "first": 1 + number,
         "start": 0.0,

@@ -126,7 +126,7 @@ def _workers(quorum: str, size: int, folder: Path) -> Run:
 def _federation(rule: str, population: int, rounds: int, asked: int) -> Run:
     settings = FederationSettings(
         seed=7,
-        rounds=Rounds(rounds, needed=asked, asked=asked, evaluate_every=10),
+        rounds=Rounds(rounds, needed=asked, sampled=asked, evaluate_every=10),
         population=population,
         partition={"kind": "iid", "clients": population, "seed": 7},
         local={"epochs": 1, "batch_size": 5},

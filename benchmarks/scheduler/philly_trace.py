@@ -59,7 +59,7 @@ def _squeezed(arrivals: Sequence[Arrival], load: float, gpus: int) -> Sequence[A
 
 
 def _figures(played: TraceResult) -> Mapping[str, float]:
-    took, waited = (np.array([getattr(went, name) for went in played.went]) for name in ("took_s", "waited_s"))
+    took, waited = (np.array([getattr(went, name) for went in played.outcomes]) for name in ("took_s", "waited_s"))
     return {
         "mean completion, s": float(took.mean()),
         "p99 completion, s": float(np.percentile(took, 99)),
@@ -67,7 +67,7 @@ def _figures(played: TraceResult) -> Mapping[str, float]:
         "p99 wait, s": float(np.percentile(waited, 99)),
         "GPUs used": played.used,
         "fairness": played.fairness,
-        "stopped": sum(went.stopped for went in played.went),
+        "stopped": sum(went.stopped for went in played.outcomes),
     }
 
 

@@ -77,7 +77,7 @@ def train(problem: str, epochs: float, config: Config, seed: int) -> Row:
     """Train a configuration from scratch, and return its `validation` and `test` accuracy in percent."""
     spec = _make_spec(problem, epochs, seed)
     assert spec.search is not None
-    context, params = _make_context(spec), get_trial_defaults(spec.search).of(config)
+    context, params = _make_context(spec), get_trial_defaults(spec.search).build_params(config)
     outputs, metrics = run_kind(
         "trial", {}, {**params, "number": 0, "start": 0, "end": epochs, "validation": 0}, context
     )

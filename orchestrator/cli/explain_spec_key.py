@@ -33,10 +33,12 @@ class NoSuchKey(BadInput):
 
     def __init__(self, key: str, suggestion: str) -> None:
         super().__init__(key, suggestion)
-        self.key, self.near = key, suggestion
+        self.key, self.suggestion = key, suggestion
 
     def __str__(self) -> str:
-        hint = format_suggestion(self.near) if self.near else "; `ripieno explain` lists the top-level keys."
+        hint = (
+            format_suggestion(self.suggestion) if self.suggestion else "; `ripieno explain` lists the top-level keys."
+        )
         return f"unknown spec key {self.key!r}{hint}"
 
 

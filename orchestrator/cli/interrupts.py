@@ -23,7 +23,7 @@ class Interrupts:
 
     def __init__(self) -> None:
         self._requested = False
-        self._heard = 0  # signals received
+        self._signal_count = 0  # signals received
         self._callbacks: list[Callable[[], None]] = []
 
     def __call__(self) -> bool:
@@ -39,23 +39,23 @@ class Interrupts:
         self._arrived, arrives = os.pipe()
         for descriptor in (self._arrived, arrives):
             os.set_blocking(descriptor, False)
-        self._noted = signal.set_wakeup_fd(arrives, warn_on_full_buffer=False), arrives
-        self._before = {number: signal.signal(number, self._handle_stop_signal) for number in STOP_SIGNALS}
+        self._previous_wakeup = signal.set_wakeup_fd(arrives, warn_on_full_buffer=False), arrives
+        self._previous_handlers = {number: signal.signal(number, self._handle_stop_signal) for number in STOP_SIGNALS}
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for number, before in self._before.items():
+        for number, before in self._previous_handlers.items():
             signal.signal(number, before)
-        before_us, arrives = self._noted
+        before_us, arrives = self._previous_wakeup
         signal.set_wakeup_fd(before_us)
         os.close(arrives)
         os.close(self._arrived)
 
     def _handle_stop_signal(self, number: int, frame: FrameType | None) -> None:
-        self._heard += max(1, self._count_new_signals())
-        if self._heard > 1:
+        self._signal_count += max(1, self._count_new_signals())
+        if self._signal_count > 1:
             os.write(2, SHOW_CURSOR + b"exited immediately; the journal is intact up to its last entry\n")
             os._exit(INTERRUPTED)
         self._requested = True

@@ -71,7 +71,7 @@ def _print_result(found: RangeTestResult, training: Path | None, plot_file: Path
         ("learning rate", f"{best} (usable from {low} to {high}; at higher learning rates the loss rises)"),
         ("plot", str(plot_file)),
     ]
-    lines = [(f"optimizer.lr: {{log: [{found.least_searched:.2g}, {high}]}}", "search.space")]
+    lines = [(f"optimizer.lr: {{log: [{found.search_low:.2g}, {high}]}}", "search.space")]
     if training is not None:
         command = f"ripieno run {shlex.quote(str(training))} --set train.optimizer.lr={best}"
         lines = [(f"lr: {best}", "optimizer"), *lines, (command, "try it")]

@@ -39,10 +39,10 @@ def replay(
 
     if policy is not None:
         require_policy(policy)
-    logged = list(DecisionLog(Queue(state.resolve(), database)).all())
+    logged = list(DecisionLog(Queue(state.resolve(), database)).iter_all())
     others = []
     for time_s, kind, decision in logged:
-        placed = POLICIES[policy]().place(decision.state) if policy else decision.again()
+        placed = POLICIES[policy]().place(decision.state) if policy else decision.recompute()
         if placed != decision.placed:
             others.append(
                 f"{datetime.fromtimestamp(time_s):%b %d %H:%M:%S} {kind}: "

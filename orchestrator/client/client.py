@@ -46,7 +46,7 @@ class Client(AdminCalls):
         self, state: Path | str = "runs", *, access: Path | str | None = None, token: str | None = None
     ) -> None:
         super().__init__(Path(access) if access is not None else find_access_file(Path(state)), token)
-        self._elsewhere = self._file != get_local_access_file(Path(state))
+        self._is_remote = self._file != get_local_access_file(Path(state))
 
     def submit(
         self,
@@ -77,7 +77,7 @@ class Client(AdminCalls):
         from ripieno.orchestrator.client.submission import prepare_submission
 
         Access.read(self._file)  # fail early, since validation takes seconds
-        request, package = prepare_submission(spec, overrides, upload=self._elsewhere, local_checks=local_checks)
+        request, package = prepare_submission(spec, overrides, upload=self._is_remote, local_checks=local_checks)
         request.run = name or f"r-{secrets.token_hex(3)}"
         if package is not None:
             request.package = self._upload_package(package)

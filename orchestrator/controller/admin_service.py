@@ -105,7 +105,7 @@ class AdminService(GuardedService):
     @require_role(Role.OPERATE, action=_describe_policy)
     def SetPolicy(self, request: pb.Policy, _: Caller) -> pb.Policy:
         save_setting(self._queue, parse_policy(request.json))
-        self._beats.asked.set()
+        self._heartbeats.reconcile_requested.set()
         return request
 
     @require_role(Role.OPERATE, action=lambda request: f"{request.mode or 'release'} {request.reason}".strip())
@@ -114,7 +114,7 @@ class AdminService(GuardedService):
             raise Refused(f"unknown maintenance mode {request.mode[:MAX_NAME_CHARS]!r}; use hold, drain or none")
         reason = sanitize_text(" ".join(request.reason.split()), MAX_NAME_CHARS)
         save_setting(self._queue, Maintenance.model_validate({"mode": request.mode, "reason": reason}))
-        self._beats.asked.set()
+        self._heartbeats.reconcile_requested.set()
         return request
 
     @require_role(Role.SUBMIT, audited=False, action=lambda _: "delete")
@@ -133,7 +133,7 @@ class AdminService(GuardedService):
             kept |= delete_runs(self._queue, deletable, check_registry=not request.without_mlflow)
         action = "delete without checking MLflow" if request.without_mlflow else "delete"
         for name in names:
-            self.users.note(caller.user, action, name, kept.get(name, ""))
+            self.users.audit_action(caller.user, action, name, kept.get(name, ""))
         return pb.DeleteResponse(kept={name: sanitize_text(why) for name, why in kept.items()})
 
 

@@ -27,7 +27,7 @@ class AdmissionRules:
         tasks: Modules or packages whose tasks may run; empty allows all.
         counts_cpus: If False, a run may request more CPUs than exist, and gets all of them.
         grows_to: Autoscaling limits; see `get_max_capacity`.
-        of_a_node: Size of the largest node by pool; empty if unknown.
+        largest_node: Size of the largest node by pool; empty if unknown.
         memory_gb, node_memory_gb: Memory of each pool and of its largest node; empty if unknown.
     """
 
@@ -36,7 +36,7 @@ class AdmissionRules:
     tasks: Sequence[str] = ()
     counts_cpus: bool = True
     grows_to: Mapping[str, int] = field(default_factory=dict)
-    of_a_node: Mapping[str, int] = field(default_factory=dict)
+    largest_node: Mapping[str, int] = field(default_factory=dict)
     memory_gb: Mapping[str, float] = field(default_factory=dict)
     node_memory_gb: Mapping[str, float] = field(default_factory=dict)
 
@@ -64,7 +64,7 @@ class AdmissionRules:
                 if max_capacity[part]
             ]
             why += f", only {' and '.join(known)}" if known else ""
-        for needed in (resources, resources.beside) if self.counts_cpus else (resources,):
+        for needed in (resources, resources.cpu_request) if self.counts_cpus else (resources,):
             if not why and (
                 largest := get_largest_pool_size(needed.kind, max_capacity)
             ):  # an empty pool may get nodes later
@@ -73,7 +73,7 @@ class AdmissionRules:
                     needed, largest, f"the cluster {'can grow to' if self.grows_to else 'has'} {largest}{scope}"
                 )
                 on_one = needed.each / needed.hosts
-                if not why and on_one > (get_largest_pool_size(needed.kind, self.of_a_node) or largest):
+                if not why and on_one > (get_largest_pool_size(needed.kind, self.largest_node) or largest):
                     why = (
                         f"the run needs {on_one:g} {describe_pool(needed.kind)} on one node, but no node has that many"
                     )

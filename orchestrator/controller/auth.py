@@ -101,7 +101,7 @@ class UserStore:
 
     def identity(self) -> Identity:
         """Return the identity, creating it once per queue, so that access files survive a failover."""
-        with self._queue.begun() as connection:
+        with self._queue.transaction() as connection:
             lock_for_setup(connection)
             if (row := connection.execute(select(_IDENTITY)).first()) is None:
                 key, certificate = make_certificate(SERVER_NAME)
@@ -117,7 +117,7 @@ class UserStore:
     def admit(self, user: str, role: Role, projects: Sequence[str] = (), expires_s: float = 0.0) -> str:
         """Add or replace a user and return a new token. The previous token is revoked."""
         token = secrets.token_urlsafe(32)
-        with self._queue.begun() as connection:
+        with self._queue.transaction() as connection:
             connection.execute(delete(_USERS).where(_USERS.c.user == user))
             connection.execute(
                 insert(_USERS).values(
@@ -129,16 +129,16 @@ class UserStore:
 
     def dismiss(self, user: str) -> bool:
         """Remove a user. Return False if there is none of that name."""
-        with self._queue.begun() as connection:
+        with self._queue.transaction() as connection:
             removed = connection.execute(delete(_USERS).where(_USERS.c.user == user)).rowcount
         self._callers = {}
         return bool(removed)
 
     def list_users(self) -> Sequence[Caller]:
-        with self._queue.begun() as connection:
+        with self._queue.transaction() as connection:
             return [*map(_to_caller, connection.execute(select(_USERS).order_by(_USERS.c.user)))]
 
-    def who(self, token: str) -> Caller | None:
+    def authenticate(self, token: str) -> Caller | None:
         """Return the user with this token, or None."""
         callers, key, now_s = self._callers, _hash(token), time.monotonic()  # a revocation discards this dict
         if (cached := callers.get(key)) is not None and now_s - cached[0] < CACHE_S:
@@ -147,7 +147,7 @@ class UserStore:
             callers[key] = now_s, caller
         return caller
 
-    def note(self, user: str, action: str, subject: str, refused: str = "") -> None:
+    def audit_action(self, user: str, action: str, subject: str, refused: str = "") -> None:
         """Append an action to the audit log. `subject` is a run or user; `refused` is the error, or ""."""
         texts = {"user": user, "asked": action, "about": subject, "refused": refused}
         values = {name: sanitize_text(text, 8 * MAX_REASON_CHARS) for name, text in texts.items()}
@@ -158,7 +158,7 @@ class UserStore:
         query = select(_AUDIT).order_by(_AUDIT.c.number.desc()).limit(last)
         if name:
             query = query.where((_AUDIT.c.user == name) | (_AUDIT.c.about == name))
-        with self._queue.begun() as connection:
+        with self._queue.transaction() as connection:
             return [AuditEntry(*row[1:]) for row in reversed(connection.execute(query).all())]
 
 

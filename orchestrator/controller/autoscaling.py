@@ -30,8 +30,8 @@ class Autoscaling:
     def __init__(
         self, limits: Mapping[str, int] = {}, ask: Callable[[Sequence[ResourceRequest]], bool] = lambda _: True
     ) -> None:
-        self.to, self._ask = limits, ask
-        self._asked: Sequence[ResourceRequest] | None = None
+        self.to, self._request = limits, ask
+        self._requested: Sequence[ResourceRequest] | None = None
 
     def serve(self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int], running: Set[str]) -> None:
         """Request the capacity that runs lack. The request stays until they use it, or the idle nodes would be removed.
@@ -49,12 +49,12 @@ class Autoscaling:
             for part, runs in entries.items()
             for need in _list_unmet_needs(runs, available[part], max_capacity[part], running)
         ]
-        if unmet != self._asked and self._ask(unmet):
-            self._asked = unmet
+        if unmet != self._requested and self._request(unmet):
+            self._requested = unmet
 
     def invalidate_request(self) -> None:
         """Send the request again next time, because an unreachable cluster may have lost it."""
-        self._asked = None
+        self._requested = None
 
 
 def _list_unmet_needs(

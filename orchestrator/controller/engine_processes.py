@@ -62,7 +62,7 @@ class Process(NamedTuple):
     """A pid with its creation time, since pids are reused."""
 
     pid: int
-    born_s: float
+    created_s: float
 
 
 class EngineExit(NamedTuple):
@@ -80,7 +80,7 @@ class EngineExit(NamedTuple):
 class Engines(Protocol):
     """Interface for starting and monitoring engines."""
 
-    def away(self) -> str:
+    def explain_unavailable(self) -> str:
         """Return why no engine can be started now, or ""."""
 
     def start(self, entry: Entry) -> Process:
@@ -129,7 +129,7 @@ class LocalEngines:
     ) -> None:
         self._folder, self._fork_server, self._parts, self._ray = folder, fork_server, parts, ray
 
-    def away(self) -> str:
+    def explain_unavailable(self) -> str:
         try:
             self._ray()
         except OSError as error:

@@ -150,7 +150,7 @@ class _Service(AdminService, CommandService):
             entry = self._admit(request, spec, data, known, caller)
             secrets = read_secrets(spec.environment.secrets, request.spec, request.secrets)
             submit(self._queue, known, entry, Submission(sanitize_text(request.commit, MAX_SHOWN_CHARS), secrets))
-        self._beats.asked.set()
+        self._heartbeats.reconcile_requested.set()
         return self._describer.describe(entry if known is None else self._get_entry(request.run))
 
     def _admit(
@@ -190,7 +190,7 @@ class _Service(AdminService, CommandService):
             )
         # In this order, a run that ends between the two queries is not missed.
         unfinished = self._queue.list_first(caller.user, request.limit) if request.limit else self._queue.open()
-        finished = self._queue.over(min(request.over, MAX_FINISHED)) if request.over else ()
+        finished = self._queue.list_finished(min(request.over, MAX_FINISHED)) if request.over else ()
         ended = {entry.run for entry in finished}
         return self._describer.list_runs([*(entry for entry in unfinished if entry.run not in ended), *finished])
 
@@ -209,10 +209,10 @@ class _Service(AdminService, CommandService):
         if request.wish == DesiredState.RUN and entry.status in (Status.FAILED, Status.CANCELLED):
             self._require_queue_space(self._load_rules(), entry.account)
         if request.HasField("wish"):
-            self._queue.wish(request.run, DesiredState(request.wish), time.time())
+            self._queue.set_desired_state(request.run, DesiredState(request.wish), time.time())
         if request.HasField("priority"):
             self._queue.change(request.run, priority=request.priority)
-        self._beats.asked.set()
+        self._heartbeats.reconcile_requested.set()
         return self._describer.describe(self._get_entry(request.run))
 
     @require_role(Role.VIEW, audited=False, metered=False)
@@ -236,11 +236,13 @@ class _Service(AdminService, CommandService):
 
     @require_role(Role.OPERATE, audited=False, metered=False)
     def Beat(self, request: pb.Progress, _: Caller) -> pb.HeartbeatResponse:
-        return pb.HeartbeatResponse(workers=self._beats.heard(request), stop=self._beats.stopped(request.run))
+        return pb.HeartbeatResponse(
+            workers=self._heartbeats.record(request), stop=self._heartbeats.stopped(request.run)
+        )
 
     @require_role(Role.VIEW, audited=False)
     def Share(self, _: pb.ClusterUsageRequest, __: Caller) -> pb.ClusterUsage:
-        return describe_usage(self._queue.list_allocated(), self._rules.capacity, self._beats, self._dashboard)
+        return describe_usage(self._queue.list_allocated(), self._rules.capacity, self._heartbeats, self._dashboard)
 
     def _load_rules(self) -> AdmissionRules:
         """Return the admission rules under the team's current policy."""
@@ -280,7 +282,9 @@ def describe_usage(
 ) -> pb.ClusterUsage:
     """Build the cluster usage response. `capacity` is by node pool."""
     allocated = [entry for entry in entries if has_allocation(entry) and entry.part in capacity]
-    holders = [_describe_allocation(entry, capacity[entry.part], heartbeats.of(entry.run)) for entry in allocated]
+    holders = [
+        _describe_allocation(entry, capacity[entry.part], heartbeats.get_state(entry.run)) for entry in allocated
+    ]
     return pb.ClusterUsage(parts=dict(capacity), holders=holders, dashboard=dashboard)
 
 

@@ -17,15 +17,15 @@ class HeartbeatState(NamedTuple):
     Attributes:
         latest: The last heartbeat, if any.
         rates: Progress per second by worker count, measured or predicted by the engine.
-        moved: The engine has made progress since it started.
+        has_progressed: The engine has made progress since it started.
     """
 
     latest: pb.Progress | None = None
     rates: Mapping[int, float] = {}
-    moved: bool = False
+    has_progressed: bool = False
 
     @property
-    def homeless(self) -> bool:
+    def is_pending(self) -> bool:
         """True if the engine reports that its first workers are not placed yet."""
         return self.latest is not None and not self.latest.workers
 
@@ -37,28 +37,29 @@ class Heartbeats:
     first decision.
 
     Attributes:
-        asked: Set when the controller should reconcile immediately, after a user request or when an engine has resized.
+        reconcile_requested: Set when the controller should reconcile immediately, after a user request or when an
+            engine has resized.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._lock, self.asked = clock, Lock(), Event()
+        self._clock, self._lock, self.reconcile_requested = clock, Lock(), Event()
         self._latest: dict[str, pb.Progress] = {}
-        self._paces: dict[str, ThroughputMeter] = {}
+        self._meters: dict[str, ThroughputMeter] = {}
         self._orders: dict[str, int] = {}
-        self._obeyed: dict[str, int] = {}  # runs that have confirmed their latest target
+        self._acknowledged: dict[str, int] = {}  # runs that have confirmed their latest target
         self._stopped: dict[str, None] = {}  # runs that were told to stop
 
-    def heard(self, progress: pb.Progress) -> int:
+    def record(self, progress: pb.Progress) -> int:
         """Record a heartbeat and return the run's target worker count, or 0 for no change."""
         with self._lock:
             self._latest[progress.run] = progress
             if not progress.workers:
                 return 0
-            self._paces.setdefault(progress.run, ThroughputMeter()).add(self._clock(), progress.done, progress.present)
+            self._meters.setdefault(progress.run, ThroughputMeter()).add(self._clock(), progress.done, progress.present)
             order = self._orders.get(progress.run, 0)
-            if progress.workers == order != self._obeyed.get(progress.run):
-                self._obeyed[progress.run] = order
-                self.asked.set()
+            if progress.workers == order != self._acknowledged.get(progress.run):
+                self._acknowledged[progress.run] = order
+                self.reconcile_requested.set()
             return order
 
     def latest(self, run: str) -> pb.Progress | None:
@@ -66,35 +67,35 @@ class Heartbeats:
         with self._lock:
             return self._latest.get(run)
 
-    def said(self) -> Mapping[str, pb.Progress]:
+    def get_latest(self) -> Mapping[str, pb.Progress]:
         """Return the last heartbeat of each run."""
         with self._lock:
             return dict(self._latest)
 
-    def of(self, run: str) -> HeartbeatState:
+    def get_state(self, run: str) -> HeartbeatState:
         with self._lock:
-            meter, latest = self._paces.get(run, ThroughputMeter()), self._latest.get(run)
+            meter, latest = self._meters.get(run, ThroughputMeter()), self._latest.get(run)
             reported = (latest.present, latest.doubled_speed) if latest else (0, 0.0)
-            return HeartbeatState(latest, add_expected_rate(meter.rates, *reported), meter.moved)
+            return HeartbeatState(latest, add_expected_rate(meter.rates, *reported), meter.updated)
 
-    def begun(self, run: str) -> None:
+    def reset(self, run: str) -> None:
         """Reset a run's target, stop flag and progress for a new engine."""
         self.order(run, 0)
         with self._lock:
             self._stopped.pop(run, None)
-            self._paces.setdefault(run, ThroughputMeter()).moved = False
+            self._meters.setdefault(run, ThroughputMeter()).updated = False
 
     def get_confirmed_workers(self, run: str) -> int | None:
         """Return the target worker count once the engine has confirmed it, else None."""
         with self._lock:
-            return self._obeyed.get(run)
+            return self._acknowledged.get(run)
 
     def order(self, run: str, workers: int) -> None:
         """Set the target worker count that heartbeat replies carry."""
         with self._lock:
             if self._orders.get(run) != workers:
                 self._orders[run] = workers
-                self._obeyed.pop(run, None)  # the engine may still be applying the previous target
+                self._acknowledged.pop(run, None)  # the engine may still be applying the previous target
 
     def stop(self, run: str) -> None:
         """Tell the run's engine to stop, in every further heartbeat reply."""
@@ -108,6 +109,6 @@ class Heartbeats:
     def keep(self, runs: Collection[str]) -> None:
         """Forget all runs except these."""
         with self._lock:
-            for known in (self._latest, self._paces, self._orders, self._obeyed, self._stopped):
+            for known in (self._latest, self._meters, self._orders, self._acknowledged, self._stopped):
                 for run in known.keys() - runs:
                     del known[run]

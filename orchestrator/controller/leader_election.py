@@ -27,11 +27,11 @@ class Leadership(NamedTuple):
 
     Attributes:
         queue: A fenced queue that can write only while this controller leads.
-        still: Returns whether it still leads; the database connection may be lost.
+        is_leading: Returns whether it still leads; the database connection may be lost.
     """
 
     queue: Queue
-    still: Callable[[], bool]
+    is_leading: Callable[[], bool]
 
 
 @contextmanager
@@ -93,7 +93,7 @@ class _FencedQueue(Queue):
         self._lock = RLock()
 
     @contextmanager
-    def begun(self) -> Iterator[Connection]:
+    def transaction(self) -> Iterator[Connection]:
         with self._lock:
             if self._connection.invalidated:  # SQLAlchemy would reconnect, without the lock
                 raise QueueUnusable(self.engine.url.render_as_string(), "the connection was lost")
@@ -103,16 +103,16 @@ class _FencedQueue(Queue):
     def expire_when_idle(self) -> None:
         """Have PostgreSQL 14 or later end a silent session even if TCP is answered, as for a frozen process."""
         setting = f"SELECT set_config(name, '{SILENCE_MS}', false) FROM pg_settings WHERE name = 'idle_session_timeout'"
-        with self.begun() as connection:
+        with self.transaction() as connection:
             connection.execute(text(setting))
 
     def try_lock(self) -> bool:
-        with self.begun() as connection:
+        with self.transaction() as connection:
             return bool(connection.scalar(select(func.pg_try_advisory_lock(LOCK_KEY))))
 
     def holds_lock(self) -> bool:
         try:
-            with self.begun() as connection:
+            with self.transaction() as connection:
                 return bool(connection.scalar(select(1)))
         except QueueUnusable:
             return False

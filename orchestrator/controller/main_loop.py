@@ -84,7 +84,7 @@ def _serve_once(
         leads.callback(prometheus_metrics.LEADS.set, 0)
         leads.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
         prometheus_metrics.LEADS.set(1)
-        while lead.still():
+        while lead.is_leading():
             start_s = time.thread_time()
             try:
                 reconciler.reconcile(time.time())
@@ -95,8 +95,8 @@ def _serve_once(
                 prometheus_metrics.PASS_ERRORS.inc()
                 _log.exception("scheduling_failed")
             time.sleep(min(MAX_SLEEP_S, SLEEP_FACTOR * (time.thread_time() - start_s)))
-            heartbeats.asked.wait(RECONCILE_S)
-            heartbeats.asked.clear()
+            heartbeats.reconcile_requested.wait(RECONCILE_S)
+            heartbeats.reconcile_requested.clear()
 
 
 @contextmanager

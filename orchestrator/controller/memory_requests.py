@@ -25,7 +25,7 @@ class FreeMemory:
     def get(self, part: str) -> float:
         return min(self._free_gb.get(pool, inf) for pool in (part, get_cpu_pool(part)))
 
-    def has(self, part: str, extra_gb: float) -> bool:
+    def fits(self, part: str, extra_gb: float) -> bool:
         return extra_gb <= max(0.0, self.get(part)) + TOLERANCE_GB
 
     def take(self, part: str, extra_gb: float) -> None:

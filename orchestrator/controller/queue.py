@@ -118,7 +118,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     damage: str = ""
 
     @property
-    def room(self) -> RunResources:
+    def resources(self) -> RunResources:
         return RunResources(
             self.kind,
             self.base,
@@ -243,7 +243,7 @@ class Queue:
         with private_files():
             self.folder.mkdir(parents=True, exist_ok=True)
             self.engine = connect(url or f"sqlite:///{self.folder / 'queue.db'}")
-            with self.begun() as connection:
+            with self.transaction() as connection:
                 upgrade(connection)
         if self.engine.dialect.name != "sqlite":
             self._autocommit = connect(url, autocommit=True)
@@ -256,7 +256,7 @@ class Queue:
             before = self.get(entry.run)
             if not is_same_spec(before.spec, entry.spec):
                 raise NameTaken(entry.run) from None
-            self.wish(entry.run, DesiredState.RUN, entry.submitted_s)
+            self.set_desired_state(entry.run, DesiredState.RUN, entry.submitted_s)
 
     def find(self, run: str) -> Entry | None:
         return next(iter(self._select(_BY_NAME, run=run)), None)
@@ -289,16 +289,16 @@ class Queue:
     def count_unfinished(self, account: str) -> int:
         return int(self.execute(_COUNT, {"account": account})[0][0])
 
-    def all(self) -> Sequence[Entry]:
+    def list_all(self) -> Sequence[Entry]:
         return self._select(_OLDEST)
 
-    def over(self, limit: int) -> Sequence[Entry]:
+    def list_finished(self, limit: int) -> Sequence[Entry]:
         """Return up to `limit` finished runs, newest first."""
         return self._select_cached(_LAST_FINISHED, most=limit)
 
-    def wish(self, run: str, desired: DesiredState, now_s: float) -> None:
+    def set_desired_state(self, run: str, desired: DesiredState, now_s: float) -> None:
         """Set a run's requested state. Requesting RUN requeues a failed or cancelled run."""
-        with self.begun() as connection:
+        with self.transaction() as connection:
             connection.execute(change(_TABLE).where(_TABLE.c.run == run).values(wish=desired))
             if desired is DesiredState.RUN:
                 ended = _TABLE.c.status.in_((Status.FAILED, Status.CANCELLED))
@@ -308,13 +308,13 @@ class Queue:
     def change(self, run: str, *extra: Executable, **values: Any) -> None:
         """Update a run's fields. A run that was resumed in the meantime is not set to cancelled.
 
-        Users change only `wish` and `priority`; the controller changes the rest.
+        Users change only `set_desired_state` and `priority`; the controller changes the rest.
 
         Args:
             extra: Statements to execute in the same transaction, if the run is updated.
         """
         update = _UPDATE_IF_CANCELLED if values.get("status") is Status.CANCELLED else _UPDATE
-        with self.begun() as connection:
+        with self.transaction() as connection:
             if connection.execute(update, {"name": run, **values}).rowcount:
                 for statement in extra:
                     connection.execute(statement)
@@ -322,13 +322,13 @@ class Queue:
     @contextmanager
     def removing(self, run: str) -> Iterator[bool]:
         """Remove a finished run if the context ends without an error. Yield whether there is such a run."""
-        with self.begun() as connection:
+        with self.transaction() as connection:
             yield bool(connection.execute(delete(_TABLE).where(_TABLE.c.run == run, ~_UNFINISHED)).rowcount)
 
     def explain(self, reasons: Mapping[str, str]) -> None:
         """Set the waiting reasons of many runs in one transaction; each start moves all later runs up."""
         if reasons:
-            with self.begun() as connection:
+            with self.transaction() as connection:
                 connection.execute(_UPDATE, [{"name": run, "why": why} for run, why in reasons.items()])
 
     def execute(self, statement: Executable, parameters: Mapping[str, object] = {}) -> Sequence[Row[Any]]:
@@ -343,7 +343,7 @@ class Queue:
                 return result.all() if result.returns_rows else ()
 
         if self._autocommit is None:
-            return attempt(self.begun())
+            return attempt(self.transaction())
         with self.usable():
             try:
                 return attempt(self._autocommit.connect())
@@ -353,7 +353,7 @@ class Queue:
             return attempt(self._autocommit.connect())
 
     @contextmanager
-    def begun(self) -> Iterator[Connection]:
+    def transaction(self) -> Iterator[Connection]:
         """Open a transaction."""
         with self.usable(), self.engine.begin() as connection:
             yield connection

@@ -39,10 +39,10 @@ class FreeCapacity:
     gpus: int
     by_user: dict[str, int]
 
-    def has(self, user: str, count: int) -> bool:
+    def fits(self, user: str, count: int) -> bool:
         return count <= min(self.gpus, max(0, self.by_user.get(user, count)))
 
-    def less(self, user: str, count: int) -> None:
+    def subtract(self, user: str, count: int) -> None:
         self.gpus -= count
         if user in self.by_user:
             self.by_user[user] -= count
@@ -114,7 +114,9 @@ def count_allocated(entry: Entry, capacity: int) -> int:
 def make_job(entry: Entry, capacity: int, now_s: float, heartbeat: HeartbeatState) -> Job:
     offered, allocated = list_size_options(entry, capacity), count_allocated(entry, capacity)
     served_s = entry.served_s + allocated * (now_s - entry.changed_s)
-    holds_s = HOLD_S if heartbeat.moved or entry.spec.get("command") else START_S  # a command reports no progress
+    holds_s = (
+        HOLD_S if heartbeat.has_progressed or entry.spec.get("command") else START_S
+    )  # a command reports no progress
     may_lose = entry.preemptible and entry.status is Status.RUNNING and now_s - entry.since_s >= holds_s
     progress = heartbeat.latest
     return Job(
@@ -142,7 +144,7 @@ def limit_job(job: Job, max_workers: int) -> Job:
 
 def is_unplaced(entry: Entry, heartbeats: Heartbeats, now_s: float) -> bool:
     """Return whether a started run's workers have been unplaced for UNPLACED_S, due to fragmentation."""
-    return now_s - entry.since_s >= UNPLACED_S and heartbeats.of(entry.run).homeless
+    return now_s - entry.since_s >= UNPLACED_S and heartbeats.get_state(entry.run).is_pending
 
 
 class JobFactory:
@@ -166,7 +168,7 @@ class JobFactory:
                 self._waiting[entry.run] = cached
                 jobs.append(cached[1])
             elif entry.status is not Status.STOPPING:
-                jobs.append(make_job(entry, capacity, now_s, self._heartbeats.of(entry.run)))
+                jobs.append(make_job(entry, capacity, now_s, self._heartbeats.get_state(entry.run)))
                 if entry.each > 1 and now_s - entry.since_s < UNPLACED_S + DEFRAGMENT_S:
                     fragmented |= is_unplaced(entry, self._heartbeats, now_s)
         return [limit_job(job, 0) for job in jobs] if fragmented else jobs

@@ -86,21 +86,21 @@ class PoolDecision(NamedTuple):
     """A policy's cached decision for one node pool.
 
     Attributes:
-        of: The inputs that do not depend on time; the cache key.
+        cache_key: The inputs that do not depend on time; the cache key.
         in_s: Time of the decision.
         order: All runs in priority order, including those over quota.
         allowed: Runs within their quotas.
         spent: Accounts that have used up their hours.
-        most: Workers that fit in memory, for the runs that request memory.
+        max_workers: Workers that fit in memory, for the runs that request memory.
     """
 
-    of: object
+    cache_key: object
     in_s: float
     order: Sequence[str]
     allowed: Set[str]
     placed: Mapping[str, Gpus]
     spent: Set[str]
-    most: Mapping[str, int]
+    max_workers: Mapping[str, int]
 
 
 class Controller:
@@ -125,12 +125,12 @@ class Controller:
         growth: Autoscaling | None = None,
         memory_gb: Mapping[str, float] = {},
     ) -> None:
-        self._queue, self._engines, self._beats = queue, engines, heartbeats
-        self._there, self._policy, self._limits = capacity, policy, limits
+        self._queue, self._engines, self._heartbeats = queue, engines, heartbeats
+        self._get_capacity, self._policy, self._limits = capacity, policy, limits
         self._growth, self._memory_gb = growth or Autoscaling(), memory_gb
         self._memory = FreeMemory({}, ())
         self._capacity: Mapping[str, int] = {}  # this and _away: as of the current pass
-        self._away = ""
+        self._unavailable = ""
         self._decided: dict[str, PoolDecision] = {}
         self._jobs = defaultdict[str, JobFactory](lambda: JobFactory(heartbeats))  # by node pool
         self._decisions = DecisionLog(queue)
@@ -142,18 +142,18 @@ class Controller:
         A kill at any line neither loses a run nor starts one twice: a second engine would find the run's journal
         locked.
         """
-        self._capacity, self._away = dict(self._there), self._engines.away()
+        self._capacity, self._unavailable = dict(self._get_capacity), self._engines.explain_unavailable()
         if (policy := load_setting(self._queue, TeamPolicy)) != self._limits.policy:
             self._limits, self._decided = replace(self._limits, policy=policy), {}
         entries = [self._refresh_isolated(entry, now_s) for entry in self._queue.open()]
         prometheus_metrics.update_gauges(
-            entries, dict.fromkeys(self._capacity, 0) if self._away else self._capacity, now_s
+            entries, dict.fromkeys(self._capacity, 0) if self._unavailable else self._capacity, now_s
         )
-        self._beats.keep({entry.run for entry in entries if has_allocation(entry)})
-        prometheus_metrics.ENGINES.latest = self._beats.said()
+        self._heartbeats.keep({entry.run for entry in entries if has_allocation(entry)})
+        prometheus_metrics.ENGINES.latest = self._heartbeats.get_latest()
         active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES]
         maintenance = load_setting(self._queue, Maintenance)
-        if maintenance.mode or self._away:
+        if maintenance.mode or self._unavailable:
             self._hold(active, maintenance, now_s)
             return
         active, deferred = apply_guarantees(active, self._limits)
@@ -164,32 +164,36 @@ class Controller:
         quotas = {kind: self._limits.list_quotas(accounts, kind) for kind in KINDS}  # remaining quotas
         gpu_run_cpus = Counter[str]()  # CPUs used by GPU runs
         for entry in filter(has_allocation, active):
-            gpu_run_cpus[get_cpu_pool(entry.part)] += entry.room.beside.size(entry.workers)
+            gpu_run_cpus[get_cpu_pool(entry.part)] += entry.resources.cpu_request.size(entry.workers)
         free = {
             part: FreeCapacity(total - gpu_run_cpus[part], quotas[get_resource_kind(part)])
             for part, total in self._capacity.items()
         }
         for part, pool_entries in by_part.items():
             for entry in filter(has_allocation, pool_entries):
-                free[part].less(entry.account, count_allocated(entry, self._capacity[part]))
+                free[part].subtract(entry.account, count_allocated(entry, self._capacity[part]))
         may_have = {}
         for part, pool_entries in by_part.items():
             decided = self._decide(part, pool_entries, free[part], now_s)
             self._apply_decision(part, pool_entries, decided, free[part], now_s)
             may_have[part] = [entry for entry in pool_entries if entry.run in decided.allowed]
-        running = {entry.run for entry in filter(has_allocation, active) if self._beats.of(entry.run).moved}
+        running = {
+            entry.run
+            for entry in filter(has_allocation, active)
+            if self._heartbeats.get_state(entry.run).has_progressed
+        }
         self._growth.serve(may_have, self._capacity, running)
 
     def _hold(self, entries: Sequence[Entry], maintenance: Maintenance, now_s: float) -> None:
         """Start nothing, during maintenance or while the cluster is unreachable."""
-        why = maintenance.describe() if maintenance.mode else self._away
+        why = maintenance.describe() if maintenance.mode else self._unavailable
         self._queue.explain(
             {entry.run: why for entry in entries if entry.status is Status.WAITING and entry.why != why}
         )
         for entry in entries:
             if maintenance.mode == "drain" and entry.status is Status.RUNNING:
                 self._stop(entry, now_s, why="is stopping for maintenance")
-        if self._away:
+        if self._unavailable:
             self._growth.invalidate_request()
         else:
             self._growth.serve({}, self._capacity, set())
@@ -233,14 +237,14 @@ class Controller:
             return self._start(entry, now_s, entry.workers)
         if self._engines.alive(entry):
             if entry.status is Status.STOPPING:
-                self._beats.stop(entry.run)  # reaches an engine on another machine too
+                self._heartbeats.stop(entry.run)  # reaches an engine on another machine too
                 if now_s - entry.since_s > STOP_GRACE_S:
                     return self._kill(entry)
             if entry.wish is not DesiredState.RUN and entry.status is Status.RUNNING:
                 return self._stop(entry, now_s)
             if entry.status is Status.RUNNING and (why := self._explain_overtime(entry, now_s)):
                 return self._stop(entry, now_s, why=why)
-            workers = self._beats.get_confirmed_workers(entry.run)
+            workers = self._heartbeats.get_confirmed_workers(entry.run)
             return entry if workers is None or workers >= entry.workers else self._set_workers(entry, now_s, workers)
         outcome, reason = self._engines.end(entry)
         if outcome in ("done", "failed"):
@@ -266,7 +270,7 @@ class Controller:
 
     def _handle_engine_death(self, entry: Entry, now_s: float, last_error: str) -> Entry:
         """Requeue or fail a run whose engine died. Deferred while the cluster is unreachable."""
-        if self._away:
+        if self._unavailable:
             return entry
         prometheus_metrics.DEATHS.inc()
         deaths = entry.deaths + 1 if now_s - entry.since_s < HEALTHY_S else 1
@@ -291,7 +295,7 @@ class Controller:
         memory_gb = self._memory.get(part) + sum(get_reserved_gb(entry) for entry in pool_entries)
         inputs = [capacity, memory_gb, quotas, *facts]
         before = self._decided.get(part)
-        if before is None or before.of != inputs or now_s - before.in_s >= CYCLE_S:
+        if before is None or before.cache_key != inputs or now_s - before.in_s >= CYCLE_S:
             shares = {job.user: self._limits.get(job.user).share for job in jobs}
             order = sort_by_precedence(State(now_s, 1, capacity, jobs, shares))
             spent = self._find_exhausted_accounts(shares.keys(), get_resource_kind(part), now_s)
@@ -308,7 +312,7 @@ class Controller:
             state = State(now_s, 1, capacity, fit, shares, RESIZE_COST_S)
             with prometheus_metrics.DECISION.time():
                 placed = self._policy.place(state) if fit else {}
-            self._decisions.note(part, self._policy, state, placed)
+            self._decisions.record(part, self._policy, state, placed)
             self._decided[part] = PoolDecision(
                 inputs, now_s, [job.id for job in order], allowed.keys(), placed, spent, max_workers
             )
@@ -337,8 +341,8 @@ class Controller:
         for run in decided.order:
             entry, size = entries[run], sum(decided.placed[run].values()) if run in decided.placed else 0
             if size or has_allocation(entry):
-                entry, started = self._apply_size(entry, part, size, decided.most.get(run), free, now_s)
-                if entry.status is Status.RUNNING and is_unplaced(entry, self._beats, now_s) != bool(entry.why):
+                entry, started = self._apply_size(entry, part, size, decided.max_workers.get(run), free, now_s)
+                if entry.status is Status.RUNNING and is_unplaced(entry, self._heartbeats, now_s) != bool(entry.why):
                     reasons[run] = "" if entry.why else NO_NODE
                 if started or entry.status is not Status.WAITING or now_s < _get_restart_time_s(entry):
                     continue
@@ -347,7 +351,7 @@ class Controller:
                 why = (
                     f"{entry.account} has used its limit of {limits.get_hours(kind):g} {kind}-hours in the last 30 days"
                 )
-            elif decided.most.get(run) == 0:
+            elif decided.max_workers.get(run) == 0:
                 why = f"needs {entry.least * entry.memory_each:g} GB of memory, which is not free"
             else:
                 position = None if size else waiting
@@ -375,7 +379,7 @@ class Controller:
         elif entry.status is Status.RUNNING and entry.least < entry.most:
             if workers > entry.workers and self._reserve(entry, part, free, extra, extra_gb):
                 entry = self._set_workers(entry, now_s, workers)
-            self._beats.order(entry.run, min(workers, entry.workers))
+            self._heartbeats.order(entry.run, min(workers, entry.workers))
         elif (
             entry.status is Status.WAITING
             and size
@@ -388,9 +392,9 @@ class Controller:
 
     def _reserve(self, entry: Entry, part: str, free: FreeCapacity, extra: int, extra_gb: float) -> bool:
         """Take more CPUs or GPUs, and memory, if both are free."""
-        if not (free.has(entry.account, extra) and self._memory.has(part, extra_gb)):
+        if not (free.fits(entry.account, extra) and self._memory.fits(part, extra_gb)):
             return False
-        free.less(entry.account, extra)
+        free.subtract(entry.account, extra)
         self._memory.take(part, extra_gb)
         return True
 
@@ -403,7 +407,7 @@ class Controller:
         ):
             return ""  # the run waits for the policy's quota, which an operator can raise at any time
         return self._limits.explain_unschedulable(
-            entry.room, entry.account, get_largest_pool_size(entry.kind, self._capacity)
+            entry.resources, entry.account, get_largest_pool_size(entry.kind, self._capacity)
         )
 
     def _stop(self, entry: Entry, now_s: float, why: str = "", **values: float) -> Entry:
@@ -439,7 +443,7 @@ class Controller:
                 changed_s=now_s,
                 waited_s=waited_s,
             )
-        self._beats.begun(entry.run)
+        self._heartbeats.reset(entry.run)
         try:
             pid, created_s = self._engines.start(entry)
         except OSError as error:

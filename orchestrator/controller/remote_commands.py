@@ -86,7 +86,7 @@ class _Slots:
     """The commands in progress. Thread-safe."""
 
     def __init__(self) -> None:
-        self._held: list[tuple[str, bool]] = []
+        self._taken: list[tuple[str, bool]] = []
         self._lock = Lock()
 
     @contextmanager
@@ -94,19 +94,19 @@ class _Slots:
         """Hold a slot during the block if one is free, and yield whether it was."""
         with self._lock:
             free = (
-                len(self._held) < MAX_COMMANDS
-                and sum(other == user for other, _ in self._held) < MAX_PER_USER
-                and not (runs_code and (user, True) in self._held)
-                and not (runs_code and sum(code for _, code in self._held) >= MAX_WITH_CODE)
+                len(self._taken) < MAX_COMMANDS
+                and sum(other == user for other, _ in self._taken) < MAX_PER_USER
+                and not (runs_code and (user, True) in self._taken)
+                and not (runs_code and sum(code for _, code in self._taken) >= MAX_WITH_CODE)
             )
             if free:
-                self._held.append((user, runs_code))
+                self._taken.append((user, runs_code))
         try:
             yield free
         finally:
             if free:
                 with self._lock:
-                    self._held.remove((user, runs_code))
+                    self._taken.remove((user, runs_code))
 
 
 class CommandService(GuardedService):
@@ -145,7 +145,7 @@ class CommandService(GuardedService):
                 environment |= make_secrets_environment(self._queue.folder, entry.run) if entry else {}
         words = [*request.command.split(), *runs, *command.fixed, *request.options]
         if command.audited:
-            self.users.note(caller.user, request.command, " ".join(runs))
+            self.users.audit_action(caller.user, request.command, " ".join(runs))
         return self._stream(words, environment, request.target, caller.user, command.runs_code)
 
     def _resolve_run(self, name: str, caller: Caller) -> str:

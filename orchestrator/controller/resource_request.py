@@ -36,7 +36,7 @@ class RunResources(NamedTuple):
         return count_whole(self.base + self.each * workers)
 
     @property
-    def beside(self) -> RunResources:
+    def cpu_request(self) -> RunResources:
         """The request for CPUs on the nodes of a GPU run; empty for a CPU run."""
         return RunResources(get_cpu_pool(self.kind), self.cpus, self.cpus_each, self.least, self.most, hosts=self.hosts)
 
@@ -61,7 +61,7 @@ def compute_run_resources(spec: Spec) -> RunResources:
             return RunResources(kind, 0.0, size, 1, 1, 0.0, extra_cpus, memory_each=memory_gb)
         hosts = max(sum(need.memory_gb > 0 for need in stage) for stage in needs) or 1  # that share the memory
         return RunResources(kind, size, 0.0, 1, 1, extra_cpus, 0.0, hosts, memory_gb)
-    workers, each = (spec.section.first_workers, spec.section.most_workers), spec.resources.per_worker
+    workers, each = (spec.section.initial_worker_count, spec.section.max_worker_count), spec.resources.per_worker
     aggregator_cpus = AGGREGATOR_NEEDS.cpu if spec.has_aggregator else 0.0
     if on_gpus:
         return RunResources(kind, 0.0, each.gpu, *workers, aggregator_cpus, each.cpu, each.hosts, each.memory_gb)

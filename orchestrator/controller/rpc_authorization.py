@@ -55,7 +55,7 @@ class GuardedService(ControllerServicer):
     """Base class of the RPC handlers, which are called from several threads. `token` is the state folder's."""
 
     def __init__(self, queue: Queue, heartbeats: Heartbeats, token: str) -> None:
-        self._queue, self._beats, self._token = queue, heartbeats, token
+        self._queue, self._heartbeats, self._token = queue, heartbeats, token
         self.users, self.rate_limit = UserStore(queue), RateLimit()
 
     def authenticate(self, metadata: Mapping[str, str | bytes]) -> Caller:
@@ -69,7 +69,7 @@ class GuardedService(ControllerServicer):
         if compare_digest(token.encode(), self._token.encode()):
             user = sanitize_text(unquote(str(metadata.get(USER, ""))), MAX_SHOWN_CHARS)
             return Caller(user, Role.OPERATE, local=True)
-        if (caller := self.users.who(token)) is None:
+        if (caller := self.users.authenticate(token)) is None:
             raise Refused("the controller does not recognize this token; ask an operator for a new access file")
         if 0 < caller.expires_s <= time.time():
             raise Refused(
@@ -137,7 +137,9 @@ def require_role(
             if (counted or self.rate_limit.take(user, time.monotonic())) if error else audited:
                 subject = getattr(request, "run", "") or getattr(request, "user", "")
                 with suppress(QueueUnusable):
-                    self.users.note(user, action(request) if action else method.__name__.lower(), subject, error)
+                    self.users.audit_action(
+                        user, action(request) if action else method.__name__.lower(), subject, error
+                    )
             return context.abort(code, error) if error else response
 
         return handle

@@ -33,7 +33,7 @@ def delete_runs(queue: Queue, names: Collection[str], *, check_registry: bool = 
     def load_graph() -> RunGraph:
         submitted = {
             entry.run: KnownRun(entry.spec, entry.status not in FINISHED_STATUSES, Path(entry.cwd))
-            for entry in queue.all()
+            for entry in queue.list_all()
         }
         return RunGraph(queue.state, submitted)
 
@@ -58,7 +58,7 @@ def _remove_unused_packages(queue: Queue, names: Collection[str]) -> None:
     """Remove those of the packages that hold the current code of no run, in the queue or only in the state folder."""
     if not names:
         return
-    folders = {entry.run: entry.cwd for entry in queue.all()}
+    folders = {entry.run: entry.cwd for entry in queue.list_all()}
     if not (unused := set(filter(NAME.fullmatch, names)).difference(*(Path(cwd).parts for cwd in folders.values()))):
         return
     for folder in list_run_folders(queue.state):
@@ -102,12 +102,12 @@ class Retention:
         self._days, self._due_s = days, now_s + min(SWEEP_S, days * DAY_S)
         expired = [
             entry.run
-            for entry in self._queue.all()
+            for entry in self._queue.list_all()
             if entry.status in FINISHED_STATUSES and not entry.damage and now_s - entry.since_s > days * DAY_S
         ]
         kept = delete_runs(self._queue, expired) if expired else {}
         for run in expired:
             if run not in kept:
-                UserStore(self._queue).note("(retention)", "delete", run)
+                UserStore(self._queue).audit_action("(retention)", "delete", run)
         if expired:
             _log.info("retention", deleted=len(expired) - len(kept), kept=dict([*kept.items()][:5]))

@@ -57,7 +57,7 @@ class RunDescriber:
 
     def list_runs(self, entries: Iterable[Entry]) -> pb.ListRunsResponse:
         """Describe runs, the finished ones in full. The message of a run without heartbeats lasts until it changes."""
-        infos, live = [], self._heartbeats.said()
+        infos, live = [], self._heartbeats.get_latest()
         for entry in entries:
             cached, info = self._listed.get(entry.run, (None, None))
             if info is None or cached != entry or entry.run in live:

@@ -35,7 +35,7 @@ class Decision(msgspec.Struct, frozen=True):
     state: State
     placed: Mapping[str, Gpus]
 
-    def again(self) -> Mapping[str, Gpus]:
+    def recompute(self) -> Mapping[str, Gpus]:
         """Recompute the placement with the current code."""
         return POLICIES[self.policy](**self.options).place(self.state)
 
@@ -43,7 +43,7 @@ class Decision(msgspec.Struct, frozen=True):
 class LoggedDecision(NamedTuple):
     """A logged decision, with its Unix time and node pool."""
 
-    at_s: float
+    time_s: float
     kind: str
     decision: Decision
 
@@ -54,21 +54,21 @@ class DecisionLog:
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
 
-    def note(self, kind: str, policy: Policy, state: State, placed: Mapping[str, Gpus]) -> None:
+    def record(self, kind: str, policy: Policy, state: State, placed: Mapping[str, Gpus]) -> None:
         if placed == {job.id: job.held for job in state.jobs if job.held}:
             return
         name = next(name for name, policy_type in POLICIES.items() if policy_type is type(policy))
         record = compress(msgspec.msgpack.encode(Decision(name, msgspec.to_builtins(policy), state, placed)), level=1)
-        with self._queue.begun() as connection:
+        with self._queue.transaction() as connection:
             connection.execute(insert(_TABLE).values(at_s=time.time(), kind=kind, record=record))
             newest = select(func.max(_TABLE.c.number)).scalar_subquery()
             connection.execute(delete(_TABLE).where(_TABLE.c.number <= newest - MAX_DECISIONS))
 
-    def all(self) -> Iterator[LoggedDecision]:
+    def iter_all(self) -> Iterator[LoggedDecision]:
         """Yield all decisions, oldest first."""
         last = 0
         while True:
-            with self._queue.begun() as connection:
+            with self._queue.transaction() as connection:
                 row = connection.execute(
                     select(_TABLE).where(_TABLE.c.number > last).order_by(_TABLE.c.number).limit(1)
                 ).one_or_none()

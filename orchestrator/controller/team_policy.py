@@ -141,7 +141,7 @@ def load_setting(queue: Queue, kind: type[Setting]) -> Setting:
 def save_setting(queue: Queue, setting: TeamPolicy | Maintenance) -> None:
     """Replace a stored setting. Raises QueueUnusable."""
     name = _NAMES[type(setting)]
-    with queue.begun() as connection:
+    with queue.transaction() as connection:
         connection.execute(delete(_TABLE).where(_TABLE.c.name == name))
         connection.execute(insert(_TABLE).values(name=name, value=setting.model_dump_json(exclude_unset=True)))
 

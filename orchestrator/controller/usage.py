@@ -46,7 +46,7 @@ def sum_usage_h(queue: Queue, entries: Iterable[Entry], since_s: float, now_s: f
     keys = usage.user, usage.account, usage.kind
     allocated_s = usage.end_s - case((usage.start_s > since_s, usage.start_s), else_=since_s)
     query = select(*keys, func.sum(usage.size * allocated_s)).where(usage.end_s > since_s).group_by(*keys)
-    with queue.begun() as connection:
+    with queue.transaction() as connection:
         hours = defaultdict(float, {Consumer(*row[:3]): row[3] / 3600 for row in connection.execute(query)})
     for entry in filter(has_allocation, entries):
         hours[get_consumer(entry)] += entry.size(entry.workers) * (now_s - max(entry.changed_s, since_s)) / 3600

@@ -58,14 +58,14 @@ def build_notifications(ended: Entry, webhooks: Mapping[str, Webhook]) -> Sequen
 
 def deliver_notifications(queue: Queue, now_s: float) -> None:
     """Send the notifications that are due. A webhook that fails is not tried again in the same call."""
-    with queue.begun() as connection:
+    with queue.transaction() as connection:
         due = connection.execute(select(_TABLE).where(_TABLE.c.due_s <= now_s).order_by("number").limit(BATCH)).all()
     errors = dict[str, str]()
     for number, name, body, attempts, _ in due:
         if not errors.get(name):
             webhook = load_setting(queue, TeamPolicy).webhooks.get(name)  # the operator may have removed it
             errors[name] = _post(webhook.url, body) if webhook else ""
-        with queue.begun() as connection:
+        with queue.transaction() as connection:
             this_row = _TABLE.c.number == number
             if errors[name] and attempts < len(RETRY_DELAYS_S):
                 retry = {"attempts": attempts + 1, "due_s": now_s + RETRY_DELAYS_S[attempts]}

@@ -31,7 +31,7 @@ class History:
         started_s: Start of the first round, or None before it. The timeline's clock starts there, to omit start-up.
         curves: The loss, evaluation metrics, policy entropies and the hooks' metrics.
         newest: Latest value of each metric.
-        there: Each worker's (joined, left) intervals. `left` is inf while it is connected.
+        connected: Each worker's (joined, left) intervals. `left` is inf while it is connected.
     """
 
     elapsed_s: float = 0.0
@@ -40,8 +40,8 @@ class History:
     newest: dict[str, float] = field(default_factory=dict)
     rounds: RoundMeans = field(default_factory=RoundMeans)
     timeline: Timeline = field(default_factory=Timeline)
-    there: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
-    _attendance: ResultClassifier = field(default_factory=ResultClassifier)
+    connected: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
+    _classifier: ResultClassifier = field(default_factory=ResultClassifier)
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
@@ -49,15 +49,15 @@ class History:
         if self.started_s is None and any(assignment.work.counts is Counts.QUORUM for assignment in actions.submit):
             self.started_s = now_s
         timeline_s = 0.0 if self.started_s is None else now_s - self.started_s
-        self.timeline.reach(timeline_s)
+        self.timeline.extend_to(timeline_s)
         for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
-                self.there.setdefault(event.worker, []).append((now_s, float("inf")))
-            elif isinstance(event, Left) and event.worker in self.there:
-                joined_s, _ = self.there[event.worker].pop()
-                self.there[event.worker].append((joined_s, now_s))
-        for answer in self._attendance.answers(batch, actions):
-            if answer.worker in self.there and answer.counts not in (Counts.TRANSFER, *CONTROL):
+                self.connected.setdefault(event.worker, []).append((now_s, float("inf")))
+            elif isinstance(event, Left) and event.worker in self.connected:
+                joined_s, _ = self.connected[event.worker].pop()
+                self.connected[event.worker].append((joined_s, now_s))
+        for answer in self._classifier.answers(batch, actions):
+            if answer.worker in self.connected and answer.counts not in (Counts.TRANSFER, *CONTROL):
                 start_s, is_counted = timeline_s - answer.round_trip_s, answer.counts is Counts.QUORUM
                 self.timeline.add(answer.worker, start_s, timeline_s, answer.verdict, is_counted=is_counted)
         for row in actions.rows:

@@ -70,15 +70,15 @@ def chart_hooks(history: History) -> Iterator[Chart]:
 def chart_workers(history: History) -> Iterator[Chart]:
     """Chart the worker timeline from the first round on. With many workers, show those that were late most often."""
     timeline, started_s = history.timeline, history.started_s
-    if started_s is None or history.elapsed_s == started_s or not history.there:
+    if started_s is None or history.elapsed_s == started_s or not history.connected:
         return
-    names = sorted(history.there, key=lambda worker: (-timeline.late(worker), worker))[:MAX_WORKERS]
+    names = sorted(history.connected, key=lambda worker: (-timeline.late(worker), worker))[:MAX_WORKERS]
     cells = ceil((history.elapsed_s - started_s) / timeline.cell_s)
     x = [round(started_s + (cell + 0.5) * timeline.cell_s, 3) for cell in range(cells)]
     z = [_compute_states(history, name, started_s, cells) for name in names]
     caption = "what each worker spent most of its time on, from the first round on"
-    if len(names) < len(history.there):
-        caption += f"; showing the {len(names)} of {len(history.there)} workers that were late most often"
+    if len(names) < len(history.connected):
+        caption += f"; showing the {len(names)} of {len(history.connected)} workers that were late most often"
     heatmap = Heatmap(x, names, z, list(STATES.values()), (0, len(STATES) - 1), list(STATES))
     yield Chart("worker timeline", caption, heatmap, TIME, height=100 + 24 * len(names))
 
@@ -87,7 +87,7 @@ def _compute_states(history: History, worker: str, started_s: float, cells: int)
     """Return the worker's dominant state in each time cell, or NaN where it was not connected."""
     timeline = history.timeline
     connected_s = [0.0] * cells
-    for joined_s, left_s in history.there[worker]:
+    for joined_s, left_s in history.connected[worker]:
         start_s, end_s = max(joined_s - started_s, 0.0), min(left_s, history.elapsed_s) - started_s
         for cell, part_s in split_into_cells(start_s, end_s, timeline.cell_s):
             connected_s[cell] += part_s

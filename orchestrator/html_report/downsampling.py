@@ -26,23 +26,23 @@ class Curve:
 
     _groups: list[tuple[Point, Point]] = field(default_factory=list)
     _size: int = 1  # points in a full group
-    _in_last: int = 0
+    _last_group_size: int = 0
 
     def add(self, point: Point) -> None:
         """Append a point. Points must arrive in time order."""
-        if self._in_last < self._size and self._groups:
+        if self._last_group_size < self._size and self._groups:
             lowest, highest = self._groups[-1]
             self._groups[-1] = (
                 point if point.value < lowest.value else lowest,
                 point if point.value > highest.value else highest,
             )
-            self._in_last += 1
+            self._last_group_size += 1
             return
         if len(self._groups) == MAX_POINTS // 2:
             self._groups = [_merge_groups(*pair) for pair in zip(self._groups[::2], self._groups[1::2], strict=True)]
             self._size *= 2
         self._groups.append((point, point))
-        self._in_last = 1
+        self._last_group_size = 1
 
     def __bool__(self) -> bool:
         return bool(self._groups)

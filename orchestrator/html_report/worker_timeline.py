@@ -41,7 +41,7 @@ class Timeline:
         answers = self.answers.get(worker, Counter())
         return answers[Verdict.LATE] / (answers.total() or 1)
 
-    def reach(self, now_s: float) -> None:
+    def extend_to(self, now_s: float) -> None:
         """Double the cell length until the cells cover `now_s`."""
         while now_s > CELLS * self.cell_s:
             self.cell_s *= 2

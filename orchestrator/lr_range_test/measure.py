@@ -41,21 +41,21 @@ class CurveRecorder:
     """Observer that records the loss curve and stops the run once the curve is complete."""
 
     def __init__(self, stop: Stop, on_progress: Callable[[float], None]) -> None:
-        self.curve, self._whole = RangeCurve(), False
-        self._stop, self._telling = stop, on_progress
+        self.curve, self._complete = RangeCurve(), False
+        self._stop, self._on_progress = stop, on_progress
 
     def __call__(self) -> bool:
-        return self._whole or self._stop()
+        return self._complete or self._stop()
 
     def notify(self, callback: Callable[[], None]) -> None:
         self._stop.notify(callback)
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         for row in actions.rows:
-            if "loss" in row.metrics and not self._whole:
+            if "loss" in row.metrics and not self._complete:
                 works = self.curve.add(LOW * FACTOR ** (row.step - 1), row.metrics["loss"])
-                self._whole = not works or row.step == STEPS
-                self._telling(row.step / STEPS)
+                self._complete = not works or row.step == STEPS
+                self._on_progress(row.step / STEPS)
 
 
 RunFunction: TypeAlias = Callable[[Spec, CurveRecorder], Outcome]
@@ -105,7 +105,7 @@ def range_test(
 def _build_trial_spec(spec: Spec, search: Search) -> Spec:
     """Build a train spec from the first option of each choice and the lower end of each range."""
     categories = discretize(read_space(search.space)[0], 2)
-    params = get_trial_defaults(search).of(build_config(categories, [0] * len(categories)))
+    params = get_trial_defaults(search).build_params(build_config(categories, [0] * len(categories)))
     train = Train.model_validate({"workers": 1, "start": search.start, "frozen": search.frozen, **params})
     return spec.model_copy(update={"search": None, "train": train})
 

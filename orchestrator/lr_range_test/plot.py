@@ -35,7 +35,7 @@ def render_curve(found: RangeTestResult) -> RenderableType:
     losses = [point.loss for point in found.points]
     low, high = min(losses), max(losses)
     heights = [1 + round((loss - low) / (high - low or 1) * (ROWS * (len(BARS) - 1) - 1)) for loss in losses]
-    styles = ["green" if found.within(point.learning_rate) else "dim" for point in found.points]
+    styles = ["green" if found.is_in_range(point.learning_rate) else "dim" for point in found.points]
     lines = []
     for row in reversed(range(ROWS)):
         label = f"{high:>8.3g} " if row == ROWS - 1 else f"{low:>8.3g} " if not row else " " * 9

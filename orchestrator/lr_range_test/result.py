@@ -32,12 +32,12 @@ class RangeTestResult:
         return self.most / sqrt(RANGE_RATIO)
 
     @property
-    def least_searched(self) -> float:
+    def search_low(self) -> float:
         """Lower bound for a search.
 
         On digits, with SGD and AdamW for 2 and 10 epochs, the best rate was 2 to 23 times smaller than `most`.
         """
         return self.most / RANGE_RATIO**2
 
-    def within(self, learning_rate: float) -> bool:
+    def is_in_range(self, learning_rate: float) -> bool:
         return self.least <= learning_rate <= self.most

@@ -117,7 +117,7 @@ def validate_merge_inputs(spec: Spec, task: Task | None) -> Iterator[Violation]:
 
 def validate_source_count(merge: Merge) -> Iterator[Violation]:
     """Check that the methods accept the number of sources, which need not exist yet."""
-    yield from _check_source_count(merge, merge.most_sources, with_base=merge.base is not None)
+    yield from _check_source_count(merge, merge.max_sources, with_base=merge.base is not None)
 
 
 def resolve_merge_sources(spec: Spec) -> Spec:
@@ -304,7 +304,7 @@ def _check_models(spec: Spec, models: MergeInputs, task: Task | None) -> Iterato
     opened: list[Source] = []
     for named in models.all:
         try:
-            opened.append(named.found.opened(opened[0] if opened and spec.of_files and models.base else None))
+            opened.append(named.found.open(opened[0] if opened and spec.of_files and models.base else None))
         except SourceInvalid as error:
             yield reject(named.keys, f"cannot be read: {error.problem}.")
     if len(opened) < len(models.all):

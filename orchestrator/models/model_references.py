@@ -73,7 +73,7 @@ class FoundModel(NamedTuple):
     task: str
     run: str
 
-    def opened(self, base: Source | None = None) -> Source:
+    def open(self, base: Source | None = None) -> Source:
         """Open the model, applying an adapter or signature to `base`. Raises SourceInvalid."""
         return open_source(self.name, self.path, base)
 

@@ -20,7 +20,7 @@ def build_merge_plan(spec: Spec) -> Plan:
     method = method_of(name)
     base = None if merge.base is None else _open_file(merge.base)
     sources = tuple(_open_file(source, base) for source in merge.sources)
-    return Plan(method, method.options(options), sources, base if method.needs_base else None, merge.most_workers)
+    return Plan(method, method.options(options), sources, base if method.needs_base else None, merge.max_worker_count)
 
 
 def get_file_digests(manifest: Mapping[str, Any]) -> Mapping[str, str]:

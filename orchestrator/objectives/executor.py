@@ -67,7 +67,7 @@ class _Running:
 
 
 class ObjectiveExecutor:
-    """Runs the work items of `searching.objective_work`. Those of different trials may run on different threads.
+    """Runs the items of `searching.objective_work_items`. Different trials may run on different threads.
 
     Args:
         read_pickle: Returns the pickled function that a work item has as its input.

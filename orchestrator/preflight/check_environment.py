@@ -122,7 +122,7 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
                 yield from check_sparse_sources(spec, stage, context)
         for found in (*arguments, *others):
             message = f"{format_keys(prefix)}.{found.message}" if prefix else found.message
-            yield Violation(tuple((*prefix, *keys) if keys != ("task",) else keys for keys in found.about), message)
+            yield Violation(tuple((*prefix, *keys) if keys != ("task",) else keys for keys in found.paths), message)
     loaded = {task: context for task, context in contexts.items() if context is not None}
     if len(loaded) == len(contexts) and not unnamed:
         yield from dry_run_stages(spec, loaded, find_accelerator() if use_gpu else None)

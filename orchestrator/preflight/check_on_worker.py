@@ -55,8 +55,8 @@ def check_on_worker(
         if root.is_dir():  # and not a copy on another host
             remember_source_files(task, (root, files))
     violations = [violation for violation in report.violations if violation not in report.without_task]
-    if unconfirmed := {violation.about[0] for violation in report.without_task}:  # only this process reads input files
-        violations += [violation for violation in check_without_task(spec) if violation.about[0] in unconfirmed]
+    if unconfirmed := {violation.paths[0] for violation in report.without_task}:  # only this process reads input files
+        violations += [violation for violation in check_without_task(spec) if violation.paths[0] in unconfirmed]
     return violations
 
 

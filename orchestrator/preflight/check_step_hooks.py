@@ -42,9 +42,9 @@ def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -
 def _warn_of_stragglers(stage: Spec, method: str) -> None:
     """Warn if the quorum may leave out a worker that the hook then has to wait for."""
     train = stage.train
-    if train is None or train.most_workers == 1 or train.quorum.name == "full":
+    if train is None or train.max_worker_count == 1 or train.quorum.name == "full":
         return
-    if train.quorum.results == train.most_results or (path := choose_exchange(stage).path) == "central":
+    if train.quorum.results == train.max_results or (path := choose_exchange(stage).path) == "central":
         return
     logging.getLogger("ripieno").warning(
         "warning: %severy worker runs %s, so each step waits for the current micro-batch of late workers, despite "
@@ -70,7 +70,7 @@ def check_sparse_sources(spec: Spec, stage: Spec, context: Context) -> Iterator[
     except HookInvalid as error:
         yield Violation((("sparse",),), f"{error}.")
         return
-    sources = (named.found.opened() for named in models.sources)
+    sources = (named.found.open() for named in models.sources)
     tensors = (source.tensor(name) for source in sources for name in names if name in source.headers)
     if all(tensor.count_nonzero() > max(DENSE, sparse.density) * tensor.numel() for tensor in tensors):
         why = (

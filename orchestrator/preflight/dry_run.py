@@ -42,7 +42,7 @@ class _Stage(NamedTuple):
     prefix: Keys
     task: Keys
 
-    def at(self, *keys: str) -> Keys:
+    def locate(self, *keys: str) -> Keys:
         return (*self.prefix, self.spec.verb, *keys)
 
 
@@ -71,7 +71,7 @@ def dry_run_stages(spec: Spec, contexts: Mapping[str, Context], gpu: torch.devic
         if number and not found and not faulty:
             found += _check_handover(spec, number, place, contexts)
         yield from found
-        if any(violation.about[0] == place.task for violation in found):
+        if any(violation.paths[0] == place.task for violation in found):
             faulty.add(stage.task)
 
 
@@ -84,9 +84,9 @@ def _check_handover(spec: Spec, number: int, place: _Stage, contexts: Mapping[st
         return
     source, target = contexts[before.task], contexts[stage.task]
     with source.randomness():
-        model = source.model(before.section.built)
+        model = source.model(before.section.build_arguments)
         try:
-            load_pretrained(stage.section.built, model.layout.to_untied_state(model.weights()), target)
+            load_pretrained(stage.section.build_arguments, model.layout.to_untied_state(model.weights()), target)
         except Exception as error:  # the user's start() may raise anything
             problem = describe_user_error(error)
             if isinstance(error, WeightsMismatch):
@@ -95,7 +95,7 @@ def _check_handover(spec: Spec, number: int, place: _Stage, contexts: Mapping[st
                 f"is {stage.task}, whose model cannot load the weights of the previous stage's {before.task}: "
                 f"{problem}. Use the same architecture, or select the tensors to load in Task.start."
             )
-            yield reject(place.task, why, place.at("model"))
+            yield reject(place.task, why, place.locate("model"))
 
 
 def _dry_run_stage(place: _Stage, planned: StageDryRun, context: Context) -> Iterator[Violation]:
@@ -112,10 +112,10 @@ def _dry_run_stage(place: _Stage, planned: StageDryRun, context: Context) -> Ite
     if known is None and not findings and not context.samples(split):
         known = frozenset()
     yield from _check_metrics(place, planned, type(context.task).__name__, known)
-    for label, plan in planned.more.items() if not findings else ():
+    for label, plan in planned.extra_plans.items() if not findings else ():
         if monotonic() - start_s > BUDGET_S:
             return
-        keys = place.at("space")
+        keys = place.locate("space")
         for finding in run_dry_run(context, plan, place.spec.deterministic)[0]:
             if finding.about is not FindingTopic.MODEL and _should_report(place, context, finding, plan):
                 yield Violation((keys, place.task), f"{format_keys(keys)}: with {label}, {finding.problem}.")
@@ -137,7 +137,7 @@ def _check_metrics(place: _Stage, planned: StageDryRun, task: str, known: frozen
                 f"is {metric}, which {task}.metrics() does not return{suggestion} Allowed: {', '.join(sorted(known))}."
             )
             error = reject((*section, "metric"), why, place.task)
-            yield error if "metric" in chosen.model_fields_set or LOSS not in known else error._replace(instead=LOSS)
+            yield error if "metric" in chosen.model_fields_set or LOSS not in known else error._replace(fallback=LOSS)
         elif chosen.mode is None and infer_direction(metric) is None:
             why = (
                 f"is not set, and the metric's name {metric} does not show whether higher or lower is better. Set it "
@@ -148,7 +148,7 @@ def _check_metrics(place: _Stage, planned: StageDryRun, task: str, known: frozen
     for name in planned.objectives if known is not None else ():
         if name not in allowed:
             why = f"is not a metric that {task}.metrics() returns{did_you_mean(name, allowed)}"
-            yield reject(place.at("objectives", name), f"{why} Allowed: {', '.join(allowed)}.", place.task)
+            yield reject(place.locate("objectives", name), f"{why} Allowed: {', '.join(allowed)}.", place.task)
 
 
 def _convert_finding(place: _Stage, planned: StageDryRun, finding: Finding) -> Violation:
@@ -156,16 +156,16 @@ def _convert_finding(place: _Stage, planned: StageDryRun, finding: Finding) -> V
         case FindingTopic.TASK:
             keys = place.task
         case FindingTopic.MODEL:
-            keys = place.at("model")
+            keys = place.locate("model")
         case FindingTopic.FROZEN:
-            keys = place.at("frozen")
-            return Violation((keys, place.at("model"), place.task), f"{format_keys(keys)}: {finding.problem}.")
+            keys = place.locate("frozen")
+            return Violation((keys, place.locate("model"), place.task), f"{format_keys(keys)}: {finding.problem}.")
         case FindingTopic.OPTIMIZER:
             keys = (*place.prefix, *planned.optimizers[finding.optimizer], "name")
         case FindingTopic.PREDICTIONS | FindingTopic.NEGATIVE_FLIPS | FindingTopic.TOGETHER | FindingTopic.TRAINER:
-            keys = place.at(finding.about)
+            keys = place.locate(finding.about)
             return Violation((keys, place.task), f"{format_keys(keys)}: {finding.problem}.")
-    return Violation((keys, place.at("model"), place.task), f"{format_keys(keys)}: {finding.problem}.")
+    return Violation((keys, place.locate("model"), place.task), f"{format_keys(keys)}: {finding.problem}.")
 
 
 def _should_report(place: _Stage, context: Context, finding: Finding, plan: DryRunPlan) -> bool:

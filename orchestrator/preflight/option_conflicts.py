@@ -34,7 +34,7 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
         yield _reject_verbs(spec)
         return
     yield from validate_workers(spec)
-    n, workers = spec.section.most_workers, locate_max_workers(spec)
+    n, workers = spec.section.max_worker_count, locate_max_workers(spec)
     if spec.inject.slow is not None and (slow := spec.inject.slow.worker) >= n:
         why = f"is {slow} but {format_keys(workers)} is {n}, and workers are numbered from 0. Use worker <= {n - 1}."
         yield reject(("inject", "slow", "worker"), why, workers)
@@ -72,7 +72,7 @@ def _validate_stages(spec: Spec) -> Iterator[Violation]:
             *validate_previous(stage_spec),
         ):
             prefix: Keys = ("then", number - 1)
-            yield Violation(tuple((*prefix, *keys) for keys in found.about), f"{format_keys(prefix)}.{found.message}")
+            yield Violation(tuple((*prefix, *keys) for keys in found.paths), f"{format_keys(prefix)}.{found.message}")
 
 
 def _reject_verbs(spec: Spec) -> Violation:

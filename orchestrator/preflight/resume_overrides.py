@@ -31,7 +31,7 @@ def override_resources(spec: Spec, overrides: Sequence[str]) -> Spec:
         )
         problems.append(Problem(f"--set {override}", (names[override],), why))
     for violation in () if problems else run_guarded(spec.given[:1], validate_spec, changed):
-        keys = violation.about[0]
+        keys = violation.paths[0]
         problems.append(Problem(source.place(keys), keys, collapse_lines(violation.message)))
     if problems:
         raise SpecInvalid(source.sort_problems(problems))

@@ -86,11 +86,11 @@ def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: I
     """Raise SpecInvalid with all problems or, if there are none, return the spec with its fallback values."""
     problems = [*source.problems, *broken]
     for violation in violations:
-        if violation.instead:
-            spec = _replace_value(spec, violation.about[0], violation.instead)
+        if violation.fallback:
+            spec = _replace_value(spec, violation.paths[0], violation.fallback)
             continue
-        if not any(_overlaps(keys, problem.keys) for keys in violation.about for problem in broken):
-            keys = violation.about[0]
+        if not any(_overlaps(keys, problem.keys) for keys in violation.paths for problem in broken):
+            keys = violation.paths[0]
             problems.append(Problem(source.place(keys), keys, collapse_lines(violation.message)))
     if problems:
         raise SpecInvalid(source.sort_problems(problems))

@@ -30,8 +30,8 @@ class View:
     """
 
     def __init__(self, goal: Goal, draw: Draw, every_s: float) -> None:
-        self._figures, self._draw, self._every_s = ProgressTracker(goal), draw, every_s
-        self._news: deque[ProgressUpdate] = deque(maxlen=MAX_PENDING_UPDATES)
+        self._progress, self._draw, self._every_s = ProgressTracker(goal), draw, every_s
+        self._updates: deque[ProgressUpdate] = deque(maxlen=MAX_PENDING_UPDATES)
         self._last = 0.0, monotonic()  # time of the last event batch on the pool's clock and on ours
         self._lock, self._ended, self._broken = Lock(), Event(), False
         self._thread = Thread(target=self._run, name="live view", daemon=True)
@@ -42,10 +42,10 @@ class View:
             return
         try:
             with self._lock:
-                self._figures.add(batch, actions)
+                self._progress.add(batch, actions)
                 self._last = batch.now_s, monotonic()
-                self._news.extend(actions.decided)
-                self._news.extend(actions.rows)
+                self._updates.extend(actions.decided)
+                self._updates.extend(actions.rows)
         except Exception as error:  # a display error must never end the run
             self._disable_after_error(error)
 
@@ -75,8 +75,8 @@ class View:
             return
         try:
             with self._lock:
-                frame, updates = self._figures.frame(self.read_clock()), tuple(self._news)
-                self._news.clear()
+                frame, updates = self._progress.frame(self.read_clock()), tuple(self._updates)
+                self._updates.clear()
             self._draw(frame, updates)
         except Exception as error:
             self._disable_after_error(error)

@@ -20,13 +20,13 @@ def format_state(frame: Frame) -> str:
     """Format a frame without the elapsed time, most important values first."""
     if frame.waiting:
         return f"waiting: {frame.waiting}"
-    if not frame.begun:
+    if not frame.has_started:
         return f"starting, {format_connected(frame)}" if frame.present else "workers are starting"
     known = {} if frame.loss is None else {"loss": frame.loss}
     parts = [
         format_progress(frame.done, frame.total, frame.unit),
         *(format_metric(*item) for item in (known | dict(frame.evaluations)).items()),
-        *([SAVING] if frame.over else _format_speed(frame)),
+        *([SAVING] if frame.is_saving else _format_speed(frame)),
     ]
     return " · ".join(parts)
 
@@ -50,7 +50,7 @@ def format_remaining(frame: Frame) -> Iterator[str]:
     """Yield the time remaining or, once the target is reached, the current phase."""
     if frame.left_s is not None:
         yield f"{format_duration(frame.left_s)} left"
-    elif frame.then and not frame.over:
+    elif frame.then and not frame.is_saving:
         yield frame.then
 
 

@@ -64,12 +64,12 @@ class Frame:
     """A run's progress at one moment.
 
     Attributes:
-        elapsed_s: The run's clock, which the summary reports too. It stops once the run is `over`.
+        elapsed_s: The run's clock, which the summary reports too. It stops once the run is `is_saving`.
         done: Progress toward `total`, in `unit`.
         left_s: Estimated time remaining, or None if unknown.
         then: Description of the phase after `total` is reached, or "" before that.
         loss: Moving average of the training loss.
-        evaluations: Latest evaluation metrics and `Goal.shown` metrics. Without rounds, also `RUNNING`.
+        evaluations: Latest evaluation metrics and `Goal.extra_metrics` metrics. Without rounds, also `RUNNING`.
         arrived: Results received in the open round.
         wait_for: Quorum size. None before the first decision, and in a run without rounds.
         waiting: Reason why the run is stalled, or "".
@@ -108,12 +108,12 @@ class Frame:
     ended: bool = False
 
     @property
-    def begun(self) -> bool:
+    def has_started(self) -> bool:
         """True once work other than worker setup has been assigned."""
         return self.wait_for is not None or self.done > 0 or RUNNING in self.evaluations
 
     @property
-    def over(self) -> bool:
+    def is_saving(self) -> bool:
         """True once no worker is computing and the run is only saving its outputs."""
         return self.ended or (self.done >= self.total and not self.busy)
 
@@ -154,13 +154,13 @@ class ProgressTracker:
     _decided: DecisionRecord | None = None
     _waiting: str = ""
     _failed: bool = False
-    _counting: int = -1  # the round that `_generate_job` belongs to
+    _current_round: int = -1  # the round that `_generate_job` belongs to
     _arrived: int = 0
     _answered: int = 0
     _unused: int = 0
     _failures: dict[str, int] = field(default_factory=dict)
     _workers: dict[str, _Worker] = field(default_factory=dict)
-    _attendance: ResultClassifier = field(default_factory=ResultClassifier)
+    _classifier: ResultClassifier = field(default_factory=ResultClassifier)
 
     def add(self, batch: EventBatch, actions: Actions) -> None:
         """Add one event batch and the core's response to it."""
@@ -171,7 +171,7 @@ class ProgressTracker:
                 worker.gone_s, worker.host = None, event.labels.get(HOST, "")
             elif isinstance(event, Left) and event.worker in self._workers:
                 self._workers[event.worker].gone_s = batch.now_s
-        for answer in self._attendance.answers(batch, actions):
+        for answer in self._classifier.answers(batch, actions):
             self._take(answer)
         for assignment in actions.submit:
             if assignment.worker in self._workers:
@@ -185,13 +185,13 @@ class ProgressTracker:
     def frame(self, now_s: float | None = None) -> Frame:
         """Return the progress at `now_s` on the pool's clock. Default: at the last event batch."""
         now_s = self._last_s if now_s is None else now_s
-        start = self._marks[0] if len(self._marks) > self._at_once else self._done
-        done, step_s = self._done, self._at_once * (self._done.now_s - start.now_s) / max(len(self._marks) - 1, 1)
+        start = self._marks[0] if len(self._marks) > self._burst_size else self._done
+        done, step_s = self._done, self._burst_size * (self._done.now_s - start.now_s) / max(len(self._marks) - 1, 1)
         partial_s = min(now_s - done.now_s, step_s)  # time toward the next mark must not lower the rate
         span_s = max(now_s - partial_s - start.now_s, 1e-9)
         left, done_per_s = max(self.goal.total - done.done, 0.0), (done.done - start.done) / span_s
         decided, workers = self._decided, self._workers
-        ended = self._failed or (decided is not None and not self._waiting and not self._attendance.awaited)
+        ended = self._failed or (decided is not None and not self._waiting and not self._classifier.awaited)
         connected = [worker for worker in workers.values() if worker.gone_s is None]
         evaluations = dict(self._evaluations)
         if not self.goal.rounds:
@@ -204,7 +204,7 @@ class ProgressTracker:
             total=self.goal.total_at(done.done),
             unit=self.goal.unit,
             left_s=max(left / done_per_s - partial_s, 0.0) if left and done_per_s > 0 and not ended else None,
-            then="" if left else self.goal.then,
+            then="" if left else self.goal.next_phase,
             rounds=done.rounds,
             loss=self._loss,
             evaluations=evaluations,
@@ -227,10 +227,10 @@ class ProgressTracker:
             hosts=Counter(worker.host for worker in connected if worker.host),
             ended=ended,
         )
-        return replace(frame, elapsed_s=self._last_s) if frame.over else frame
+        return replace(frame, elapsed_s=self._last_s) if frame.is_saving else frame
 
     @property
-    def _at_once(self) -> int:
+    def _burst_size(self) -> int:
         """Number of marks that may arrive together, so that their spacing says nothing about the rate."""
         return 1 if self.goal.rounds else max(1, len(self._workers))
 
@@ -244,8 +244,8 @@ class ProgressTracker:
         self._answered += 1
         worker.answered += 1
         if answer.verdict is Verdict.IN_TIME:
-            if answer.round != self._counting:
-                self._counting, self._arrived = answer.round, 0
+            if answer.round != self._current_round:
+                self._current_round, self._arrived = answer.round, 0
             self._arrived += 1
         else:
             self._unused += 1
@@ -255,7 +255,7 @@ class ProgressTracker:
 
     def _record(self, row: Row, now_s: float) -> None:
         for name, value in row.metrics.items():
-            if name.startswith(("test_", "validation_")) or name in self.goal.shown:
+            if name.startswith(("test_", "validation_")) or name in self.goal.extra_metrics:
                 self._evaluations[name] = value
         if "loss" in row.metrics:
             self._loss = _update_moving_average(self._loss, row.metrics["loss"])
@@ -265,7 +265,7 @@ class ProgressTracker:
         samples = self._done.samples + row.metrics.get("samples", 0.0)
         self._done = _Mark(now_s, row.metrics[self.goal.metric], samples, row.step)
         self._marks.append(self._done)
-        while len(self._marks) > self._at_once + 1 and self._marks[1].now_s < now_s - WINDOW_S:
+        while len(self._marks) > self._burst_size + 1 and self._marks[1].now_s < now_s - WINDOW_S:
             self._marks.popleft()
 
 

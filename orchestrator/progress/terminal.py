@@ -64,7 +64,7 @@ def _render_metrics(frame: Frame) -> Text:
 def _render_quorum(frame: Frame) -> Text:
     if frame.waiting:
         return Text(f"waiting: {frame.waiting}", style="yellow")
-    if frame.over:
+    if frame.is_saving:
         return Text(SAVING)
     if not frame.present:
         return Text("none (single process)" if frame.done else "workers are starting")

@@ -42,7 +42,7 @@ class OrderTable:
         """Return `by_rank` as JSON for `parse_rank_times`."""
         return {"ks": list(self.by_rank), "seconds": list(self.by_rank.values())}
 
-    def steady(self) -> RoundTimes:
+    def get_diagonal(self) -> RoundTimes:
         """Return T(k, k), the round time when every round waits for k."""
         return RoundTimes.from_estimates(self.ks, np.diagonal(self.seconds))
 

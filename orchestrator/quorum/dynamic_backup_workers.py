@@ -75,12 +75,12 @@ MARGIN = 1.03
 class Dynamic:
     """Wait for the k with the most predicted progress per second.
 
-    k lies between 1 and argmax k/T(k); see `gain_floor`. It is small while the loss is far above the gradient noise
+    k lies between 1 and argmax k/T(k); see `Progress`. It is small while the loss is far above the gradient noise
     floor, and grows as the loss approaches it. It is never so large that stragglers lower the throughput and, with aim
     "epochs", never so small that an epoch takes longer than with `full`.
 
-    T(k) is simulated from each worker's round trips (see `monte_carlo`), every fourth round and when the number of
-    workers changes. It includes the exchange and optimizer step (see `Tail`). With aim "epochs", the quorum
+    T(k) is simulated from each worker's round trips (see `estimate_round_times`), every fourth round and when the
+    number of workers changes. It includes the exchange and optimizer step (see `Tail`). With aim "epochs", the quorum
     avoids any k that is measured to be slower than waiting for all (see `Contention`).
 
     It waits for all workers until it has a gradient variance and timings for half of them. The first round waits at
@@ -176,7 +176,7 @@ def _explain_choice(choice: Choice, progress: Progress, times: RoundTimes) -> st
         f"gradient noise limits the loss to {progress.noise_floor(k):.3g} above its lower bound, and it is now "
         f"{progress.gap:.3g} above"
     )
-    if choice.hopeless:
+    if choice.no_progress:
         return (
             f"k = {k} of {n}: chosen for the most results per second, because gradient noise outweighs progress at "
             f"every k; {seconds}, {noise}"

@@ -32,8 +32,8 @@ LOSS_RISE = 1.01
 class Dbw:
     """Wait for the k with the largest guaranteed loss decrease per second.
 
-    That is argmax G(k)/T(h, k); see `gain_smooth`. T is estimated from arrival times, given that the previous round
-    waited for h (see `fit_order_table`), plus the round's `Tail`.
+    That is argmax G(k)/T(h, k); see `maximize_decrease_rate`. T is estimated from arrival times, given that the
+    previous round waited for h (see `fit_order_table`), plus the round's `Tail`.
 
     It waits for all workers until V, L and T can be estimated, and when no k predicts progress. After the loss rises by
     1%, it waits for at least one more than before. It is seldom more than 10% slower than `full`. However, one step's

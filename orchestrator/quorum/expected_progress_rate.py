@@ -45,12 +45,12 @@ class Choice(NamedTuple):
     Attributes:
         k: Between 1 and n.
         limit: The k with the most results per second.
-        hopeless: No k predicts progress.
+        no_progress: No k predicts progress.
     """
 
     k: int
     limit: int
-    hopeless: bool
+    no_progress: bool
 
 
 def maximize_progress_rate(
@@ -68,7 +68,7 @@ def maximize_progress_rate(
     T, or the loss by a and η by 1/a, changes nothing. `keeps_up` never lowers k.
     Cost: O(len(times.ks)).
     Source: ours. Xu, Neglia, Sebastianelli 2020 (arXiv:2004.14696) maximize G(k)/T(k) with G from the smoothness bound
-        (see `gain_smooth`), which charges the full noise at each step although it decays within about 1/(2ηλ) steps.
+        (see `Dbw`), which charges the full noise at each step although it decays within about 1/(2ηλ) steps.
         The tolerance resolves ties and flat stretches of T toward larger k. The limit keeps an inaccurate F* from
         causing waits for stragglers.
     """
@@ -83,6 +83,6 @@ def maximize_progress_rate(
     rates = {k: progress.gain(k) / seconds for k, seconds in points}
     best = max(rates.values())
     if not best > 0:
-        return Choice(limit, limit, hopeless=True)
+        return Choice(limit, limit, no_progress=True)
     largest_near_best = max(k for k, rate in rates.items() if rate >= TOLERANCE * best)
-    return Choice(min(limit, largest_near_best), limit, hopeless=False)
+    return Choice(min(limit, largest_near_best), limit, no_progress=False)

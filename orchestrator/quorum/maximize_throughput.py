@@ -34,7 +34,7 @@ class Rate:
         table = fit_order_table(evidence.arrivals, n, current=before, by_rank=parse_rank_times(past["by_rank"]))
         if table is None:
             return Decision(n, f"waiting for all {n} workers: no statistics yet (no round completed)")
-        times = estimate_tail(evidence).extend(table.steady())
+        times = estimate_tail(evidence).extend(table.get_diagonal())
         k = times.maximize_throughput()
         why = (
             f"k = {k} of {n}: {k / times.at(k):.3g} results/s in rounds of {times.at(k):.3g} s, vs "

@@ -99,10 +99,10 @@ def restore(
     lineage = Lineage()
     if point.state is not None:
         _load(core, point, point.state)
-        lineage.note(iter_unfinished_work(core))
+        lineage.record_work(iter_unfinished_work(core))
     for batch, actions in replay_actions(core, records, point.code or code, continuing=True):
-        lineage.answered(batch.events)
-        lineage.note(assignment.work for assignment in actions.submit)
+        lineage.record_results(batch.events)
+        lineage.record_work(assignment.work for assignment in actions.submit)
         for observer in observers:
             observer.seen(batch, actions)
     return lineage
@@ -161,7 +161,7 @@ class ReplayCheck:
         differing: One sentence per event batch, snapshot or end record that does not match.
         decisions: Number of decisions replayed.
         codes: The code versions that wrote the journal, in order.
-        recorded: Called with every record except event batches, which go to the observers.
+        on_record: Called with every record except event batches, which go to the observers.
     """
 
     def __init__(
@@ -170,8 +170,8 @@ class ReplayCheck:
         observers: Sequence[Observer] = (),
         recorded: Callable[[Record], None] = lambda record: None,
     ) -> None:
-        self.core, self.lineage, self.observers, self.recorded = core, Lineage(), observers, recorded
-        self.wakes = self.decisions = 0
+        self.core, self.lineage, self.observers, self.on_record = core, Lineage(), observers, recorded
+        self.batches = self.decisions = 0
         self.differing: list[str] = []
         self.codes: list[CodeVersion] = []
         self.ended: Ended | None = None
@@ -187,7 +187,7 @@ class ReplayCheck:
                 if self.differing:
                     return
                 continue
-            self.recorded(record)
+            self.on_record(record)
             if isinstance(record, Snapshot) and not 0 <= self.core.state.wakes - record.wakes <= record.lag:
                 self.differing.append(
                     f"snapshot {record.file} was taken at journal entry {record.wakes}, but the replay found it at "
@@ -213,10 +213,10 @@ class ReplayCheck:
                 f"journal entry {self.core.state.wakes}: this Ripieno version cannot process the entry ({error!r})"
             )
             return
-        self.wakes += 1
+        self.batches += 1
         self.decisions += len(actions.decided)
-        self.lineage.answered(batch.events)
-        self.lineage.note(assignment.work for assignment in actions.submit)
+        self.lineage.record_results(batch.events)
+        self.lineage.record_work(assignment.work for assignment in actions.submit)
         self._show(batch, actions)
 
     def _show(self, batch: EventBatch, actions: Actions) -> None:

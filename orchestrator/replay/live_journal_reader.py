@@ -42,7 +42,7 @@ class JournalFollower(Generic[T]):
     def __init__(self, run: RecordedRun, observe: Callable[[], T]) -> None:
         self._run, self._observe = run, observe
         self._replays = not run.journal.is_of_first_release()
-        self._undone = set[int]()  # journal positions of discarded event batches
+        self._discarded = set[int]()  # journal positions of discarded event batches
         self._begin()
 
     def read_new_records(self, for_s: float = inf) -> bool:
@@ -53,8 +53,8 @@ class JournalFollower(Generic[T]):
         until_s = monotonic() + for_s
         self._records = self._records or self._run.journal.records(self._position)
         for record in self._records:
-            if isinstance(record, Resumed) and self._failed and self._newest not in self._undone:
-                self._undone.add(self._newest)
+            if isinstance(record, Resumed) and self._failed and self._newest not in self._discarded:
+                self._discarded.add(self._newest)
                 self._begin()
                 return self.read_new_records(until_s - monotonic())
             self._take(record)
@@ -77,7 +77,7 @@ class JournalFollower(Generic[T]):
     def _take(self, record: Record) -> None:
         if isinstance(record, EventBatch):
             self._newest, self._failed = self._position, False
-            if self._position not in self._undone:
+            if self._position not in self._discarded:
                 self._consume_batch(record)
         elif isinstance(record, Ended) and record.outcome == "failed":
             self._failed = self._newest >= 0

@@ -23,11 +23,11 @@ class Recomputation:
     """The work items that recompute lost values.
 
     Attributes:
-        works: In ID order, which is a topological order.
+        work_items: In ID order, which is a topological order.
         missing: The outputs that are needed, including intermediate ones.
     """
 
-    works: Sequence[Work]
+    work_items: Sequence[Work]
     missing: Collection[Ref]
 
     def run(
@@ -43,7 +43,7 @@ class Recomputation:
             execute: Runs independent work items, given `missing`, and returns their stored outputs.
             width: Maximum number of work items per call.
         """
-        last_use = {ref: work.id for work in self.works for ref in work.inputs.values()}
+        last_use = {ref: work.id for work in self.work_items for ref in work.inputs.values()}
         for wave in self._iter_waves(width):
             unused = [ref for ref in execute(wave, self.missing) if ref not in last_use]
             served = [ref for work in wave for ref in work.inputs.values() if last_use[ref] == work.id]
@@ -52,7 +52,7 @@ class Recomputation:
     def _iter_waves(self, width: int) -> Iterator[Sequence[Work]]:
         """Yield runs of consecutive work items that do not depend on each other."""
         wave: dict[int, Work] = {}
-        for work in self.works:
+        for work in self.work_items:
             if len(wave) == width or any(get_producer_id(ref) in wave for ref in work.inputs.values()):
                 yield list(wave.values())
                 wave = {}
@@ -65,23 +65,23 @@ class Lineage:
     """The work items seen since the last snapshot, from which their outputs can be recomputed."""
 
     def __init__(self) -> None:
-        self._works: dict[int, Work] = {}
+        self._work_items: dict[int, Work] = {}
 
-    def note(self, works: Iterable[Work]) -> None:
-        self._works.update((work.id, work) for work in works)
+    def record_work(self, works: Iterable[Work]) -> None:
+        self._work_items.update((work.id, work) for work in works)
 
-    def answered(self, events: Iterable[Event]) -> None:
+    def record_results(self, events: Iterable[Event]) -> None:
         """Record how each work item was actually executed, so that repeating it gives the same outputs."""
         for event in events:
-            if isinstance(event, Result) and event.work_id in self._works:
-                self._works[event.work_id] = make_reproducible(self._works[event.work_id], event)
+            if isinstance(event, Result) and event.work_id in self._work_items:
+                self._work_items[event.work_id] = make_reproducible(self._work_items[event.work_id], event)
 
     def __contains__(self, work_id: int) -> bool:
-        return work_id in self._works
+        return work_id in self._work_items
 
     def get_producer(self, ref: Ref) -> Work:
         """Return the work item that produced a value. Raises KeyError."""
-        return self._works[get_producer_id(ref) or 0]
+        return self._work_items[get_producer_id(ref) or 0]
 
     def rebuild(self, targets: Collection[Ref], values: Values, execute: Execute) -> None:
         """Load or recompute the wanted values into memory, one work item at a time. Raises as `plan`."""
@@ -104,7 +104,7 @@ class Lineage:
             made_by = get_producer_id(ref)
             if made_by in needed:
                 continue
-            work = None if made_by is None else self._works.get(made_by)
+            work = None if made_by is None else self._work_items.get(made_by)
             if work is None:
                 values.get(ref)  # raises ValueMissing with the reason
                 continue

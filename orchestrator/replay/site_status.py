@@ -40,7 +40,7 @@ class SiteTracker:
     def __init__(self, sites: Iterable[str]) -> None:
         self._sites = {name: SiteStatus(name) for name in sites}
 
-    def see(self, batch: EventBatch) -> None:
+    def observe(self, batch: EventBatch) -> None:
         """Update the statuses from the next event batch."""
         for event in batch.events if self._sites else ():
             site = self._sites.get(event.worker)
@@ -54,10 +54,10 @@ class SiteTracker:
                 site.last_s, site.why = batch.now_s, event.failure.message if event.failure else ""
                 site.updates += event.failure is None and event.work_id >= 0
 
-    def told(self, files: RunFolder) -> Sequence[SiteStatus]:
+    def list_statuses(self, files: RunFolder) -> Sequence[SiteStatus]:
         """Return the allowed sites in spec order, followed by any other rejected callers."""
         sites = {name: replace(site) for name, site in self._sites.items()}
-        for peer, reason in read_rejections(files.turned_away).items() if sites else ():
+        for peer, reason in read_rejections(files.rejection_log).items() if sites else ():
             site = sites.setdefault(peer, SiteStatus(peer))
             if site.status != "here":
                 site.status, site.why = "turned away", reason
@@ -68,7 +68,7 @@ def read_site_statuses(run: Run) -> Sequence[SiteStatus]:
     """Return the status of a run's sites, if any. Raises JournalDamaged. Cost: reads the journal, 8 µs per result."""
     serve: Any = run.spec.get("serve") or {}
     tracker, files = SiteTracker(serve.get("sites", ())), RunFolder(run.folder)
-    for record in JournalReader(files.journal, files.run).records() if tracker.told(files) else ():
+    for record in JournalReader(files.journal, files.run).records() if tracker.list_statuses(files) else ():
         if isinstance(record, EventBatch):
-            tracker.see(record)
-    return tracker.told(files)
+            tracker.observe(record)
+    return tracker.list_statuses(files)

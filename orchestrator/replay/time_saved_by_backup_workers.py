@@ -62,7 +62,7 @@ def estimate_time_saved(spec: Spec, timings: Timings, signals: Mapping[str, floa
     simulated = timings.waited_for[:: ceil(len(timings.waited_for) / MAX_SIMULATED_STEPS)]
     steps, gradients, times = len(simulated), sum(simulated), len(timings.waited_for) / len(simulated)
     full, as_recorded = make_quorum("full"), RecordedQuorum(dict(enumerate(simulated, start=1)))
-    same_data = ceil(gradients / (spec.train.shared_out or len(times_s)))
+    same_data = ceil(gradients / (spec.train.fixed_gradients or len(times_s)))
     uncontended = timings.remove_contention()
     tail = read_overlap(signals) or Tail(median(timings.tails_s or [0.0]))
     full_tail = read_overlap(signals) or Tail(median(timings.full_tails_s or timings.tails_s or [0.0]))

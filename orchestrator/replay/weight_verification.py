@@ -82,7 +82,7 @@ def replay(folder: Path) -> Replayed:
     ended = comparison.ended
     return Replayed(
         run=files.run,
-        wakes=comparison.wakes,
+        wakes=comparison.batches,
         decisions=comparison.decisions,
         differing=(*comparison.differing, *(other_rows if exact else ())),
         weights_sha256=weights_sha256,

@@ -71,7 +71,7 @@ class Chart:
     """One chart.
 
     Attributes:
-        about: Caption on web pages, which also serves screen readers.
+        caption: Caption on web pages, which also serves screen readers.
         x: Label of the x axis. Likewise `y`.
         y_range: Limits of the y axis. None leaves a limit automatic.
         y_ticks: Labels of the y positions 0, 1, …, from the top.
@@ -80,7 +80,7 @@ class Chart:
     """
 
     title: str
-    about: str
+    caption: str
     data: Sequence[Series] | Heatmap | Parallel
     x: str = ""
     y: str = ""

@@ -12,7 +12,7 @@ LOG_SCALE_RATIO = 20  # a max/min ratio above this selects a logarithmic axis
 class Axis(NamedTuple):
     """Position of each value, and (position, label) ticks. Empty ticks mean a plain numeric axis."""
 
-    places: Sequence[float]
+    positions: Sequence[float]
     ticks: Sequence[tuple[float, str]] = ()
 
 

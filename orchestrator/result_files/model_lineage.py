@@ -38,7 +38,7 @@ def build_lineage(finished: LocatedRun, local_runs: Iterable[tuple[str, str]], e
     """Build a run's lineage.
 
     Args:
-        ours: (run, model name) pairs from the same state folder. Their MLflow IDs are added if known.
+        local_runs: (run, model name) pairs from the same state folder. Their MLflow IDs are added if known.
         external: MLflow run IDs of other parents.
     """
     state, models = finished.files.state, list(local_runs)

@@ -42,16 +42,16 @@ class FinishedRun:
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """Outputs of a run other than its model and the files in `files.results`; see `tracking.Final`.
+    """Outputs of a run other than its model and the files in `files.results`; see `tracking.FinalRecord`.
 
     Attributes:
         rows: Rows for the printed summary.
         parents: Models from which this run's model derives.
-        divided: See `FinalRecord`.
+        partition_tags: See `FinalRecord`.
     """
 
     children: Sequence[ChildRun] = ()
     tags: Mapping[str, str] = field(default_factory=dict)
     rows: Pairs = ()
     parents: Sequence[ParentRun] = ()
-    divided: Mapping[str, str] = field(default_factory=dict)
+    partition_tags: Mapping[str, str] = field(default_factory=dict)

@@ -28,7 +28,7 @@ class CallbackRunner:
 
     Attributes:
         stop_request: The first request to stop, as "Class: reason"; or "".
-        wake: Called after that request, so that the engine journals it at once.
+        wake_engine: Called after that request, so that the engine journals it at once.
     """
 
     def __init__(self, run: OpenRun, instances: Sequence[Callback] = ()) -> None:
@@ -37,7 +37,7 @@ class CallbackRunner:
         self._errors: dict[str, str] = {}  # the first of each hook
         self._callbacks: list[Callback] = []
         self.stop_request = ""
-        self.wake: Callable[[], None] = lambda: None
+        self.wake_engine: Callable[[], None] = lambda: None
         for path in run.spec.callbacks:
             add_import_paths(*run.started.paths)
             self._guard(path, partial(self._load, path))
@@ -80,4 +80,4 @@ class CallbackRunner:
     def _request_stop(self, name: str, reason: str) -> None:
         if not self.stop_request:
             self.stop_request = sanitize_text(f"{name}: {reason}" if reason else name, MAX_REASON_CHARS)
-            self.wake()
+            self.wake_engine()

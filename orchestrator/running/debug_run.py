@@ -92,7 +92,7 @@ def check_for_debugging(spec_input: SpecInput, overrides: Sequence[str] = ()) ->
         CannotDebug: It has real sites.
     """
     spec = check(spec_input, overrides, check_task=_check_without_dry_run)
-    if any(stage.section.real for stage in (spec, *spec.then)):
+    if any(stage.section.has_real_sites for stage in (spec, *spec.then)):
         raise CannotDebug
     return _fit_into_one_process(spec).model_copy(update={"then": [*map(_fit_into_one_process, spec.then)]})
 
@@ -105,7 +105,7 @@ def _check_without_dry_run(spec: Spec) -> Sequence[Violation]:
     if all("metric" in metric.model_fields_set for metric in chosen):
         return check_without_task(spec)
     with patch("sys.breakpointhook"), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-        return [*check_without_task(spec), *(violation for violation in check_user_code(spec) if violation.instead)]
+        return [*check_without_task(spec), *(violation for violation in check_user_code(spec) if violation.fallback)]
 
 
 def _fit_into_one_process(stage: _Stage) -> _Stage:
@@ -187,7 +187,7 @@ class _InlineWorkers:
                 self._error = raised
                 raise WorkFailed(Failure(Cause.PREEMPTED, f"stopped by --debug at {failure.message}")) from error
 
-        return InlinePool(spec.section.first_workers, execute, labels={ADDRESS: LOOPBACK})
+        return InlinePool(spec.section.initial_worker_count, execute, labels={ADDRESS: LOOPBACK})
 
     def raise_error(self) -> None:
         """Raise UserCodeRaised if user code has failed, unless it was the user who quit the debugger."""

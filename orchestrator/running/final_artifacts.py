@@ -34,7 +34,7 @@ TRUNCATED_NOTE = "the earliest rounds, because `keep_journal: since_snapshot` de
 def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:
     """Write the model, if the run has one, and an example input. Raises RunFailed if the task's code prevents it."""
     if (model := strategy.model) is None:
-        ending.figures = strategy.figures
+        ending.final_metrics = strategy.figures
         return
     weights = run.values.get(model.weights)
     try:
@@ -48,7 +48,7 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
     except Exception as error:  # from importing the task, if there is no worker
         description = "".join(traceback.format_exception(error))
         raise RunFailed(f"the model cannot be saved: {type(error).__name__}: {error}", traceback=description) from error
-    ending.weights_sha256, ending.figures = fingerprint(weights, iter_tensor_pieces), strategy.figures
+    ending.weights_sha256, ending.final_metrics = fingerprint(weights, iter_tensor_pieces), strategy.figures
     record_privacy(run.spec, strategy, run.files, ending.weights_sha256)
     if run.spec.predict is not None:  # MLflow already has the model, and the training data may be elsewhere
         return
@@ -84,7 +84,7 @@ def _read_metric_rows(run: OpenRun, ending: RunEnd) -> Sequence[Row]:
 
 def write_timing_results(run: OpenRun, ending: RunEnd, summary: Summary) -> None:
     """Write worker and round timings, if the verb has timed rounds."""
-    if run.verb.timed and summary.rounds and ending.outcome != "interrupted":
+    if run.verb.detects_stragglers and summary.rounds and ending.outcome != "interrupted":
         with ending.tolerate_failure("timing of workers and rounds"):
             write_timing(summary, run.files.results)
 

@@ -22,24 +22,24 @@ class RunEnd:
 
     Attributes:
         weights_sha256: Hash of the model, once it is saved.
-        figures: Metrics of the saved model.
+        final_metrics: Metrics of the saved model.
         missing: Summary rows (label, reason) for outputs that could not be produced.
     """
 
     outcome: Literal["done", "failed", "interrupted"]
     reason: str = ""
     weights_sha256: str = ""
-    figures: Mapping[str, float] | None = None
+    final_metrics: Mapping[str, float] | None = None
     results: Results = field(default_factory=Results)
     missing: list[tuple[str, str]] = field(default_factory=list)
 
     def metrics(self, summary: Summary) -> Mapping[str, float]:
         """Return the saved model's metrics, or the latest value of each metric if there is no model."""
-        return select_latest_metrics(summary.metrics) if self.figures is None else self.figures
+        return select_latest_metrics(summary.metrics) if self.final_metrics is None else self.final_metrics
 
     def training_loss(self, summary: Summary) -> Mapping[str, float]:
         """Return the last round's loss, which belongs to earlier weights. Empty if `metrics` already includes it."""
-        return {} if self.figures is None else {n: v for n, v in summary.metrics.items() if n == "loss"}
+        return {} if self.final_metrics is None else {n: v for n, v in summary.metrics.items() if n == "loss"}
 
     @contextmanager
     def tolerate_failure(self, artifact: str) -> Iterator[None]:

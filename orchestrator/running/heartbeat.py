@@ -51,7 +51,7 @@ class _Heartbeat:
         self._stopped, self._callbacks = False, list[Callable[[], None]]()
         self._run, self._workers = "", 0  # empty until workers are launched
         self._resize: Resize = lambda workers: None
-        self._figures_s = 0.0  # run clock at the last metric update
+        self._metrics_s = 0.0  # run clock at the last metric update
         self._recorded_s: Callable[[], float] = lambda: inf  # run clock up to which MLflow has the metrics
 
     def __call__(self) -> bool:
@@ -65,7 +65,7 @@ class _Heartbeat:
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         if actions.rows or actions.closed:
-            self._figures_s = batch.now_s
+            self._metrics_s = batch.now_s
 
     def scaling(self, started: Started, spec: Spec, resize: Resize) -> None:
         """Start with the minimum number of workers; the controller decides from then on."""
@@ -73,8 +73,8 @@ class _Heartbeat:
         if spec.tracking.enabled:
             state = Path(spec.state).resolve()
             self._recorded_s = partial(load_recorded_s, state / started.run, spec.tracking_uri(state))
-        resize(spec.section.first_workers)
-        self._workers = spec.section.first_workers  # from here on the heartbeat thread may resize
+        resize(spec.section.initial_worker_count)
+        self._workers = spec.section.initial_worker_count  # from here on the heartbeat thread may resize
 
     def beat(self, frame: Frame, _: Sequence[ProgressUpdate]) -> None:
         """Send progress to the controller and apply its reply. Called periodically on the view's thread."""
@@ -101,5 +101,5 @@ class _Heartbeat:
             workers=self._workers,
             frame=msgspec.msgpack.encode(frame),
             doubled_speed=frame.doubled_speed,
-            unrecorded_s=max(0.0, self._figures_s - self._recorded_s()),
+            unrecorded_s=max(0.0, self._metrics_s - self._recorded_s()),
         )

@@ -245,7 +245,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if core is not None:  # otherwise the restore failed and the journal is unchanged
                 end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))
     summary = _summarize_whole_run(run, ending, seen_here) if resumed else seen_here
-    if run.verb.timed:
+    if run.verb.detects_stragglers:
         with ending.tolerate_failure("the time saved by backup workers"):
             summary.time_saved = estimate_time_saved(
                 run.spec, summary.timings, {} if core is None else core.strategy.signals
@@ -320,7 +320,7 @@ def _drive_core(
         engine = Engine(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, taken, background
         )
-        engine.get_stop_request, callbacks.wake = lambda: callbacks.stop_request, pool.interrupt
+        engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         can_end_early = hasattr(core.strategy, "stop")
 
         def is_stopped() -> bool:
@@ -360,7 +360,7 @@ def _start_tracker(run: OpenRun, fork_server: ForkServer | None) -> Tracker | No
 def summarize_journal(spec: Spec, records: Iterable[Record]) -> Summary:
     """Replay a whole journal into a summary. Cost: about 50 µs per result, plus repeating each decision."""
     summary = Summary()
-    ReplayCheck(build_core(spec), [summary], summary.failovers.recorded).run(records)
+    ReplayCheck(build_core(spec), [summary], summary.failovers.observe_record).run(records)
     return summary
 
 

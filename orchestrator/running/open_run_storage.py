@@ -60,7 +60,7 @@ class OpenRun:
 
     def store_inputs(self) -> Sequence[Ref]:
         """Copy the run's inputs into its own storage, so that resume and replay do not depend on the originals."""
-        inputs = {**self.verb.given(self.spec), **map_previous_files(self.spec)}
+        inputs = {**self.verb.load_inputs(self.spec), **map_previous_files(self.spec)}
         by_ref = {Ref(GIVEN + name): value for name, value in inputs.items()}
         for ref, value in by_ref.items():
             self.values.put(ref, self._copy_model(value) if isinstance(value, Path) else value)

@@ -55,7 +55,7 @@ def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_byt
         measured=summary.measured,
         splits=list_used_splits(run.spec, summary.metrics),
         parents=tuple(results.parents),
-        divided=results.divided,
+        divided=results.partition_tags,
     )
 
 
@@ -84,7 +84,7 @@ def _build_outcome(
         elapsed_s=summary.elapsed_s,
         goodput=summary.goodput,
         useful_time=summary.useful_time,
-        speed=summary.speed.figures,
+        speed=summary.speed.metrics,
         workers=summary.workers if run.spec.has_aggregator else (),
         faults=summary.faults,
         peak_memory_bytes=peak_memory_bytes,
@@ -123,7 +123,7 @@ def compute_run_metrics(summary: Summary, peak_memory_bytes: int) -> dict[str, f
         "run/workers_left": float(faults.left),
         "run/workers_replaced": float(faults.replaced),
         "run/peak_memory_megabytes": peak_memory_bytes / 1e6,
-        **{f"run/{name}": metric for name, metric in summary.speed.figures.items()},
+        **{f"run/{name}": metric for name, metric in summary.speed.metrics.items()},
     }
     metrics |= {f"run/failures/{cause.replace(' ', '_')}": float(count) for cause, count in faults.failures.items()}
     for name, seconds in (

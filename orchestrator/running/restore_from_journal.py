@@ -83,11 +83,13 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
 
 def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Collection[Ref], lost_with: str) -> None:
     """Recompute lost values on the workers, and release those outside `keep` afterwards. Raises RunFailed."""
-    if not recomputation.works:
+    if not recomputation.work_items:
         return
-    _log.info("recomputing_values", work_items=len(recomputation.works), because=f"they were lost with {lost_with}")
+    _log.info(
+        "recomputing_values", work_items=len(recomputation.work_items), because=f"they were lost with {lost_with}"
+    )
     try:
-        recomputation.run(executor.values, executor.execute, keep, 2 * executor.spec.section.most_workers)
+        recomputation.run(executor.values, executor.execute, keep, 2 * executor.spec.section.max_worker_count)
     except WorkFailed as error:
         reason = f"values lost with {lost_with} cannot be recomputed: {error}"
         raise RunFailed(reason, traceback=error.failure.traceback) from error

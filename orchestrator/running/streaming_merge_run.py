@@ -31,7 +31,7 @@ def merge_files(run: OpenRun, watching: Sequence[Observer], stop: Stop) -> tuple
     """
     files, progress = run.files, MergeProgress(get_verb(run.spec).goal(run.spec), watching, stop)
     try:
-        manifest = merge_to_folder(build_merge_plan(run.spec), files.merged, seen=progress.seen)
+        manifest = merge_to_folder(build_merge_plan(run.spec), files.merged, seen=progress.report)
     except Interrupted:
         return RunEnd("interrupted"), {}
     except TrainersError as error:
@@ -49,17 +49,17 @@ class MergeProgress:
     """Reports merge progress to observers and interrupts the merge when the stop signal is set."""
 
     def __init__(self, goal: Goal, watching: Sequence[Observer], stop: Stop) -> None:
-        self._goal, self._watching, self._stop = goal, watching, stop
-        self._began_s = time.monotonic()
-        self._told_s = 0.0
+        self._goal, self._observer, self._stop = goal, watching, stop
+        self._started_s = time.monotonic()
+        self._reported_s = 0.0
 
-    def seen(self, share: float) -> None:
+    def report(self, share: float) -> None:
         """Report the completed fraction, from 0 to 1. Raises Interrupted."""
         if self._stop():
             raise Interrupted
-        now_s = time.monotonic() - self._began_s
-        if share == 1 or now_s - self._told_s >= PROGRESS_INTERVAL_S:
-            self._told_s = now_s
+        now_s = time.monotonic() - self._started_s
+        if share == 1 or now_s - self._reported_s >= PROGRESS_INTERVAL_S:
+            self._reported_s = now_s
             done = share * self._goal.total
-            for observer in self._watching:
+            for observer in self._observer:
                 observer.seen(EventBatch(now_s, ()), Actions(rows=[Row(round(done), {self._goal.metric: done})]))

@@ -20,7 +20,7 @@ class Precedence:
     """Precedence among jobs, by priority and their users' fair shares.
 
     Attributes:
-        rivals: Group of each job. Jobs in one group have equal precedence.
+        groups: Group of each job. Jobs in one group have equal precedence.
     """
 
     def __init__(self, state: State) -> None:
@@ -32,7 +32,7 @@ class Precedence:
         weights = [state.shares.get(user, 1.0) for user in users]
         total = sum(weights)
         self._shares = np.array([state.gpus * weight / total for weight in weights])
-        self.rivals: Ints = np.unique(self._priority, return_inverse=True)[1] * len(users) + self._user
+        self.groups: Ints = np.unique(self._priority, return_inverse=True)[1] * len(users) + self._user
 
     def order(self, jobs: Ints, gpus: Ints, protected: NDArray[np.bool_]) -> Ints:
         """Return the order in which GPU requests are granted. `jobs` holds each request's job index.

@@ -58,16 +58,16 @@ class Goodput:
     def place(self, state: State) -> Mapping[str, Gpus]:
         if not state.jobs:
             return {}
-        offers, rights = _JobArrays.of(state.jobs), Precedence(state)
-        protected = offers.keeps & (offers.held > 0)
+        offers, rights = _JobArrays.from_jobs(state.jobs), Precedence(state)
+        protected = offers.protected & (offers.held > 0)
         since_s = state.now_s - offers.since_s
         fresh = offers.rigid & (offers.held > 0) & (since_s < FRESH_S)
         overdue = (offers.held == 0) & (since_s > 3600 * self.patience_h)
         urgent, guaranteed = protected | offers.unknown | fresh | overdue, protected | overdue
         values = self._compute_values(state, offers)
-        steps = compute_allocation_steps(offers.sizes, values, urgent, guaranteed, rights.rivals, state.gpus)
+        steps = compute_allocation_steps(offers.sizes, values, urgent, guaranteed, rights.groups, state.gpus)
         kept = protected[steps.job] & (steps.size == steps.gpus)
-        granted = steps.taken(rights.order(steps.job, steps.gpus, kept))
+        granted = steps.select(rights.order(steps.job, steps.gpus, kept))
         placed, free = place_on_nodes(state, _grant_steps(state, granted), offers.held)
         _assign_leftovers(state, steps, placed, free)
         return placed
@@ -79,7 +79,7 @@ class Goodput:
             moves = (offers.held > 0) & (offers.sizes != offers.held)
             discount = lasts_s / (lasts_s + state.change_s)
             np.putmask(discount, ~moves, 1.0)
-            values = self._compute_weights(state.jobs, offers) * (discount * offers.speeds / offers.of_one)
+            values = self._compute_weights(state.jobs, offers) * (discount * offers.speeds / offers.single_speed)
         values[0, offers.unknown] = 0.0
         np.putmask(values, np.isnan(values), -np.inf)
         return values
@@ -87,7 +87,7 @@ class Goodput:
     def _compute_weights(self, jobs: Sequence[Job], offers: _JobArrays) -> Floats:
         if self.by == "served":
             return np.asarray((np.array([job.served_gpu_s for job in jobs]) + YOUNG_GPU_S) ** -0.25)
-        work = np.where(offers.unknown, 0.0, offers.left / offers.of_one)  # GPU-seconds
+        work = np.where(offers.unknown, 0.0, offers.left / offers.single_speed)  # GPU-seconds
         return np.asarray(np.sqrt(1 - np.searchsorted(np.sort(work), work, "left") / len(work)))
 
 
@@ -97,22 +97,22 @@ class _JobArrays:
 
     Attributes:
         sizes, speeds: [max sizes, jobs], padded with 0 and NaN.
-        of_one: Speed on one GPU.
+        single_speed: Speed on one GPU.
         since_s: Time of the last allocation change, or of arrival.
     """
 
     sizes: Floats
     speeds: Floats
-    of_one: Floats
+    single_speed: Floats
     unknown: Flags
     left: Floats
     held: Floats
     since_s: Floats
     rigid: Flags
-    keeps: Flags
+    protected: Flags
 
     @classmethod
-    def of(cls, jobs: Sequence[Job]) -> _JobArrays:
+    def from_jobs(cls, jobs: Sequence[Job]) -> _JobArrays:
         kinds: dict[tuple[int, ...], int] = {}  # few entries: most jobs have the same sizes
         kind = [kinds.setdefault(tuple(job.sizes if job.speeds else job.sizes[:1]), len(kinds)) for job in jobs]
         sizes = _pad_columns([*kinds], padding=0.0)[:, kind]
@@ -170,5 +170,5 @@ def _assign_leftovers(state: State, steps: AllocationSteps, placed: dict[str, Gp
         if not free_gpus.gpus:
             return
         job = state.jobs[number]
-        if job.id not in placed and not job.rigid and (gpus := free_gpus.packed(job.sizes[0])):
+        if job.id not in placed and not job.rigid and (gpus := free_gpus.allocate_packed(job.sizes[0])):
             placed[job.id] = gpus

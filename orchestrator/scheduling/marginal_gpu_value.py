@@ -14,13 +14,13 @@ Ints = NDArray[np.int64]
 class AllocationSteps(NamedTuple):
     """Allocation steps, one per row: value per GPU, GPUs added, job index and the job's resulting size."""
 
-    worth: Floats
+    gain: Floats
     gpus: Ints
     job: Ints
     size: Ints
 
-    def taken(self, rows: Ints) -> AllocationSteps:
-        return AllocationSteps(self.worth[rows], self.gpus[rows], self.job[rows], self.size[rows])
+    def select(self, rows: Ints) -> AllocationSteps:
+        return AllocationSteps(self.gain[rows], self.gpus[rows], self.job[rows], self.size[rows])
 
 
 def compute_allocation_steps(
@@ -64,7 +64,7 @@ def compute_allocation_steps(
                 cutoff[groups == group] = _find_cutoff_value(gain[in_group], found[0][1][in_group], budget)
         sizes, values = sizes[1:], values[1:]  # every job is past its smallest size
     gain, extra, jobs, reached = (np.concatenate(column) for column in zip(*found, strict=True))
-    return AllocationSteps(gain, extra.astype(np.int64), jobs, reached.astype(np.int64)).taken(
+    return AllocationSteps(gain, extra.astype(np.int64), jobs, reached.astype(np.int64)).select(
         _argsort_descending(gain)
     )
 

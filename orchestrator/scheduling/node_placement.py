@@ -29,9 +29,9 @@ def place_on_nodes(state: State, sizes: Ints, current: NDArray[np.float64]) -> t
         new = np.append(new, _clear_nodes(state, sizes, unchanged, placed, free, missing))
     for number in new[np.lexsort((new, -sizes[new]))].tolist():
         job, size = state.jobs[number], int(sizes[number])
-        gpus = free.packed(size)
+        gpus = free.allocate_packed(size)
         if gpus is None and not job.rigid:
-            smaller = (free.packed(offered) for offered in reversed(job.sizes) if offered < size)
+            smaller = (free.allocate_packed(offered) for offered in reversed(job.sizes) if offered < size)
             gpus = next(filter(None, smaller), None)
         if gpus is None and job.rigid:
             gpus = free.spread(size)
@@ -51,5 +51,5 @@ def _clear_nodes(
     small = np.flatnonzero(unchanged & (sizes < node_size)).tolist()
     evicted = [number for number in small if not cleared.isdisjoint(state.jobs[number].held)]
     for job in (state.jobs[number] for number in evicted):
-        free_gpus.give_back(placed.pop(job.id))
+        free_gpus.release(placed.pop(job.id))
     return np.array(evicted, dtype=np.int64)

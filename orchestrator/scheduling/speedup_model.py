@@ -13,14 +13,14 @@ class ThroughputMeter:
     """Measures progress per second for each worker count, over the latest period with that count.
 
     Attributes:
-        settled_s: Minimum duration of a measurement.
+        min_duration_s: Minimum duration of a measurement.
         rates: Progress per second by worker count.
-        moved: Set whenever a rate is updated; the caller clears it.
+        updated: Set whenever a rate is updated; the caller clears it.
     """
 
-    settled_s: float = 5.0
+    min_duration_s: float = 5.0
     rates: dict[int, float] = field(default_factory=dict)
-    moved: bool = False
+    updated: bool = False
     _since: tuple[float, float, int] | None = None  # time, progress and workers at the start of the period
 
     def add(self, now_s: float, done: float, workers: int) -> None:
@@ -31,8 +31,8 @@ class ThroughputMeter:
             self._since = now_s, done, workers
             return
         lasted_s, progress = now_s - self._since[0], done - self._since[1]
-        if lasted_s >= self.settled_s and progress > 0:
-            self.rates[workers], self.moved = progress / lasted_s, True
+        if lasted_s >= self.min_duration_s and progress > 0:
+            self.rates[workers], self.updated = progress / lasted_s, True
 
 
 def add_expected_rate(rates: Mapping[int, float], workers: int, doubled_speed: float) -> Mapping[int, float]:

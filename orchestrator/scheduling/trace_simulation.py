@@ -20,13 +20,13 @@ RACK = 1024  # number of GPUs for which the mean time between failures is usuall
 
 
 class Arrival(NamedTuple):
-    """A job in a trace. `lasts_s` is its uninterrupted running time on `gpus` GPUs."""
+    """A job in a trace. `duration_s` is its uninterrupted running time on `gpus` GPUs."""
 
     name: str
     user: str
     arrived_s: float
     gpus: int
-    lasts_s: float
+    duration_s: float
 
 
 class JobOutcome(NamedTuple):
@@ -43,7 +43,7 @@ class UsageSample(NamedTuple):
 
     now_s: float
     used: int
-    wanted: int
+    demand: int
 
 
 @dataclass(slots=True)
@@ -51,20 +51,20 @@ class TraceResult:
     """The result of simulating a trace.
 
     Attributes:
-        went: Job outcomes in completion order.
+        outcomes: Job outcomes in completion order.
         moments: One per scheduling decision.
         satisfied: Per user, the fraction of their fair share that they had at each oversubscribed moment.
     """
 
     gpus: int
-    went: list[JobOutcome] = field(default_factory=list)
+    outcomes: list[JobOutcome] = field(default_factory=list)
     moments: list[UsageSample] = field(default_factory=list)
     satisfied: dict[str, list[float]] = field(default_factory=dict)
 
     @property
     def used(self) -> float:
         """GPU utilization up to the last arrival."""
-        last_s = max(outcome.arrival.arrived_s for outcome in self.went)
+        last_s = max(outcome.arrival.arrived_s for outcome in self.outcomes)
         used_s = sum(
             moment.used * (min(after.now_s, last_s) - moment.now_s)
             for moment, after in zip(self.moments, self.moments[1:], strict=False)
@@ -107,10 +107,10 @@ def simulate_trace(
             if name in active and active[name].ends_s == end_s:
                 job = active.pop(name)
                 duration_s = end_s - job.arrival.arrived_s
-                result.went.append(JobOutcome(job.arrival, job.waited_s, duration_s, job.stopped))
+                result.outcomes.append(JobOutcome(job.arrival, job.waited_s, duration_s, job.stopped))
         while next_ < len(arrivals) and arrivals[next_].arrived_s <= now_s:
             arrival = arrivals[next_]
-            active[arrival.name] = _SimulatedJob(arrival, min(arrival.gpus, result.gpus), arrival.lasts_s)
+            active[arrival.name] = _SimulatedJob(arrival, min(arrival.gpus, result.gpus), arrival.duration_s)
             next_ += 1
         state = State(now_s, nodes, gpus_per_node, [job.to_job(now_s) for job in active.values()], shares)
         placed = policy.place(state)

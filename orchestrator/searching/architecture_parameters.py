@@ -26,7 +26,9 @@ def list_covering_architectures(categories: Sequence[Category], training: TrialS
     configs = [config for _, config in cover_options(categories, largest)]
     found: dict[str, dict[str, Json]] = {}
     for config in (*configs, build_config(categories, largest)):
-        arguments = training.model_of({name: value for name, value in config.items() if name.startswith(MODEL)})
+        arguments = training.build_model_arguments(
+            {name: value for name, value in config.items() if name.startswith(MODEL)}
+        )
         key = json.dumps(arguments, sort_keys=True)
         found.pop(key, None)
         found[key] = arguments

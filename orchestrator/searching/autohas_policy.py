@@ -242,7 +242,7 @@ class Policy:
 
 def is_decision_active(decision: Category, cell: Sequence[int]) -> bool:
     """Return True if a decision is active. `cell` must hold the options of all earlier decisions."""
-    return decision.parent is None or cell[decision.parent] == decision.under
+    return decision.parent is None or cell[decision.parent] == decision.parent_option
 
 
 def _iterate_active(cell: Cell) -> Iterator[tuple[int, int]]:

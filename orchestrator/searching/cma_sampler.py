@@ -29,18 +29,18 @@ class CmaSampler:
         """Use an initial `population` of >= 4 trials per generation; None means 4 + ⌊3·ln dimensions⌋."""
         self._population = population
         self._distribution: Any = None
-        self._learnt = self._restarts = 0  # trials learned from; restarts so far
+        self._trials_used = self._restarts = 0  # trials learned from; restarts so far
 
     def __call__(self, scope: Scope, trial: int, attempt: int, history: Sequence[TrialRecord]) -> Config:
         parameters = scope.space.parameters
-        if self._distribution is None or len(history) < self._learnt:
-            self._learnt = self._restarts = 0
+        if self._distribution is None or len(history) < self._trials_used:
+            self._trials_used = self._restarts = 0
             self._begin([MIDDLE] * count_dimensions(parameters), self._population)
-        while (end := self._learnt + self._distribution.population_size) <= len(history):
-            generation = history[self._learnt : end]
+        while (end := self._trials_used + self._distribution.population_size) <= len(history):
+            generation = history[self._trials_used : end]
             if any(trial_record.score is None for trial_record in generation):
                 break
-            self._learnt = end
+            self._trials_used = end
             if self._update_or_stop(
                 [(np.array(encode_config(parameters, record.config)), -(record.score or 0.0)) for record in generation]
             ):

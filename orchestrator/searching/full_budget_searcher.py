@@ -25,13 +25,13 @@ class FullBudgetSearcher:
 
     def __init__(self, scope: Scope, draw: Sampler, *, model_based: bool = True) -> None:
         """Use the sampler `draw`, which receives the history only if `model_based` is set."""
-        self._scope, self._learns = scope, model_based
+        self._scope, self._model_based = scope, model_based
         self._proposals = Proposals(scope, draw)
         self.state = State()
 
     def next(self) -> Segment | None:
         state = self.state
-        history = self._list_history() if self._learns else ()
+        history = self._list_history() if self._model_based else ()
         if (trial := self._proposals.next(state.configs, history)) is None:
             return None
         state.scores.append(None)

@@ -85,11 +85,11 @@ class _HistoryStorage(InMemoryStorage):
 
     def __init__(self, trials: Sequence[FrozenTrial]) -> None:
         super().__init__()
-        self._given = trials
+        self._trials = trials
 
     def get_all_trials(self, study_id: int, deepcopy: bool = True, states: Any = None) -> list[FrozenTrial]:
         stored = super().get_all_trials(study_id, deepcopy, states)
-        return [*(trial for trial in self._given if states is None or trial.state in states), *stored]
+        return [*(trial for trial in self._trials if states is None or trial.state in states), *stored]
 
 
 def _make_frozen_trial(

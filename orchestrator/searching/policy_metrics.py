@@ -25,7 +25,7 @@ def compute_policy_metrics(policy: Policy) -> dict[str, float]:
         probabilities = policy.probabilities(number)
         ambiguous = named[decision.name] > 1 and decision.parent is not None
         parent = policy.decisions[decision.parent] if ambiguous and decision.parent is not None else None
-        name = decision.name if parent is None else f"{decision.name} under {parent.options[decision.under]}"
+        name = decision.name if parent is None else f"{decision.name} under {parent.options[decision.parent_option]}"
         metrics[f"entropy/{name}"] = policy.entropy(number)
         metrics[f"most/{name}"] = max(probabilities)
         logarithms = [log10(value) for value in decision.options if _is_positive(value)]

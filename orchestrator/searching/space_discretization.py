@@ -18,13 +18,13 @@ class Category:
 
     Attributes:
         parent: Index of the decision that this one is conditional on; None if it is unconditional.
-        under: Index of the parent's option that activates this decision.
+        parent_option: Index of the parent's option that activates this decision.
     """
 
     name: str
     options: tuple[Json, ...]
     parent: int | None = None
-    under: int = 0
+    parent_option: int = 0
 
 
 def discretize(space: Space, n: int | None) -> tuple[Category, ...]:
@@ -45,7 +45,7 @@ def find_active_decisions(categories: Sequence[Category], picks: Sequence[int]) 
     exist: list[bool] = []
     for category in categories:
         parent = category.parent
-        exist.append(parent is None or (exist[parent] and picks[parent] == category.under))
+        exist.append(parent is None or (exist[parent] and picks[parent] == category.parent_option))
     return tuple(exist)
 
 
@@ -69,7 +69,7 @@ def cover_options(categories: Sequence[Category], elsewhere: Sequence[int] = ())
             picks = list(elsewhere) or [0] * len(categories)
             picks[number], below = option, category
             while below.parent is not None:
-                picks[below.parent] = below.under
+                picks[below.parent] = below.parent_option
                 below = categories[below.parent]
             yield number, build_config(categories, picks)
 

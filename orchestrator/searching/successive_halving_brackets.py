@@ -68,8 +68,8 @@ class Brackets:
         """
         self._scope, self._eta, self._shares = scope, eta, shares
         self._budgets = [compute_rung_budgets(first, eta, scope.epochs) for first in firsts]
-        self._proposals, self._learns, self._startup = Proposals(scope, draw), draw is not sample_uniform, startup
-        self._downwards = sorted(
+        self._proposals, self._model_based, self._startup = Proposals(scope, draw), draw is not sample_uniform, startup
+        self._descending = sorted(
             ((bracket, rung) for bracket, budgets in enumerate(self._budgets) for rung in range(len(budgets) - 1)),
             key=lambda place: len(self._budgets[place[0]]) - place[1],
         )
@@ -77,12 +77,12 @@ class Brackets:
 
     def next(self) -> Segment | None:
         state = self.state
-        for bracket, number in self._downwards:
+        for bracket, number in self._descending:
             rung = state.brackets[bracket][number]
             if self._can_promote(rung):
                 _, trial = rung.waiting.pop(0)
                 return self._make_segment(trial, number + 1)
-        proposal = self._proposals.next(state.configs, self._list_history() if self._learns else ())
+        proposal = self._proposals.next(state.configs, self._list_history() if self._model_based else ())
         if proposal is None:
             return None
         bracket = min(range(len(self._shares)), key=lambda number: (state.sizes[number] / self._shares[number], number))
@@ -113,7 +113,7 @@ class Brackets:
     def finished(self) -> bool:
         state = self.state
         done = len(state.configs) == self._proposals.trials and not state.running
-        return done and not any(self._can_promote(state.brackets[bracket][rung]) for bracket, rung in self._downwards)
+        return done and not any(self._can_promote(state.brackets[bracket][rung]) for bracket, rung in self._descending)
 
     def needed(self) -> Iterable[Checkpoint]:
         state = self.state
@@ -121,7 +121,7 @@ class Brackets:
             if rung:
                 yield Checkpoint(trial, self._budgets[state.members[trial]][rung - 1])
         if not self.finished:
-            for bracket, rung in self._downwards:
+            for bracket, rung in self._descending:
                 waiting = state.brackets[bracket][rung].waiting
                 yield from (Checkpoint(trial, self._budgets[bracket][rung]) for _, trial in waiting)
 

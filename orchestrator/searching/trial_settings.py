@@ -35,7 +35,7 @@ class TrialSettings:
     trainer: Mapping[str, Any] | None = None
     keep_groups: bool = True
 
-    def of(self, config: Config) -> dict[str, Json]:
+    def build_params(self, config: Config) -> dict[str, Json]:
         """Return a trial's work parameters: model, optimizer, batch_size, the loop options and, if set, trainer.
 
         If the configuration selects another optimizer, it keeps only the shared lr and the parameter groups.
@@ -61,9 +61,9 @@ class TrialSettings:
             place[last] = value
         return params
 
-    def model_of(self, config: Config) -> dict[str, Json]:
+    def build_model_arguments(self, config: Config) -> dict[str, Json]:
         """Return the `Task.model` arguments for this configuration."""
-        model = self.of(config)["model"]
+        model = self.build_params(config)["model"]
         assert isinstance(model, dict)
         return model
 

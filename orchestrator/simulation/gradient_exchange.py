@@ -41,7 +41,7 @@ def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, g
     train = spec.train
     assert train is not None
     assert assumptions.link_gbps is not None
-    workers = train.most_workers
+    workers = train.max_worker_count
     network = Network(
         assumptions.link_gbps * 1e9, assumptions.link_latency_seconds or 0.0, assumptions.hosts or workers, workers
     )
@@ -61,7 +61,7 @@ def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, g
     else:
         buckets = ceil(parameters / min(max(parameters / BUCKETS, SMALLEST), LARGEST))
         passes = ceil(train.batch_size / (train.micro_batch_size or train.batch_size))
-        backward_s = 0.0 if train.steps_itself or train.shared_out else gradient_s * BACKWARD_SHARE / passes
+        backward_s = 0.0 if train.has_local_optimizer or train.fixed_gradients else gradient_s * BACKWARD_SHARE / passes
         exchange_s = network.estimate_collective_s(
             parameters * ELEMENT_BYTES[train.exchange_dtype], buckets, backward_s
         )

@@ -77,9 +77,9 @@ class Descent:
     gradient_norm2: float = field(init=False)  # ‖∇F‖²
 
     def __post_init__(self) -> None:
-        self._look()
+        self._update_statistics()
 
-    def _look(self) -> None:
+    def _update_statistics(self) -> None:
         weighted = self.curvature * self.moments
         self.loss, self.gradient_norm2 = float(weighted.sum()) / 2, float(self.curvature @ weighted)
 
@@ -95,7 +95,7 @@ class Descent:
         self.step_norm2, self.previous_k = learning_rate**2 * norm2, k
         self.step_dot_gradient = -learning_rate * true + learning_rate**2 * weighted
         self.moments = (1 - learning_rate * h) ** 2 * self.moments + learning_rate**2 * noise
-        self._look()
+        self._update_statistics()
         return statistics
 
     def best_rate(self, k: int) -> float:

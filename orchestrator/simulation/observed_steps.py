@@ -44,7 +44,7 @@ class StepRecorder:
     init: Mapping[str, float] = field(default_factory=dict)
     _counted: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics, by work id
 
-    def seen(self, actions: Actions) -> None:
+    def observe(self, actions: Actions) -> None:
         for completed in actions.told:
             if completed.result.failure is not None:
                 continue

@@ -35,7 +35,7 @@ class RecordedRun(NamedTuple):
     def latency(self, workers: int) -> Latency:
         """Build a latency model that resamples each worker's recorded round trips. Extra workers reuse them in turn."""
         traces: list[Model] = [Trace(times_s) for times_s in self.timings.collect_gradient_times().values()]
-        others_s = self.timings.others_s
+        others_s = self.timings.other_work_s
         if "reduce" in others_s:  # a collective exchange: one work item stands for all that follows the quorum
             others_s = {**others_s, "aggregate": self.timings.tails_s}
         return Latency(
@@ -81,7 +81,7 @@ def read_recorded_run(folder: Path, spec: Spec) -> RecordedRun:
 def record_entry(found: RecordedRun, batch: EventBatch, actions: Actions) -> None:
     """Record one journal entry."""
     found.timings.seen(batch, actions)
-    found.watch.seen(actions)
+    found.watch.observe(actions)
 
 
 def _require_comparable(found: RecordedRun, spec: Spec) -> None:

@@ -25,12 +25,12 @@ FAILURES = 20_000  # failures sampled in advance; a longer run continues without
 
 
 class Scenario(NamedTuple):
-    """A scenario. `learner` creates a fresh learner; `said` describes where each input came from."""
+    """A scenario. `learner` creates a fresh learner; `descriptions` describes where each input came from."""
 
     latency: Latency
     faults: Faults
     learner: Callable[[], Learner]
-    said: Descriptions
+    descriptions: Descriptions
 
 
 class Timing(NamedTuple):
@@ -38,7 +38,7 @@ class Timing(NamedTuple):
 
     latency: Latency
     mean_s: float
-    said: Descriptions
+    descriptions: Descriptions
 
 
 def build_scenario(spec: Spec, assumptions: Assumptions) -> Scenario:
@@ -62,12 +62,12 @@ def build_scenario(spec: Spec, assumptions: Assumptions) -> Scenario:
         curve = fit_curve(steps or probed.watch.steps)
         learner = _make_quadratic_learner(spec, curve, trace.watch if trace and steps else probed.watch)
         learning = _describe_curve(curve, f"run {trace.run}" if trace and steps else "this task, measured here")
-    text = (*timing.said, ("failures", _describe_failures(assumptions)), ("learning", learning))
+    text = (*timing.descriptions, ("failures", _describe_failures(assumptions)), ("learning", learning))
     return Scenario(timing.latency, _sample_faults(assumptions, spec, timing.mean_s), learner, text)
 
 
 def _make_task_learner(spec: Spec, local: LocalTask) -> Callable[[], Learner]:
-    return lambda: TaskLearner(local, spec.section.most_workers)
+    return lambda: TaskLearner(local, spec.section.max_worker_count)
 
 
 def _make_quadratic_learner(spec: Spec, curve: Curve, watch: StepRecorder) -> Callable[[], Learner]:
@@ -93,7 +93,7 @@ def _build_traced_timing(trace: RecordedRun, spec: Spec) -> Timing:
         description += f"; on {unfinished} of the workers a gradient never finished, so its time is only a lower bound"
     step = f"aggregation and evaluation times of run {trace.run}"
     text = (("gradients", f"measured: {description}"), ("aggregation", f"measured: {step}"))
-    return Timing(trace.latency(spec.section.most_workers), trace.mean_s, text)
+    return Timing(trace.latency(spec.section.max_worker_count), trace.mean_s, text)
 
 
 def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -> Timing:
@@ -123,20 +123,20 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
             "aggregate": Constant(aggregate_s + exchange_s),
         },
     )
-    slower = f"; {slow:,} of {spec.section.most_workers:,} workers {factor:g} times slower" if slow else ""
+    slower = f"; {slow:,} of {spec.section.max_worker_count:,} workers {factor:g} times slower" if slow else ""
     text = (
         ("gradients", f"assumed: {assumptions.latency}{slower}; a mean of {format_seconds(mean_s)}, {source}"),
         ("aggregation", f"{format_seconds(aggregate_s)}, {aggregated}; evaluations take no time"),
         ("exchange", exchanged),
     )
-    return Timing(latency, mean_s * (1 + slow * (factor - 1) / spec.section.most_workers), text)
+    return Timing(latency, mean_s * (1 + slow * (factor - 1) / spec.section.max_worker_count), text)
 
 
 def _sample_faults(assumptions: Assumptions, spec: Spec, mean_s: float) -> Faults:
     """Sample independent worker crashes at exponential intervals. The aggregator never crashes."""
     if not assumptions.crash_every_hours:
         return Faults()
-    between_s, workers = assumptions.crash_every_hours * 3600, spec.section.most_workers
+    between_s, workers = assumptions.crash_every_hours * 3600, spec.section.max_worker_count
     if mean_s > between_s:
         raise CannotSimulate(
             f"--crash-every {assumptions.crash_every_hours:g} hours is too frequent for gradients that take "

@@ -23,9 +23,11 @@ def build_policy_table(results: Mapping[str, TraceResult]) -> Table:
     for name in ("mean completion", "median", "mean wait", "p99 wait", "preempted", "GPUs used", "fairness"):
         table.add_column(name, justify="right", no_wrap=True)
     for policy, result in results.items():
-        durations, waited = (np.array([getattr(job, name) for job in result.went]) for name in ("took_s", "waited_s"))
+        durations, waited = (
+            np.array([getattr(job, name) for job in result.outcomes]) for name in ("took_s", "waited_s")
+        )
         times = durations.mean(), np.median(durations), waited.mean(), np.percentile(waited, 99)
-        stopped = sum(job.stopped for job in result.went)
+        stopped = sum(job.stopped for job in result.outcomes)
         fair = f"{result.fairness:.2f}" if len(result.satisfied) > 1 else ""
         table.add_row(
             policy, *(format_duration(float(each)) for each in times), f"{stopped:,}", f"{result.used:.1%}", fair
@@ -38,9 +40,9 @@ def plot_policies(results: Mapping[str, TraceResult], file: Path) -> None:
     figure = Figure(figsize=(12, 4.8), dpi=120, layout="constrained")
     waits, uses = figure.subplots(1, 2)
     for color, (policy, result) in zip(SERIES, results.items(), strict=False):
-        waited = np.sort([job.waited_s for job in result.went])
+        waited = np.sort([job.waited_s for job in result.outcomes])
         waits.plot(waited, np.linspace(0, 100, len(waited)), color=color, label=policy)
-        last_s = max(job.arrival.arrived_s for job in result.went)
+        last_s = max(job.arrival.arrived_s for job in result.outcomes)
         moments = [moment for moment in result.moments if moment.now_s <= last_s]
         hours = [moment.now_s / 3600 for moment in moments]
         uses.step(hours, [100 * moment.used / result.gpus for moment in moments], color=color, where="post")

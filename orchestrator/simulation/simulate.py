@@ -46,7 +46,7 @@ def simulate_quorums(
         raise CannotSimulate(
             f"this spec is {label}, but only train specs can be simulated. Use a spec with `train` and without `then`."
         )
-    workers, epochs = workers or spec.train.most_workers, spec.train.epochs
+    workers, epochs = workers or spec.train.max_worker_count, spec.train.epochs
     if spec.previous:
         raise CannotSimulate("a spec with `previous` cannot be simulated. Simulate a task that does not need it.")
     if spec.train.overlap:
@@ -89,7 +89,7 @@ def simulate_quorums(
         )
         for name, each in simulated.items()
     ]
-    return Simulated(workers, target, sort_by_target_time(rows), scenario.said)
+    return Simulated(workers, target, sort_by_target_time(rows), scenario.descriptions)
 
 
 def _run_quorums(
@@ -113,10 +113,10 @@ def _run_quorums(
 
 def _list_quorums(train: Train) -> Mapping[str, Quorum]:
     """Return the quorums that the spec supports, by name. The spec's own quorum keeps its options."""
-    configured, workers = train.quorum, train.shared_out or train.most_workers
+    configured, workers = train.quorum, train.fixed_gradients or train.max_worker_count
     if train.elastic_batch is not None:
         return {_format_quorum(configured): configured}
-    policies = [name for name in POLICIES if get_needs(name).isdisjoint(train.lacks)]
+    policies = [name for name in POLICIES if get_needs(name).isdisjoint(train.unmet_needs)]
     shares = {round(share * workers) for share in STATIC_FRACTIONS}
     ks = set(range(1, workers)) if workers <= EVERY_K else shares & set(range(1, workers))
     if configured.name == "static":

@@ -60,7 +60,7 @@ def run_probe(spec: Spec, local: LocalTask) -> Probe:
     core = build_core(_make_probe_spec(spec), make_quorum("full"), ready=True)
     pool = VirtualPool(GRADIENTS, timed, seed=spec.seed, latency=Latency())
     for _, actions in run_event_loop(core, pool):
-        found.watch.seen(actions)
+        found.watch.observe(actions)
         if actions.closed:
             learner.keep(partial(find_live_refs, core))
         if len(found.watch.steps) >= STEPS:

@@ -81,7 +81,7 @@ def run_virtually(
     Cost: 20 µs per result, plus the cost of the quorum and the learner.
     """
     assert spec.train is not None
-    epochs, workers = spec.train.epochs, spec.train.most_workers
+    epochs, workers = spec.train.epochs, spec.train.max_worker_count
     core = build_core(spec, ready=True)
     pool = VirtualPool(workers, learner.execute, seed=spec.seed, latency=latency, faults=faults, slots=spec.train.slots)
     simulated = VirtualRun()

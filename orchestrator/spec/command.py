@@ -71,7 +71,7 @@ class Command(VerbSection):
         return {"anyOf": [{"type": "array", "items": {"type": "string"}, "minItems": 1}, dict(mapping)]}
 
     @property
-    def least_workers(self) -> int:
+    def min_worker_count(self) -> int:
         return self.workers
 
     @property

@@ -116,7 +116,7 @@ class Partition(OneOf):
     natural: NaturalOptions | None = None
 
     @property
-    def needed(self) -> int:
+    def min_samples(self) -> int:
         """Minimum number of samples that each client needs exclusively."""
         return 0 if self.drawn else 1 if self.natural else self.options.minimum
 
@@ -371,7 +371,7 @@ class Federate(VerbSection):
     )
 
     @property
-    def real(self) -> bool:
+    def has_real_sites(self) -> bool:
         """True if the clients are real sites with their own data."""
         return self.clients == "sites"
 
@@ -380,17 +380,17 @@ class Federate(VerbSection):
         return self.prefetch
 
     @property
-    def least_workers(self) -> int:
+    def min_worker_count(self) -> int:
         """Number of workers below which the run pauses; at least what secure aggregation needs."""
-        return max(super().least_workers, FEWEST_SITES if self.secure_aggregation else 1)
+        return max(super().min_worker_count, FEWEST_SITES if self.secure_aggregation else 1)
 
     @property
     def population(self) -> int:
         """Total number of clients."""
-        return self.most_workers if isinstance(self.clients, str) else self.clients
+        return self.max_worker_count if isinstance(self.clients, str) else self.clients
 
     @property
-    def needed(self) -> int:
+    def updates_per_round(self) -> int:
         """Number of client updates in one global update."""
         if self.aggregation.rule.is_buffered:
             buffer: int = self.aggregation.options.buffer
@@ -400,19 +400,19 @@ class Federate(VerbSection):
     @property
     def part(self) -> float:
         """Fraction of the clients that a round samples."""
-        return min(1.0, self.asked / self.population)
+        return min(1.0, self.sampled_clients / self.population)
 
     def steps(self, samples: int) -> tuple[float, int]:
         """Return the sampling rate and step count of a client with `samples` samples that is in every round."""
         return compute_sampling(samples, self.local.batch_size, self.rounds * self.local.epochs)
 
-    def each(self, samples: int) -> int:
+    def count_client_samples(self, samples: int) -> int:
         """Return the mean number of samples per simulated client, for a training set of `samples` samples."""
         return self.partition.drawn.samples if self.partition.drawn else samples // self.population
 
     @property
-    def asked(self) -> int:
+    def sampled_clients(self) -> int:
         """Number of clients sampled per round, or training concurrently with a buffered rule."""
         if self.aggregation.rule.is_buffered:
-            return self.clients_per_round or min(self.most_workers, self.population)
-        return ceil(self.needed * self.over_sample - 1e-9)
+            return self.clients_per_round or min(self.max_worker_count, self.population)
+        return ceil(self.updates_per_round * self.over_sample - 1e-9)

@@ -26,7 +26,7 @@ def find_central_option(spec: Spec) -> tuple[Keys, str] | None:
         return ("train", "compression"), "an all-reduce cannot sum compressed gradients"
     if train.overlap:
         return ("train", "overlap"), "overlapped updates are applied by one central process, not by an all-reduce"
-    if gpu % 1 and train.most_workers > 1:
+    if gpu % 1 and train.max_worker_count > 1:
         return ("resources", "per_worker", "gpu"), "NCCL cannot connect workers that share a GPU"
     return None
 
@@ -34,7 +34,7 @@ def find_central_option(spec: Spec) -> tuple[Keys, str] | None:
 def has_single_worker(spec: Spec) -> bool:
     """Return True if one process does all of a run's training, and may therefore step its weights in place."""
     train = spec.train
-    if train is None or train.most_workers > 1 or train.trainer is not None:
+    if train is None or train.max_worker_count > 1 or train.trainer is not None:
         return False
     return choose_exchange(spec).path != "central"
 
@@ -54,7 +54,7 @@ def choose_exchange(spec: Spec) -> Choice:
         return Choice("collective", "train.exchange_dtype needs it")
     if spec.started_on_gpus:
         return Choice("collective", "the workers have GPUs")
-    if spec.train.most_workers == 1 and spec.train.trainer is None:
+    if spec.train.max_worker_count == 1 and spec.train.trainer is None:
         return Choice(
             "auto",
             f"the only worker updates its weights in place if the model has at least {IN_PLACE_PARAMETERS:,} "

@@ -146,7 +146,7 @@ class Merge(ByMetric, VerbSection):
         ]
 
     @property
-    def most_sources(self) -> int:
+    def max_sources(self) -> int:
         """Upper bound on the number of sources, before it is known how many trials a search kept."""
         if self.parents is not None:
             return self.parents.count

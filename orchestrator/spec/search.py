@@ -314,4 +314,6 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         categories = discretize(space, 2)
         searched = build_config(categories, [0] * len(categories))
         arguments = {name: value for name, value in searched.items() if name.startswith("model.")}
-        return TrialSettings(self.optimizer.settings, self.batch_size, model=self.model).model_of(arguments)
+        return TrialSettings(self.optimizer.settings, self.batch_size, model=self.model).build_model_arguments(
+            arguments
+        )

@@ -45,7 +45,7 @@ class OneOf(Section):
 
     @model_validator(mode="after")
     def _check_exactly_one(self) -> Self:
-        if len(self._given) != 1:
+        if len(self._set_fields) != 1:
             raise ValueError("give exactly one")
         return self
 
@@ -68,18 +68,18 @@ class OneOf(Section):
         return {self.name: self.options} if self.options.model_dump(exclude_defaults=True) else self.name
 
     @property
-    def _given(self) -> Mapping[str, Any]:
+    def _set_fields(self) -> Mapping[str, Any]:
         return {name: value for name in type(self).model_fields if (value := getattr(self, name)) is not None}
 
     @property
     def name(self) -> str:
         """Name of the selected alternative."""
-        return next(iter(self._given))
+        return next(iter(self._set_fields))
 
     @property
     def options(self) -> Any:
         """Options of the selected alternative, including defaults."""
-        return self._given[self.name]
+        return self._set_fields[self.name]
 
     def __str__(self) -> str:
         return format_choice(self.name, self.options.model_dump(exclude_defaults=True))
@@ -411,17 +411,17 @@ class VerbSection(Section):
     )
 
     @property
-    def most_workers(self) -> int:
+    def max_worker_count(self) -> int:
         """Maximum number of workers."""
         return self.workers if isinstance(self.workers, int) else self.workers.max
 
     @property
-    def first_workers(self) -> int:
+    def initial_worker_count(self) -> int:
         """Number of workers that are reserved atomically and awaited before the first round."""
         return self.workers if isinstance(self.workers, int) else self.workers.min
 
     @property
-    def least_workers(self) -> int:
+    def min_worker_count(self) -> int:
         """Number of workers below which the run pauses."""
         return self.min_workers or (1 if isinstance(self.workers, int) else self.workers.min)
 
@@ -436,7 +436,7 @@ class VerbSection(Section):
         return 1
 
     @property
-    def built(self) -> Mapping[str, Any]:
+    def build_arguments(self) -> Mapping[str, Any]:
         """Arguments of `trainers.build_model`: those of Task.model, plus the frozen patterns."""
         return {**self.model, FROZEN: self.frozen} if self.frozen else self.model
 
@@ -449,6 +449,6 @@ class VerbSection(Section):
         return self.model
 
     @property
-    def real(self) -> bool:
+    def has_real_sites(self) -> bool:
         """True if the workers are real sites, which connect by themselves; see `Serve`."""
         return False

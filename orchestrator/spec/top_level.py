@@ -242,7 +242,7 @@ class Spec(OneVerb):
     @property
     def passes_on_workers(self) -> bool:
         """True if the aggregator runs no forward or backward pass, because only the workers have GPUs."""
-        return self.behavior >= 2 and self.started_on_gpus and not self.section.real
+        return self.behavior >= 2 and self.started_on_gpus and not self.section.has_real_sites
 
     @property
     def builds_on_workers(self) -> bool:
@@ -299,7 +299,7 @@ class Spec(OneVerb):
     @property
     def served(self) -> Serve | None:
         """Server settings if the workers are real sites, else None."""
-        return self.serve if self.section.real else None
+        return self.serve if self.section.has_real_sites else None
 
     def tracking_uri(self, state: Path) -> str:
         """Return `tracking.uri`, or by default a SQLite file next to the state folder.

@@ -240,7 +240,7 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
 
     @property
-    def steps_itself(self) -> bool:
+    def has_local_optimizer(self) -> bool:
         """True if each worker takes its own optimizer steps."""
         return _takes_local_steps(self.workers, self.local_steps, self.trainer)
 
@@ -250,28 +250,28 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         return 3 if self.overlap else 1
 
     @property
-    def shared_out(self) -> int:
+    def fixed_gradients(self) -> int:
         """Gradients per step regardless of the number of workers, before elastic growth; 0 means one per worker."""
         return self.gradients_per_round or int(self.elastic_batch is not None)
 
     @property
-    def most_results(self) -> int:
+    def max_results(self) -> int:
         """Maximum number of results in a round."""
         if self.elastic_batch is not None:
-            return max(self.shared_out, self.elastic_batch.max // self.batch_size)
-        return self.shared_out or self.most_workers
+            return max(self.fixed_gradients, self.elastic_batch.max // self.batch_size)
+        return self.fixed_gradients or self.max_worker_count
 
     @property
-    def lacks(self) -> Collection[Need]:
+    def unmet_needs(self) -> Collection[Need]:
         """Quorum requirements that this configuration cannot meet."""
         late = {Need.LATE} if self.late == "interrupt" else set()
-        one_each = {Need.ONE_EACH} if self.shared_out else set()
-        return late | one_each | (set() if self.steps_itself else {Need.PARTS})
+        one_each = {Need.ONE_EACH} if self.fixed_gradients else set()
+        return late | one_each | (set() if self.has_local_optimizer else {Need.PARTS})
 
     @property
     def outer(self) -> Optimizer:
         """The outer optimizer of local steps."""
-        several = self.local_steps > 1 and self.most_workers > 1
+        several = self.local_steps > 1 and self.max_worker_count > 1
         delayed = self.compression is not None and self.compression.delays
         with_momentum = OVERLAP_OUTER if self.overlap else DILOCO_OUTER
         return self.outer_optimizer or (with_momentum if several and not delayed else AVERAGING_OUTER)

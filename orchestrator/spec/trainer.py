@@ -74,7 +74,7 @@ class Trainer(OneOf):
         return self.fsdp is not None or (self.deepspeed is not None and self.deepspeed.stage == 3)
 
     @property
-    def offloaded(self) -> int:
+    def offloaded_copies(self) -> int:
         """Minimum number of model-sized buffers in host memory: 1 for offloaded weights, 2 for the optimizer."""
         offloads = [] if self.deepspeed is None else list_offloads(self.deepspeed.config)
         return ("offload_param" in offloads) + 2 * ("offload_optimizer" in offloads)

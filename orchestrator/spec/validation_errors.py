@@ -34,15 +34,15 @@ class Violation(NamedTuple):
     """A validation error that has no location yet.
 
     Attributes:
-        about: Paths of the values involved, starting with the one to fix. The error is suppressed if any of them is
+        paths: Paths of the values involved, starting with the one to fix. The error is suppressed if any of them is
             itself invalid.
         message: The key, the given value and the fix.
-        instead: A fallback value. If the user did not set the key, it is used and no error is reported.
+        fallback: A fallback value. If the user did not set the key, it is used and no error is reported.
     """
 
-    about: tuple[Keys, ...]
+    paths: tuple[Keys, ...]
     message: str
-    instead: str = ""
+    fallback: str = ""
 
 
 class SpecInvalid(BadInput):

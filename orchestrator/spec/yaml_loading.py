@@ -36,21 +36,22 @@ class Source:
 
     Attributes:
         data: The top-level mapping.
-        places: Location of each value, such as "train.yaml:7". A value without an entry has that of its nearest parent.
+        locations: Location of each value, such as "train.yaml:7". A value without an entry has that of its nearest
+            parent.
         problems: Syntax-level errors, such as a duplicate key.
     """
 
     data: dict[str, Any]
-    places: Mapping[Keys, str] = field(default_factory=dict)
+    locations: Mapping[Keys, str] = field(default_factory=dict)
     problems: tuple[Problem, ...] = ()
 
     def place(self, keys: Keys) -> str:
         """Return the location of a value, or of the mapping that lacks it."""
-        return next((self.places[keys[:n]] for n in range(len(keys), -1, -1) if keys[:n] in self.places), "")
+        return next((self.locations[keys[:n]] for n in range(len(keys), -1, -1) if keys[:n] in self.locations), "")
 
     def sort_problems(self, problems: Iterable[Problem]) -> tuple[Problem, ...]:
         """Sort problems by location: unknown locations first, overrides last."""
-        lines = {keys: number for number, keys in enumerate(self.places)}
+        lines = {keys: number for number, keys in enumerate(self.locations)}
 
         def line(problem: Problem) -> int:
             keys = problem.keys
@@ -81,7 +82,7 @@ def read_file(file: Path) -> Source:
 
 def apply_overrides(source: Source, overrides: Sequence[str]) -> Source:
     """Apply `--set a.b=value` overrides in order. Values are YAML; a scalar on the path is replaced by a mapping."""
-    data, places, problems = dict(source.data), dict(source.places), list(source.problems)
+    data, places, problems = dict(source.data), dict(source.locations), list(source.problems)
     if isinstance(data.get("command"), list | str):  # the shorthand, which an override of another key must not replace
         data["command"] = {"args": data["command"]}
     for override in overrides:

@@ -97,8 +97,8 @@ class RunFolder:
         return self.path / "example.safetensors"
 
     @property
-    def turned_away(self) -> Path:
-        """The log of rejected connections; see `TurnedAway`."""
+    def rejection_log(self) -> Path:
+        """The log of rejected connections; see `RejectionLog`."""
         return self.path / "turned_away.json"
 
     @property

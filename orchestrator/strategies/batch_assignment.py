@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
+
 CLOSE = 1e-9  # relative tolerance for rounding errors in epoch counts
 ENDLESS = 1 << 62
 PATIENCE = 3  # rounds
@@ -32,7 +34,7 @@ class Span(NamedTuple):
     end: int
 
 
-class Blocks(Struct):
+class Blocks(Struct, rename=STORED_NAMES):
     """Allocator of blocks 0, 1, …, lowest first. Unused blocks return and are handed out again first.
 
     A block is one mini-batch. Block n belongs to epoch n // per_epoch, so an epoch's last rounds are filled with blocks
@@ -40,17 +42,17 @@ class Blocks(Struct):
 
     Attributes:
         left: Heap of unassigned blocks.
-        out: Assigned blocks, by work id.
+        in_flight: Assigned blocks, by work id.
         order: Hash of all used blocks, in order of use.
-        passed_by: Consecutive steps that left the lowest block unused.
+        steps_skipped: Consecutive steps that left the lowest block unused.
     """
 
     per_epoch: int
     left: list[Span] = field(default_factory=lambda: [Span(0, ENDLESS)])
-    out: dict[int, list[Span]] = {}
+    in_flight: dict[int, list[Span]] = {}
     used: int = 0
     order: str = ""
-    passed_by: int = 0
+    steps_skipped: int = 0
 
     def count_in_epochs(self, epochs: float) -> int:
         """Return the number of blocks in `epochs` epochs, rounded up."""
@@ -75,15 +77,15 @@ class Blocks(Struct):
             if taken and taken[-1].end == first:
                 first, _ = taken.pop()
             taken.append(Span(first, cut))
-        self.out[work_id] = taken
+        self.in_flight[work_id] = taken
         return taken
 
     def take_block(self, work_id: int, block: int) -> Sequence[Span]:
         """Assign a particular unassigned block to a work item."""
         parts = ((Span(first, min(end, block)), Span(max(first, block + 1), end)) for first, end in self.left)
         self.left = sorted(span for pair in parts for span in pair if span.first < span.end)
-        self.out[work_id] = [Span(block, block + 1)]
-        return self.out[work_id]
+        self.in_flight[work_id] = [Span(block, block + 1)]
+        return self.in_flight[work_id]
 
     def is_unassigned(self, block: int) -> bool:
         return any(first <= block < end for first, end in self.left)
@@ -92,9 +94,9 @@ class Blocks(Struct):
         """Iterate over the unassigned blocks, lowest first."""
         return (block for span in sorted(self.left) for block in range(*span))
 
-    def give_back(self, work_id: int) -> int:
+    def release(self, work_id: int) -> int:
         """Release a work item's blocks and return the first one's number."""
-        spans = self.out.pop(work_id)
+        spans = self.in_flight.pop(work_id)
         for span in spans:
             heappush(self.left, span)
         return spans[0].first
@@ -111,22 +113,22 @@ class Blocks(Struct):
         lowest = self._lowest
         by_work: dict[int, list[Span]] = {work_id: [] for work_id in done}
         for work_id, count in done.items():
-            for first, end in self.out.pop(work_id):
+            for first, end in self.in_flight.pop(work_id):
                 cut = min(end, first + count)
                 if first < cut:
                     by_work[work_id].append(Span(first, cut))
                     count -= cut - first
                 if cut < end:
                     heappush(self.left, Span(cut, end))
-        for work_id in list(self.out):
-            self.give_back(work_id)
+        for work_id in list(self.in_flight):
+            self.release(work_id)
         used = [(first, end) for spans in by_work.values() for first, end in spans]
         self.used += sum(end - first for first, end in used)
         self.order = sha256(f"{self.order} {used}".encode()).hexdigest()
-        self.passed_by = self.passed_by + 1 if self._lowest == lowest else 0
+        self.steps_skipped = self.steps_skipped + 1 if self._lowest == lowest else 0
         return by_work
 
-    def lose(self, spans: Sequence[Span]) -> None:
+    def mark_unused(self, spans: Sequence[Span]) -> None:
         """Make used blocks available again, because their update was lost."""
         for span in spans:
             heappush(self.left, span)
@@ -137,18 +139,18 @@ class Blocks(Struct):
         """Return True if every block numbered less than `below` has been used."""
         return self._lowest >= below
 
-    def wanted(self, below: int) -> bool:
+    def needs_more(self, below: int) -> bool:
         """Return True if more blocks should be handed out.
 
         Blocks from `below` on fill the last rounds. If those rounds keep closing without the remaining lower blocks,
         filling stops, so that the run waits for them and can end.
         """
-        return self.passed_by < PATIENCE or self.left[0].first < below
+        return self.steps_skipped < PATIENCE or self.left[0].first < below
 
     @property
     def _lowest(self) -> int:
         """The lowest unused block."""
-        return min([self.left[0].first, *(spans[0].first for spans in self.out.values())])
+        return min([self.left[0].first, *(spans[0].first for spans in self.in_flight.values())])
 
     def split_by_epoch(self, spans: Sequence[Span]) -> Sequence[tuple[int, int, int]]:
         """Split spans into (epoch, first block within the epoch, count)."""

@@ -8,6 +8,7 @@ from math import nan
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Counts, Failure, Json, Place, Ref, Row, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 
@@ -28,15 +29,15 @@ def read_split_sizes(completed: WorkResult) -> dict[str, int]:
     return {name.removesuffix("_samples"): int(count) for name, count in counts if name.endswith("_samples")}
 
 
-class Evaluation(Struct):
+class Evaluation(Struct, rename=STORED_NAMES):
     """An evaluation of `weights`, taken after `step` steps, on `samples` samples of a split.
 
     Means are combined here. If the task has whole-split metrics, one more work item computes all metrics from the state
     collected for each part.
 
     Attributes:
-        drawn: The samples are a random subset of the split.
-        together: Request all parts at once, for idle workers. Otherwise one at a time, between training steps.
+        subsampled: The samples are a random subset of the split.
+        all_at_once: Request all parts at once, for idle workers. Otherwise one at a time, between training steps.
 
     Exact: sums run in order of the parts, once all have arrived.
     """
@@ -45,12 +46,12 @@ class Evaluation(Struct):
     step: int
     weights: Ref
     samples: int
-    drawn: bool = False
-    together: bool = False
-    asked: int = 0  # samples requested so far
-    again: list[int] = []  # starts of failed parts to retry
+    subsampled: bool = False
+    all_at_once: bool = False
+    requested: int = 0  # samples requested so far
+    to_retry: list[int] = []  # starts of failed parts to retry
     failures: dict[int, int] = {}  # start -> number of failures
-    out: int = 0  # work items in flight
+    in_flight: int = 0  # work items in flight
     parts: dict[int, dict[str, float]] = {}  # start -> metrics
     collected: dict[int, Ref] = {}  # start -> metric state for the summary
     summary: dict[str, float] | None = None
@@ -58,28 +59,28 @@ class Evaluation(Struct):
     def take_requests(self) -> Sequence[WorkRequest]:
         """Return the work to request now, and mark it as requested."""
         requests: list[WorkRequest] = []
-        while (self.again or self.asked < self.samples) and (self.together or not self.out):
-            if self.again:
-                start = self.again.pop()
+        while (self.to_retry or self.requested < self.samples) and (self.all_at_once or not self.in_flight):
+            if self.to_retry:
+                start = self.to_retry.pop()
             else:
-                start, self.asked = self.asked, min(self.asked + PART_SAMPLES, self.samples)
+                start, self.requested = self.requested, min(self.requested + PART_SAMPLES, self.samples)
             params: Mapping[str, Json] = {
                 "split": self.split,
                 "start": start,
                 "count": min(PART_SAMPLES, self.samples - start),
             }
-            params = {**params, "drawn": self.samples} if self.drawn else params
+            params = {**params, "drawn": self.samples} if self.subsampled else params
             requests.append(WorkRequest("evaluate", {"weights": self.weights}, params, Place(), Counts.ASIDE))
-            self.out += 1
-        if self.collected and self.summary is None and not self.out:
+            self.in_flight += 1
+        if self.collected and self.summary is None and not self.in_flight:
             ordered = [self.collected[start] for start in sorted(self.collected)]
             inputs = {f"collected.{number}": ref for number, ref in enumerate(ordered)}
-            params = {"parts": len(ordered), **({"whole": False} if self.drawn else {})}
+            params = {"parts": len(ordered), **({"whole": False} if self.subsampled else {})}
             requests.append(WorkRequest("summarise", inputs, params, Place(), Counts.ASIDE))
-            self.out += 1
+            self.in_flight += 1
         return requests
 
-    def told(self, completed: WorkResult) -> Sequence[Row]:
+    def record_result(self, completed: WorkResult) -> Sequence[Row]:
         """Record a result, and return the metrics row once complete. Results of a superseded evaluation are ignored.
 
         Raises:
@@ -87,7 +88,7 @@ class Evaluation(Struct):
         """
         if not self._owns_result(completed):
             return ()
-        self.out -= 1
+        self.in_flight -= 1
         start = SUMMARY if completed.work.kind == "summarise" else int(str(completed.work.params["start"]))
         if completed.result.failure is not None:
             self._handle_failure(start, completed.result.failure)
@@ -102,7 +103,7 @@ class Evaluation(Struct):
 
     @property
     def complete(self) -> bool:
-        parts_are_in = not self.out and not self.again and self.asked >= self.samples
+        parts_are_in = not self.in_flight and not self.to_retry and self.requested >= self.samples
         return parts_are_in and (not self.collected or self.summary is not None)
 
     def metrics(self) -> dict[str, float]:
@@ -141,7 +142,7 @@ class Evaluation(Struct):
     def _handle_failure(self, start: int, failure: Failure) -> None:
         """Retry a part that the core gave up on, as it may succeed later. Raise RunFailed after ATTEMPTS failures."""
         if start != SUMMARY:
-            self.again.append(start)
+            self.to_retry.append(start)
         self.failures[start] = self.failures.get(start, 0) + 1
         if self.failures[start] >= ATTEMPTS:
             part = " summary" if start == SUMMARY else f" of the part starting at sample {start}"

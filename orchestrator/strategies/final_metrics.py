@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Ref, Row, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.evaluation import Evaluation
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 
@@ -14,13 +15,13 @@ EVALUATED_SPLITS = ("validation", "test")
 """The splits that final metrics are computed on."""
 
 
-class FinalEvaluation(Struct):
+class FinalEvaluation(Struct, rename=STORED_NAMES):
     """The evaluation of `weights` on the splits that still lack metrics, using any free worker.
 
     Attributes:
         step: Step of the metrics row.
         metrics: Whole-split means known so far, named `<split>_<name>`.
-        untold: Metrics that still have to be logged as the latest values of their names.
+        unlogged: Metrics that still have to be logged as the latest values of their names.
 
     Invariant: once its row is logged, the run's latest metrics are those of these weights.
     """
@@ -29,10 +30,10 @@ class FinalEvaluation(Struct):
     step: int
     evaluations: list[Evaluation] = []
     metrics: dict[str, float] = {}
-    untold: dict[str, float] = {}
+    unlogged: dict[str, float] = {}
 
     @classmethod
-    def of(
+    def start(
         cls,
         weights: Ref,
         samples: Mapping[str, int],
@@ -50,12 +51,12 @@ class FinalEvaluation(Struct):
             older: Known whole-split metrics of these weights that were logged before those of other weights.
             running: A running evaluation, which is continued if it is of these weights.
         """
-        metrics = cls(weights, step, metrics={**(older or {}), **(logged or {})}, untold=dict(older or {}))
+        metrics = cls(weights, step, metrics={**(older or {}), **(logged or {})}, unlogged=dict(older or {}))
         for split in EVALUATED_SPLITS:
             if samples[split] and not any(name.startswith(f"{split}_") for name in metrics.metrics):
                 if running is None or (running.split, running.weights) != (split, weights):
                     running = Evaluation(split, step, weights, samples[split])
-                running.together = True
+                running.all_at_once = True
                 metrics.evaluations.append(running)
         return metrics
 
@@ -71,14 +72,14 @@ class FinalEvaluation(Struct):
         """Return the references that may still be used."""
         return (self.weights, *(ref for evaluation in self.evaluations for ref in evaluation.refs()))
 
-    def told(self, completed: WorkResult) -> Sequence[Row]:
+    def record_result(self, completed: WorkResult) -> Sequence[Row]:
         """Record a result, ignoring those of abandoned evaluations. Raise RunFailed if a part failed too often."""
-        rows = [row for evaluation in self.evaluations for row in evaluation.told(completed)]
+        rows = [row for evaluation in self.evaluations for row in evaluation.record_result(completed)]
         for row in rows:
             self.metrics.update(row.metrics)
-            self.untold.update(row.metrics)
+            self.unlogged.update(row.metrics)
         return self.rows() if rows else ()
 
     def rows(self) -> Sequence[Row]:
         """Return the metrics row if the evaluation is done, which it may be from the start."""
-        return [Row(self.step, dict(self.untold))] if self.done and self.untold else ()
+        return [Row(self.step, dict(self.unlogged))] if self.done and self.unlogged else ()

@@ -12,16 +12,16 @@ class Goal(NamedTuple):
         metric: Name of the metric that measures progress.
         total: Its final value, > 0.
         unit: Its unit, such as "epochs".
-        then: Description of the phase after the target is reached, or "".
-        shown: Additional metrics to display.
+        next_phase: Description of the phase after the target is reached, or "".
+        extra_metrics: Additional metrics to display.
         rounds: True if work items are awaited in rounds. Otherwise each counts on arrival.
     """
 
     metric: str
     total: float
     unit: str
-    then: str = "evaluating the model"
-    shown: tuple[str, ...] = ()
+    next_phase: str = "evaluating the model"
+    extra_metrics: tuple[str, ...] = ()
     rounds: bool = True
 
     def total_at(self, done: float) -> float:

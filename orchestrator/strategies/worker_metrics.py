@@ -29,7 +29,7 @@ class Traffic(Struct):
             self.full += metrics.get(FULL, 0.0)
 
     @property
-    def figures(self) -> Mapping[str, float]:
+    def metrics(self) -> Mapping[str, float]:
         """The running totals, as metrics to log."""
         return {"sent_megabytes": self.sent / 1e6, "sent_share": self.sent / self.full} if self.full else {}
 

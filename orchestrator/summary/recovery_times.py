@@ -35,14 +35,14 @@ class Failovers:
     _aggregator_lost_s: float | None = None
     _now_s: float = 0.0
     _zero_s: float | None = None  # Unix time at which the run's clock would have been 0
-    _wakes: int = 0
+    _batches: int = 0
     _stopped: bool = False  # the engine stopped cleanly, after a snapshot or at the run's end
-    _away_s: float | None = None
+    _down_since_s: float | None = None
 
-    def recorded(self, record: Record) -> None:
-        """Process a journal record other than an event batch; those go to `seen`."""
+    def observe_record(self, record: Record) -> None:
+        """Process a journal record other than an event batch; those go to `observe`."""
         if isinstance(record, Snapshot):
-            self._stopped = record.wakes == self._wakes
+            self._stopped = record.wakes == self._batches
         elif isinstance(record, Ended):
             self._stopped = True
         elif isinstance(record, Started):
@@ -50,13 +50,13 @@ class Failovers:
         elif isinstance(record, Resumed):
             resumed_s = datetime.fromisoformat(record.resumed_at).timestamp() - self._now_s
             if self._zero_s is not None and not self._stopped:
-                self._away_s = max(0.0, resumed_s - self._zero_s) - self._now_s
+                self._down_since_s = max(0.0, resumed_s - self._zero_s) - self._now_s
             self._zero_s = resumed_s
 
-    def seen(self, batch: EventBatch, actions: Actions, answers: Sequence[Answer]) -> None:
-        """Process one event batch and its results as classified by `Attendance`."""
+    def observe(self, batch: EventBatch, actions: Actions, answers: Sequence[Answer]) -> None:
+        """Process one event batch and its results as classified by `ResultClassifier`."""
         self._now_s, self._stopped = batch.now_s, False
-        self._wakes += 1
+        self._batches += 1
         for event in batch.events:
             if isinstance(event, Left):
                 self._leave(event, batch.now_s)
@@ -70,9 +70,9 @@ class Failovers:
             if self._aggregator_lost_s is not None:
                 self.aggregator_s.append(batch.now_s - self._aggregator_lost_s)
                 self._aggregator_lost_s = None
-            if self._away_s is not None:
-                self.engine_s.append(self._away_s + batch.now_s)
-                self._away_s = None
+            if self._down_since_s is not None:
+                self.engine_s.append(self._down_since_s + batch.now_s)
+                self._down_since_s = None
 
     def _leave(self, left: Left, now_s: float) -> None:
         role = self._roles.pop(left.worker, WORKER)

@@ -61,7 +61,7 @@ class ResultClassifier:
     retried: int = 0
     unknown: int = 0
     from_the_start: bool = False
-    _out: dict[int, _Outstanding] = field(default_factory=dict)
+    _outstanding: dict[int, _Outstanding] = field(default_factory=dict)
     _by_round: dict[int, set[int]] = field(default_factory=dict)  # outstanding, quorum not yet met
     _late: set[int] = field(default_factory=set)  # outstanding, quorum already met
 
@@ -77,7 +77,7 @@ class ResultClassifier:
         for work, worker, attempt in actions.submit:
             self.from_the_start |= work.id in FIRST_WORK_IDS and attempt == 1
             self.retried += attempt > 1
-            self._out[work.id] = _Outstanding(attempt, worker, work.round, work.counts, work.late, batch.now_s)
+            self._outstanding[work.id] = _Outstanding(attempt, worker, work.round, work.counts, work.late, batch.now_s)
             if work.counts is Counts.QUORUM and work.late is not Late.KEEP:
                 self._by_round.setdefault(work.round, set()).add(work.id)
         return answers
@@ -85,22 +85,22 @@ class ResultClassifier:
     @property
     def awaited(self) -> bool:
         """True if the run is waiting for any outstanding work item."""
-        return len(self._out) > len(self._late)
+        return len(self._outstanding) > len(self._late)
 
     def overdue(self) -> Iterator[str]:
         """Yield the worker of each work item that is still outstanding after its quorum was met."""
         for work_id in self._late:
-            yield self._out[work_id].worker
+            yield self._outstanding[work_id].worker
 
     def _classify(self, result: Result) -> Answer | None:
-        out = self._out.get(result.work_id)
+        out = self._outstanding.get(result.work_id)
         if out is None or out.attempt != result.attempt:
             if self.from_the_start:
                 self.repeats += 1
             else:
                 self.unknown += 1
             return None
-        del self._out[result.work_id]
+        del self._outstanding[result.work_id]
         late = result.work_id in self._late
         self._late.discard(result.work_id)
         if (ids := self._by_round.get(out.round)) is not None:

@@ -29,13 +29,13 @@ class Throughput:
     open_s: float = 0.0
     worker_s: float = 0.0
     _closed_s: float | None = None
-    _effort: Mapping[str, float] = field(default_factory=dict)  # see `trainers.training.flops`
+    _flops: Mapping[str, float] = field(default_factory=dict)  # see `trainers.training.flops`
     _peaks: dict[str, float] = field(default_factory=dict)  # peak FLOP/s by worker
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         for event in batch.events:
             if isinstance(event, Result) and event.work_id < 0 and "rehearsed" in event.metrics:
-                self._effort = event.metrics
+                self._flops = event.metrics
                 self._peaks[event.worker] = event.metrics.get("peak", 0.0)
         for closed in actions.closed:
             duration_s = closed.closed_s - (closed.opened_s if self._closed_s is None else self._closed_s)
@@ -45,7 +45,7 @@ class Throughput:
         self.samples += sum(row.metrics.get("samples", 0.0) for row in actions.rows)
 
     @property
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """Throughput metrics: `samples_per_s`, `tokens_per_s` for text, and `mfu` if every device's peak is known.
 
         MFU is the FLOPs of the results that were used, divided by the workers' peak 16-bit FLOPs.
@@ -54,9 +54,9 @@ class Throughput:
         if not (self.samples and self.open_s):
             return {}
         metrics = {"samples_per_s": self.samples / self.open_s}
-        if tokens := self._effort.get("tokens"):
+        if tokens := self._flops.get("tokens"):
             metrics["tokens_per_s"] = tokens * metrics["samples_per_s"]
-        if (operations := self._effort.get("operations")) and all(self._peaks.values()):
+        if (operations := self._flops.get("operations")) and all(self._peaks.values()):
             metrics["mfu"] = operations * self.samples / (fmean(self._peaks.values()) * self.worker_s)
         return metrics
 
@@ -97,7 +97,7 @@ class Summary:
     time_saved: TimeSaved | None = None
     failures: dict[str, int] = field(default_factory=dict)
     failovers: Failovers = field(default_factory=Failovers)
-    attendance: ResultClassifier = field(default_factory=ResultClassifier)
+    classifier: ResultClassifier = field(default_factory=ResultClassifier)
     closed: array[float] = field(default_factory=lambda: array("d"))
     _workers: dict[str, _Worker] = field(default_factory=dict)
 
@@ -115,7 +115,7 @@ class Summary:
     @property
     def workers(self) -> tuple[WorkerStats, ...]:
         """Statistics of each worker, most often late first."""
-        out = Counter(self.attendance.overdue())
+        out = Counter(self.classifier.overdue())
         metrics = []
         for name, worker in self._workers.items():
             p50_s, p90_s, p99_s = compute_quantiles(worker.round_trips_s) or (None, None, None)
@@ -125,7 +125,7 @@ class Summary:
 
     @property
     def faults(self) -> Faults:
-        attendance, failovers = self.attendance, self.failovers
+        attendance, failovers = self.classifier, self.failovers
         return Faults(
             self.failures,
             attendance.retried,
@@ -144,10 +144,10 @@ class Summary:
         for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self._workers.setdefault(event.worker, _Worker(batch.now_s))
-        answers = self.attendance.answers(batch, actions)
+        answers = self.classifier.answers(batch, actions)
         for answer in answers:
             self._count(answer)
-        self.failovers.seen(batch, actions, answers)
+        self.failovers.observe(batch, actions, answers)
         for completed in actions.told:
             if completed.result.failure is None and completed.result.worker in self._workers:
                 self.useful += completed.work.counts is Counts.QUORUM

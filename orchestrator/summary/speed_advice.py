@@ -89,7 +89,7 @@ def _describe_straggler(spec: Spec, workers: Sequence[WorkerStats]) -> str:
         return ""
     (middle_s, _), (slowest_s, slowest) = timed[(len(timed) - 1) // 2], timed[-1]
     fix = ""
-    if spec.train is not None and spec.train.quorum.name == "full" and not spec.train.shared_out:
+    if spec.train is not None and spec.train.quorum.name == "full" and not spec.train.fixed_gradients:
         fix = " Set train.quorum=dynamic to stop waiting for stragglers when that is faster."
     return (
         f"{slowest} takes {format_seconds(slowest_s)} per result; "

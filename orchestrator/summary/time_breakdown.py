@@ -52,37 +52,37 @@ class TimeBreakdown:
     _uses_s: dict[TimeCategory, float] = field(
         default_factory=lambda: dict.fromkeys(TimeCategory, 0.0)
     )  # `_workers_s` by category
-    _resting_s: float | None = None  # time since which all workers have been idle, or None
-    _held_s: float = 0.0  # part of that idle time spent waiting for an evaluation on the aggregator
-    _there: set[str] = field(default_factory=set)
+    _idle_since_s: float | None = None  # time since which all workers have been idle, or None
+    _blocked_s: float = 0.0  # part of that idle time spent waiting for an evaluation on the aggregator
+    _connected: set[str] = field(default_factory=set)
     _paused: bool = False
-    _attendance: ResultClassifier = field(default_factory=ResultClassifier)
+    _classifier: ResultClassifier = field(default_factory=ResultClassifier)
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
         if self.started_s is not None:
             passed_s = batch.now_s - self._now_s
             self._paused_s += passed_s * self._paused
-            self._workers_s += passed_s * len(self._there) * (not self._paused)
+            self._workers_s += passed_s * len(self._connected) * (not self._paused)
         self._now_s, self._paused = batch.now_s, bool(actions.waiting)
-        answers = self._attendance.answers(batch, actions)
+        answers = self._classifier.answers(batch, actions)
         if self.started_s is not None:
             self._count(batch, answers)
         for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
-                self._there.add(event.worker)
+                self._connected.add(event.worker)
             elif isinstance(event, Left):
-                self._there.discard(event.worker)
+                self._connected.discard(event.worker)
         for completed in actions.told:
             if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
                 self._uses_s[TimeCategory.OTHERS] += max(0.0, batch.now_s - completed.result.received_s)
-                self._resting_s, self._held_s = batch.now_s, 0.0
+                self._idle_since_s, self._blocked_s = batch.now_s, 0.0
         for closed in actions.closed:
             self.rounds += 1
             self.waited_for += closed.wait_for
-            self.stepped_s += max(0.0, closed.closed_s - closed.met_s - self._held_s)
+            self.stepped_s += max(0.0, closed.closed_s - closed.met_s - self._blocked_s)
         if any(assignment.work.counts is Counts.QUORUM for assignment in actions.submit):
-            self._resting_s = None
+            self._idle_since_s = None
             self.started_s = batch.now_s if self.started_s is None else self.started_s
 
     def seconds(self) -> Mapping[TimeCategory, float]:
@@ -104,7 +104,7 @@ class TimeBreakdown:
         for answer in answers:
             if answer.counts in (Counts.TRANSFER, *CONTROL):
                 continue  # overlaps with the worker's other work
-            if answer.worker not in self._there:
+            if answer.worker not in self._connected:
                 self._count_elsewhere(answer, batch.now_s)
             elif answer.counts is Counts.ASIDE:
                 self._uses_s[TimeCategory.EVALUATION if answer.work_id >= 0 else TimeCategory.START] += (
@@ -120,7 +120,7 @@ class TimeBreakdown:
 
     def _count_elsewhere(self, answer: Answer, now_s: float) -> None:
         """Count an evaluation on the aggregator, which blocks every worker's next step."""
-        if answer.counts is Counts.ASIDE and self._resting_s is not None:
-            blocked_s = min(answer.round_trip_s, now_s - self._resting_s)
-            self._uses_s[TimeCategory.EVALUATION] += blocked_s * len(self._there)
-            self._held_s, self._resting_s = self._held_s + blocked_s, now_s
+        if answer.counts is Counts.ASIDE and self._idle_since_s is not None:
+            blocked_s = min(answer.round_trip_s, now_s - self._idle_since_s)
+            self._uses_s[TimeCategory.EVALUATION] += blocked_s * len(self._connected)
+            self._blocked_s, self._idle_since_s = self._blocked_s + blocked_s, now_s

@@ -19,7 +19,7 @@ class Timings:
 
     Attributes:
         gradients_s: Round trips of gradients, by worker.
-        others_s: Round trips of other work, by operation.
+        other_work_s: Round trips of other work, by operation.
         ready_s: Each worker's latest setup time.
         stopped_s: Each worker's longest interrupted gradient.
         waited_for: Quorum size of each round.
@@ -32,7 +32,7 @@ class Timings:
     """
 
     gradients_s: dict[str, list[float]] = field(default_factory=dict)
-    others_s: dict[str, list[float]] = field(default_factory=dict)
+    other_work_s: dict[str, list[float]] = field(default_factory=dict)
     ready_s: dict[str, float] = field(default_factory=dict)
     stopped_s: dict[str, float] = field(default_factory=dict)
     waited_for: list[int] = field(default_factory=list)
@@ -42,16 +42,16 @@ class Timings:
     full_transfers_s: dict[str, list[float]] = field(default_factory=dict)
     full_tails_s: list[float] = field(default_factory=list)
     _counted: dict[int, list[tuple[str, float]]] = field(default_factory=dict)  # by open round: worker, transfer
-    _out: dict[int, tuple[Assignment, float]] = field(default_factory=dict)
+    _outstanding: dict[int, tuple[Assignment, float]] = field(default_factory=dict)
     _now_s: float = 0.0
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         self._now_s = batch.now_s
         for event in batch.events:
-            if isinstance(event, Result) and event.work_id in self._out:
-                self._record_result(*self._out.pop(event.work_id), event)
+            if isinstance(event, Result) and event.work_id in self._outstanding:
+                self._record_result(*self._outstanding.pop(event.work_id), event)
         for assignment in actions.submit:
-            self._out[assignment.work.id] = (assignment, batch.now_s)
+            self._outstanding[assignment.work.id] = (assignment, batch.now_s)
         for work, result, dispatched_s in actions.told:
             if work.kind in GRADIENTS and result.failure is None:
                 self._counted.setdefault(work.round, []).append(
@@ -63,7 +63,7 @@ class Timings:
     def unfinished_s(self) -> dict[str, float]:
         """Return the age of each worker's unfinished gradient, if it exceeds all that the worker finished."""
         open_s = dict(self.stopped_s)
-        for assignment, dispatched_s in self._out.values():
+        for assignment, dispatched_s in self._outstanding.values():
             if assignment.work.kind in GRADIENTS:
                 elapsed_s = self._now_s - dispatched_s
                 open_s[assignment.worker] = max(elapsed_s, open_s.get(assignment.worker, 0.0))
@@ -113,7 +113,7 @@ class Timings:
         elif kind == PREPARE:
             self.ready_s[worker] = elapsed_s
         else:
-            self.others_s.setdefault(kind, []).append(elapsed_s)
+            self.other_work_s.setdefault(kind, []).append(elapsed_s)
             if kind == "init":
                 self.init = result.metrics
 

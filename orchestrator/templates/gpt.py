@@ -40,7 +40,7 @@ class Gpt(nn.Module):
 
     def __init__(self, width: int, layers: int, heads: int) -> None:
         super().__init__()
-        self.bytes, self.places = nn.Embedding(256, width), nn.Embedding(WINDOW, width)
+        self.bytes, self.positions = nn.Embedding(256, width), nn.Embedding(WINDOW, width)
         block = nn.TransformerEncoderLayer(width, heads, 4 * width, 0.0, "gelu", batch_first=True, norm_first=True)
         self.blocks = nn.TransformerEncoder(block, layers, nn.LayerNorm(width), enable_nested_tensor=False)
         self.head = nn.Linear(width, 256)
@@ -48,6 +48,6 @@ class Gpt(nn.Module):
     def forward(self, tokens: Tensor) -> Tensor:
         length = tokens.shape[1]
         mask = nn.Transformer.generate_square_subsequent_mask(length, device=tokens.device)
-        hidden = self.bytes(tokens) + self.places.weight[:length]
+        hidden = self.bytes(tokens) + self.positions.weight[:length]
         logits: Tensor = self.head(self.blocks(hidden, mask=mask, is_causal=True))
         return logits

@@ -54,13 +54,13 @@ class _Spans:
     """
 
     def __init__(self) -> None:
-        self._attendance = ResultClassifier()
+        self._classifier = ResultClassifier()
         self._number: int | None = None
-        self._whole = False  # this span was observed from its start
+        self._complete = False  # this span was observed from its start
         self._begin()
 
-    def seen(self, batch: EventBatch, actions: Actions) -> Span | None:
-        for answer in self._attendance.answers(batch, actions):
+    def observe(self, batch: EventBatch, actions: Actions) -> Span | None:
+        for answer in self._classifier.answers(batch, actions):
             if answer.cause is not None:
                 self._failures[answer.cause] = self._failures.get(answer.cause, 0) + 1
             elif answer.counts is Counts.QUORUM:
@@ -71,13 +71,15 @@ class _Spans:
             return None
         number = int(batch.now_s // SPAN_S)
         if self._number is None:
-            self._number, self._whole = number, self._attendance.from_the_start
+            self._number, self._complete = number, self._classifier.from_the_start
         if number == self._number:
             return None
         span = (
-            self._cut(actions.closed[-1].round) if self._whole and self._attendance.unknown == self._unknown else None
+            self._cut(actions.closed[-1].round)
+            if self._complete and self._classifier.unknown == self._unknown
+            else None
         )
-        self._number, self._whole = number, True
+        self._number, self._complete = number, True
         self._begin()
         return span
 
@@ -85,7 +87,7 @@ class _Spans:
         self._round_trips_s: dict[str, list[float]] = {}
         self._late: dict[str, int] = {}
         self._failures: dict[str, int] = {}
-        self._unknown = self._attendance.unknown
+        self._unknown = self._classifier.unknown
 
     def _cut(self, step: int) -> Span:
         workers = [
@@ -121,7 +123,7 @@ class EntrySampler:
                 self._results -= 1  # delivered on arrival, so it was counted in this batch
             elif completed.result.failure is None:
                 self._useful += 1
-        span = self._spans.seen(batch, actions)
+        span = self._spans.observe(batch, actions)
         if not actions.closed:
             return Entry(batch.now_s, actions.rows, (), 0, 0) if actions.rows else None
         closed, rows = self._select_logged(batch.now_s, actions)

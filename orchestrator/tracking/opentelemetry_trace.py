@@ -72,16 +72,16 @@ class _RootIdGenerator(RandomIdGenerator):
     """An id generator that gives the run's root span its predetermined ids."""
 
     def __init__(self, root: SpanContext) -> None:
-        self._root, self._begun = root, False
+        self._root, self._root_used = root, False
 
     def generate_trace_id(self) -> int:
-        self._begun = True
+        self._root_used = True
         return self._root.trace_id
 
     def generate_span_id(self) -> int:
-        if not self._begun:
+        if not self._root_used:
             return super().generate_span_id()
-        self._begun = False
+        self._root_used = False
         return self._root.span_id
 
 

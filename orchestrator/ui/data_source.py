@@ -32,18 +32,18 @@ class Source:
 
     Attributes:
         describe_run: Function that returns the output of `ripieno show` for a run's folder.
-        elsewhere: True if the controller's files are on another machine.
+        is_remote: True if the controller's files are on another machine.
     """
 
     def __init__(self, state: Path, describe_run: Callable[[Path], str]) -> None:
-        self.state, self.told = state, describe_run
+        self.state, self.describe_run = state, describe_run
         self.known, self.followers = RunCache(state), Followers()
         self._access = find_access_file(state)
-        self.elsewhere = self._access != get_local_access_file(state)
+        self.is_remote = self._access != get_local_access_file(state)
 
     def queue(self, client: Client) -> Queue:
         """Return the controller's queue. Raises Refused."""
-        runs, problem = self._query(lambda: client.runs(MAX_FINISHED if self.elsewhere else 0))
+        runs, problem = self._query(lambda: client.runs(MAX_FINISHED if self.is_remote else 0))
         return Queue(runs or (), problem)
 
     def cluster(self, client: Client) -> Cluster | None:

@@ -32,18 +32,18 @@ class RunObserver:
     """An `Observer` that accumulates a run's chart data and progress."""
 
     def __init__(self, progress: ProgressTracker, site_tracker: SiteTracker) -> None:
-        self.history, self.attendance = History(), site_tracker
-        self._figures, self._read_s = progress, time.monotonic()
+        self.history, self.sites = History(), site_tracker
+        self._progress, self._read_s = progress, time.monotonic()
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.history.seen(batch, actions)
-        self.attendance.see(batch)
-        self._figures.add(batch, actions)
+        self.sites.observe(batch)
+        self._progress.add(batch, actions)
         self._read_s = time.monotonic()
 
     def frame(self) -> Frame:
         """Return the current progress of a running run whose journal has been read to the end."""
-        return self._figures.frame(self.history.elapsed_s + time.monotonic() - self._read_s)
+        return self._progress.frame(self.history.elapsed_s + time.monotonic() - self._read_s)
 
 
 class SharedFollower:
@@ -80,7 +80,7 @@ class Followers:
     def __init__(self) -> None:
         self._lock, self._followed = Lock(), OrderedDict[tuple[Path, bytes], SharedFollower]()
 
-    def of(self, folder: Path) -> SharedFollower:
+    def get(self, folder: Path) -> SharedFollower:
         """Return the follower of a run. Raises JournalDamaged if its journal cannot be read."""
         run = folder, JournalReader(RunFolder(folder).journal).birth()  # a new run may reuse the name
         with self._lock:

@@ -65,7 +65,7 @@ class Page(Protocol):
 
     title: str
 
-    def look(self) -> PageContent:
+    def collect(self) -> PageContent:
         """Return the current content. Raises RipienoError if there is nothing to show."""
 
 
@@ -74,10 +74,10 @@ class NoSuchPage(BadInput):
 
     def __init__(self, run: str, unreachable: str) -> None:
         super().__init__(run, unreachable)
-        self.run, self.away = run, unreachable
+        self.run, self.unreachable = run, unreachable
 
     def __str__(self) -> str:
-        return f"Run {self.run!r} was not found. {self.away}".rstrip()
+        return f"Run {self.run!r} was not found. {self.unreachable}".rstrip()
 
 
 class OverviewPage:
@@ -86,22 +86,22 @@ class OverviewPage:
     title = "Runs"
 
     def __init__(self, source: Source, client: Client, limit: int) -> None:
-        self._source, self._client, self._most = source, client, limit
+        self._source, self._client, self._limit = source, client, limit
 
-    def look(self) -> PageContent:
+    def collect(self) -> PageContent:
         source, queue = self._source, self._source.queue(self._client)
-        runs = () if source.elsewhere else source.known.look(READ_S)
-        complete = source.elsewhere or len(runs) == source.known.count
+        runs = () if source.is_remote else source.known.list_runs(READ_S)
+        complete = source.is_remote or len(runs) == source.known.count
         frames = dict[str, Frame]()
         for run in [run for run in runs if run.status == "running"][:MAX_FOLLOWED]:
             with suppress(RipienoError):
-                followed = source.followers.of(run.folder)
+                followed = source.followers.get(run.folder)
                 if followed.read_on(READ_S):
                     frames[run.name] = followed.read_state(RunObserver.frame)
                 else:
                     complete = False
         cluster = source.cluster(self._client)
-        return PageContent(build_overview(queue, runs, frames, cluster, time.time(), self._most), complete=complete)
+        return PageContent(build_overview(queue, runs, frames, cluster, time.time(), self._limit), complete=complete)
 
 
 class JournalContent(NamedTuple):
@@ -130,11 +130,11 @@ class RunPage:
     def __init__(self, source: Source, client: Client, name: str) -> None:
         self._source, self._client, self.title = source, client, name
         self._was_submitted = True
-        self._told: tuple[str, Mapping[str, str]] = "", {}  # cached details, and the status that they describe
+        self._details: tuple[str, Mapping[str, str]] = "", {}  # cached details, and the status that they describe
 
-    def look(self) -> PageContent:
+    def collect(self) -> PageContent:
         queued, unreachable = self._query_controller()
-        run = None if self._source.elsewhere else self._source.known.find(self.title)
+        run = None if self._source.is_remote else self._source.known.find(self.title)
         if run is None and queued is None:
             raise NoSuchPage(self.title, unreachable)
         read = JournalContent() if run is None else self._read(run)
@@ -165,7 +165,7 @@ class RunPage:
     def _read(self, run: Run) -> JournalContent:
         continues = run.status == "running"
         try:
-            followed = self._source.followers.of(run.folder)
+            followed = self._source.followers.get(run.folder)
             complete = followed.read_on(READ_S)
         except RipienoError as error:
             return JournalContent(problem=str(error))
@@ -175,7 +175,7 @@ class RunPage:
             draw=lambda: followed.read_state(lambda observer: build_run_charts(run, observer.history, tables)),
             frame=followed.read_state(RunObserver.frame) if continues and complete else None,
             best=run_page.list_best_trials(tables[TRIALS]) if TRIALS in tables else (),
-            sites=followed.read_state(lambda observer: observer.attendance.told(RunFolder(run.folder))),
+            sites=followed.read_state(lambda observer: observer.sites.list_statuses(RunFolder(run.folder))),
             results={}
             if continues
             else followed.read_state(lambda observer: select_headline_metrics(run, observer.history)),
@@ -192,15 +192,15 @@ class RunPage:
     def _read_details(self, run: Run | None, queued: Submitted | None) -> Mapping[str, str]:
         """Return the collapsible texts, which are cached until the status changes."""
         status = run.status if run is not None else str(queued.status) if queued is not None else ""
-        if status != self._told[0]:
+        if status != self._details[0]:
             texts: Mapping[str, str] = {}
             if run is not None:
                 with suppress(RipienoError):
-                    texts = collect_details(run, self._source.told(run.folder))
+                    texts = collect_details(run, self._source.describe_run(run.folder))
             elif queued is not None:
                 texts = {"Spec": yaml.safe_dump(dict(queued.spec), sort_keys=False, allow_unicode=True)}
-            self._told = status, texts
-        return self._told[1]
+            self._details = status, texts
+        return self._details[1]
 
 
 def _list_stages(run: Run) -> Sequence[str]:

@@ -30,8 +30,8 @@ TEMPLATES = load_templates(Path(__file__).parent)
 
 
 def render_html(page: Page, state: Path) -> str:
-    """Render the page without its charts, which come with the first event. Raises like `Page.look`."""
-    content = page.look()
+    """Render the page without its charts, which come with the first event. Raises like `Page.collect`."""
+    content = page.collect()
     return TEMPLATES.get_template("live.html").render(
         title=page.title,
         state=state,
@@ -63,7 +63,7 @@ async def stream_events(page: Page) -> AsyncIterator[str]:
 
 def _read_page(page: Page) -> PageContent:
     try:
-        return page.look()
+        return page.collect()
     except RipienoError as error:
         return PageContent({"problem": str(error)})
 

@@ -38,19 +38,19 @@ class RunCache:
     def __init__(self, state: Path) -> None:
         self._state, self._lock = state, Lock()
         self._changed_s, self._folders = -1.0, list[_Folder]()
-        self._seen: dict[str, _CachedRun] = {}
+        self._cached: dict[str, _CachedRun] = {}
 
-    def look(self, for_s: float) -> Sequence[Run]:
+    def list_runs(self, for_s: float) -> Sequence[Run]:
         """Return the runs, newest first. After `for_s` seconds, return those read so far."""
         with self._lock:
             folders, runs = self._newest_first(), []
             until_s = time.monotonic() + for_s
             for folder in folders:
-                cached, stamp = self._seen.get(folder.path.name), folder.stamp()
+                cached, stamp = self._cached.get(folder.path.name), folder.stamp()
                 if cached is None or cached.stamp != stamp or cached.run.status == "running":
                     if time.monotonic() > until_s:
                         break
-                    cached = self._seen[folder.path.name] = _CachedRun(stamp, read_status_or_damage(folder.path))
+                    cached = self._cached[folder.path.name] = _CachedRun(stamp, read_status_or_damage(folder.path))
                 runs.append(cached.run)
             return runs
 

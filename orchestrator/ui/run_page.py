@@ -111,7 +111,7 @@ def list_actions(run: Submitted | None) -> Iterator[RunAction]:
 
 def build_progress(frame: Frame) -> Mapping[str, Any]:
     """Build the progress section. `done` is the completed fraction."""
-    left = f", {format_duration(frame.left_s)} left" if frame.left_s is not None and not frame.over else ""
+    left = f", {format_duration(frame.left_s)} left" if frame.left_s is not None and not frame.is_saving else ""
     extent = f"{format_progress(frame.done, frame.total, frame.unit)} after {format_duration(frame.elapsed_s)}{left}"
     return {
         "done": min(frame.done / frame.total, 1.0),
@@ -139,9 +139,9 @@ def _describe_phase(frame: Frame) -> str:
     """Describe the run's current phase and throughput."""
     if frame.waiting:
         return f"Waiting: {frame.waiting}"
-    if frame.over:
+    if frame.is_saving:
         return f"Finishing: {LEAVING}"
-    if not frame.begun:
+    if not frame.has_started:
         return f"Starting: {format_connected(frame)}." if frame.present else "Workers are starting."
     failed = [f"failed: {count} {cause}" for cause, count in sorted(frame.failures.items())]
     return " · ".join([*([frame.why] if frame.why else []), *format_rates(frame), *failed])

@@ -189,7 +189,7 @@ class Member:
         context = replace(self._context, interrupted=partial(self._is_interrupted, gradient)).for_work(work.id)
         request = msgspec.convert(work.params, GradientParams)
         self._sharing = context.model(request.model)
-        return stream_gradient(request, weights, context, gradient, announce if overlap else None, pace.look)
+        return stream_gradient(request, weights, context, gradient, announce if overlap else None, pace.poll)
 
     def _take_local_steps(self, work: Work, weights: Tensors, gradient: LocalGradient, inner: str | None) -> Metrics:
         """Run local steps. The inner optimizer's state and the pseudo-gradient stay on the device."""
@@ -198,9 +198,9 @@ class Member:
             inputs["inner"] = self._inner[inner] if inner else self._values.get(work.inputs["inner"])
         pace = injected_slowdown.Slowdown(self._slow_factor, partial(self._is_interrupted, gradient))
         pace.start()
-        context = replace(self._context, interrupted=pace.look).for_work(work.id)
+        context = replace(self._context, interrupted=pace.poll).for_work(work.id)
         outputs, metrics = run_kind(work.kind, inputs, work.params, context)
-        pace.look()
+        pace.poll()
         if self._delays_step(gradient):  # the engine has not asked for a partial result
             raise Interrupted(0, 1)
         settings: Any = work.params["optimizer"]

@@ -32,7 +32,7 @@ class Slowdown:
         """Start slowing down the computation."""
         self._since_s = time.perf_counter()
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Sleep in proportion to the time computed, then return `interrupted()`."""
         if self._since_s is not None and self._factor > 1:
             sleep((self._factor - 1) * (time.perf_counter() - self._since_s), self._interrupted)
@@ -45,7 +45,7 @@ class Slowdown:
         def slowly(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
             self._since_s = time.perf_counter() if STOP_AFTER in work.params else None
             answer = execute(work)
-            self.look()
+            self.poll()
             return answer
 
         return slowly

@@ -69,7 +69,7 @@ class Scaling(Protocol):
 
 def request_all_workers(started: Started, spec: Spec, resize: Resize) -> None:
     """Request the maximum number of workers. Those without capacity wait for it."""
-    resize(spec.section.most_workers)
+    resize(spec.section.max_worker_count)
 
 
 def make_ray_pool_opener(
@@ -185,7 +185,7 @@ def find_own_host(address: str | None) -> str:
 
 def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials) -> Sequence[Member]:
     """Describe the processes to launch: any aggregator, then each worker."""
-    first, max_workers = spec.section.first_workers, 0 if spec.served else spec.section.most_workers
+    first, max_workers = spec.section.initial_worker_count, 0 if spec.served else spec.section.max_worker_count
     needs = get_worker_resources(spec)
     slow = spec.inject.slow
     factors = {slow.worker: slow.factor} if slow is not None else {}

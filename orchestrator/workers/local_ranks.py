@@ -52,7 +52,7 @@ class LocalRanks:
         interrupted: Callable[[], bool] = lambda: False,
         min_timeout_s: float = LEAST_S,
     ) -> None:
-        self._training, self._folder, self._least_s = training, folder, min_timeout_s
+        self._training, self._folder, self._min_timeout_s = training, folder, min_timeout_s
         self._slow_factor, self._interrupted = slow_factor, interrupted
         self._answered, self._longest_s = 0, 0.0  # excludes the first answer, which includes start-up
         self._names: list[str] = []  # local ranks, then remote hosts
@@ -72,12 +72,12 @@ class LocalRanks:
         """
         fork_server = ForkServer.get_inherited() or ForkServer.new()
         interface, location = ("lo", "") if len(rendezvous.ranks) == 1 else (find_interface(address), f" on {address}")
-        for rank in rendezvous.on(host):
+        for rank in rendezvous.get_ranks(host):
             parent_end, child_end = socket.socketpair()
             stacks = self._folder / f".stacks-{secrets.token_hex(8)}"
             settings = RankSettings(
                 training=self._training,
-                meeting=rendezvous,
+                rendezvous=rendezvous,
                 host=host,
                 rank=rank,
                 interface=interface,
@@ -100,7 +100,7 @@ class LocalRanks:
         self._connections += others.values()
         self._names += [f"host at {other}" for other in others]
 
-    def do(self, request: bytes) -> list[RankReply]:
+    def execute(self, request: bytes) -> list[RankReply]:
         """Send a work item to all ranks and return their answers, omitting ranks blocked on a failed one.
 
         Raises GangEnded.
@@ -129,7 +129,7 @@ class LocalRanks:
         notified = False
         while awaited:
             failed = any(answered.failure is not None for answered in found.values())
-            patience_s = max(TIMES * self._longest_s, self._least_s) if self._longest_s else inf
+            patience_s = max(TIMES * self._longest_s, self._min_timeout_s) if self._longest_s else inf
             ends_s = time.monotonic() + (FAILURE_GRACE_S if failed else patience_s)
             while not (ready := wait(awaited.values(), POLL_S)) and time.monotonic() < ends_s:
                 if not notified and self._interrupted():

@@ -44,9 +44,9 @@ class Gang:
         secret: str = "",
     ) -> None:
         self._training, self._values = training, values
-        self._further, self._secret = get_peer_hosts(), secret
-        self.interrupted, self._least_s = interrupted, min_timeout_s
-        self._crew = LocalRanks(training, values, slow_factor, lambda: self.interrupted(), min_timeout_s)
+        self._peer_hosts, self._secret = get_peer_hosts(), secret
+        self.interrupted, self._min_timeout_s = interrupted, min_timeout_s
+        self._local_ranks = LocalRanks(training, values, slow_factor, lambda: self.interrupted(), min_timeout_s)
         self.ranks = 0  # currently running
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
@@ -57,7 +57,7 @@ class Gang:
             if self.ranks != ranks:
                 self.close()
                 self._begin(ranks)
-            answers = self._crew.do(request)
+            answers = self._local_ranks.execute(request)
         except GangEnded:
             self.close()
             raise
@@ -76,11 +76,11 @@ class Gang:
     def close(self) -> None:
         """Kill all ranks."""
         self.ranks = 0
-        self._crew.close()
+        self._local_ranks.close()
 
     def _begin(self, ranks: int) -> None:
         """Start the ranks. Raises GangEnded if a host is unreachable."""
-        others = {address: self._connect_host(address) for address in self._further[: ranks - 1]}
+        others = {address: self._connect_host(address) for address in self._peer_hosts[: ranks - 1]}
         address, hosts = get_local_address(next(iter(others.values()))) if others else LOOPBACK, 1 + len(others)
         with socket.socket() as free:
             free.bind((address, 0))
@@ -89,8 +89,8 @@ class Gang:
         parts = [ranks * (host + 1) // hosts - ranks * host // hosts for host in range(hosts)]
         rendezvous = Rendezvous(url, address, port, parts)
         for host, other in enumerate(others.values(), start=1):
-            other.send_bytes(msgspec.msgpack.encode(HostSettings(rendezvous, host, self._least_s)))
-        self._crew.begin(rendezvous, address=address, others=others)
+            other.send_bytes(msgspec.msgpack.encode(HostSettings(rendezvous, host, self._min_timeout_s)))
+        self._local_ranks.begin(rendezvous, address=address, others=others)
         self.ranks = ranks
 
     def _connect_host(self, address: str) -> Connection:

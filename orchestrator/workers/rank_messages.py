@@ -34,33 +34,33 @@ class Rendezvous(msgspec.Struct, frozen=True):
     port: int
     ranks: list[int]
 
-    def on(self, host: int) -> range:
+    def get_ranks(self, host: int) -> range:
         """Return the ranks of one host."""
         first = sum(self.ranks[:host])
         return range(first, first + self.ranks[host])
 
 
 class HostSettings(msgspec.Struct, frozen=True):
-    """The start message for a remote host. `host` is its index in `meeting`; see `LocalRanks` for `least_s`."""
+    """The start message for remote host number `host` of `rendezvous`. See `LocalRanks` for `min_timeout_s`."""
 
-    meeting: Rendezvous
+    rendezvous: Rendezvous
     host: int
-    least_s: float
+    min_timeout_s: float
 
 
 class RankSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of one rank.
 
     Attributes:
-        host: Index of its host in `meeting`.
+        host: Index of its host in `rendezvous`.
         interface: Network interface for reaching the other ranks.
         folder: Shared memory folder; on the first host, it holds the values.
         stacks: File for stack dumps, used in hang detection.
-        slow_factor: See `Pace`.
+        slow_factor: See `Slowdown`.
     """
 
     training: TaskSettings
-    meeting: Rendezvous
+    rendezvous: Rendezvous
     host: int
     rank: int
     interface: str

@@ -58,8 +58,10 @@ def serve(argument: str) -> None:
         return (outputs if ranks.rank == 0 else {}), metrics
 
     stop = WorkerChannel(connection)
-    slowdown = Slowdown(1.0 if ranks.rank else settings.slow_factor, stop.asked)  # slowing rank 0 slows all ranks
-    execute = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.look), run))
+    slowdown = Slowdown(
+        1.0 if ranks.rank else settings.slow_factor, stop.is_stop_requested
+    )  # slowing rank 0 slows all ranks
+    execute = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.poll), run))
     with suppress(EOFError):
         while True:
             request = msgspec.msgpack.decode(stop.next_work(), type=RankRequest)
@@ -75,19 +77,19 @@ class WorkerChannel:
     """Receives work items and stop requests from the worker."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection, self._told = connection, False
+        self._connection, self._stop_received = connection, False
 
     def next_work(self) -> bytes:
         """Return the next encoded work item. Raises EOFError."""
-        self._told = False
+        self._stop_received = False
         while not (text := self._connection.recv_bytes()):
             pass  # a stop request for finished work
         return text
 
-    def asked(self) -> bool:
-        if not self._told and self._connection.poll():
-            self._told = not self._connection.recv_bytes()
-        return self._told
+    def is_stop_requested(self) -> bool:
+        if not self._stop_received and self._connection.poll():
+            self._stop_received = not self._connection.recv_bytes()
+        return self._stop_received
 
 
 class GangValues(SharedValues):
@@ -117,7 +119,7 @@ class GangValues(SharedValues):
 
 def _init_process_group(settings: RankSettings) -> Ranks:
     """Join the process group and set the environment variables that DeepSpeed reads."""
-    rendezvous, local_ranks = settings.meeting, settings.meeting.on(settings.host)
+    rendezvous, local_ranks = settings.rendezvous, settings.rendezvous.get_ranks(settings.host)
     rank, ranks, device = settings.rank, sum(rendezvous.ranks), resolve_device(settings.training.device)
     local_rank = rank - local_ranks.start
     os.environ |= {

@@ -43,8 +43,8 @@ class Prestart:
         self.fork_server: ForkServer | None = None  # None until begin()
         self.gpu = ""  # the name of a worker's GPU, if the dry run used one
         self._thread: Thread | None = None
-        self._there, self._over = Event(), Event()
-        self._trouble: Exception | None = None
+        self._ready, self._closed = Event(), Event()
+        self._error: Exception | None = None
 
     def begin(self, spec: Spec) -> ForkServer | None:
         """Start in the background, unless already started or the run needs no workers, and return the fork server."""
@@ -57,10 +57,10 @@ class Prestart:
     def wait(self) -> None:
         """Block until start-up is complete. Raises ClusterError if Ray is unavailable; the caller may retry."""
         if self._thread is not None:
-            self._there.wait()
+            self._ready.wait()
             _restore_sigterm_handler()
-            if self._trouble is not None:
-                raise self._trouble
+            if self._error is not None:
+                raise self._error
 
     def _hold(self, spec: Spec, fork_server: ForkServer) -> None:
         with ExitStack() as stack:
@@ -71,15 +71,15 @@ class Prestart:
 
                 stack.enter_context(connect_to_ray(self.address, **_size_local_ray(spec)))
             except Exception as error:
-                self._trouble = error
-            self._there.set()
-            self._over.wait()
+                self._error = error
+            self._ready.set()
+            self._closed.wait()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._over.set()
+        self._closed.set()
         if self._thread is not None and kind is None:
             self._thread.join()
 
@@ -130,9 +130,9 @@ def _size_local_ray(spec: Spec) -> Mapping[str, int]:
     ]
     section, hosts = spec.section, count_worker_hosts(spec)
     own_actors = (
-        section.most_workers
+        section.max_worker_count
         if get_worker_resources(spec).gpu or hosts > 1
-        else section.most_workers - section.first_workers
+        else section.max_worker_count - section.initial_worker_count
     )
     return {
         "cpus": max(math.ceil(sum(needs.cpu for needs in stage)) for stage in stages),

@@ -53,12 +53,12 @@ def _run_ranks(worker: Connection, training: TaskSettings, folder: Path) -> None
         return worker.poll() and bool(worker.recv_bytes())
 
     part = msgspec.msgpack.decode(worker.recv_bytes(), type=HostSettings)
-    with closing(LocalRanks(training, folder, interrupted=is_released, min_timeout_s=part.least_s)) as ranks:
-        ranks.begin(part.meeting, part.host, get_local_address(worker))
+    with closing(LocalRanks(training, folder, interrupted=is_released, min_timeout_s=part.min_timeout_s)) as ranks:
+        ranks.begin(part.rendezvous, part.host, get_local_address(worker))
         while True:
             request = worker.recv_bytes()
             try:
-                answered = select_reply(ranks.do(request))
+                answered = select_reply(ranks.execute(request))
             except GangEnded as ended:
                 answered = RankReply(ended=str(ended))
             worker.send_bytes(msgspec.msgpack.encode(answered))

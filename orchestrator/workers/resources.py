@@ -38,7 +38,7 @@ def list_initial_resources(spec: Spec) -> Sequence[ResourceRequest]:
 
     With `strict_pack` they are summed into one entry.
     """
-    needs = _list_resources(spec, spec.section.first_workers)
+    needs = _list_resources(spec, spec.section.initial_worker_count)
     if spec.resources.placement != "strict_pack":
         return needs
     cpus, gpus = sum(need.cpu for need in needs), sum(need.gpu for need in needs)
@@ -47,7 +47,7 @@ def list_initial_resources(spec: Spec) -> Sequence[ResourceRequest]:
 
 def list_max_resources(spec: Spec) -> Sequence[ResourceRequest]:
     """Return the resources of the aggregator and of the maximum number of workers."""
-    return _list_resources(spec, spec.section.most_workers)
+    return _list_resources(spec, spec.section.max_worker_count)
 
 
 def _list_resources(spec: Spec, workers: int) -> Sequence[ResourceRequest]:

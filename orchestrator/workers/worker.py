@@ -267,7 +267,7 @@ def prepare(
     def make(session: WorkerSession) -> Execute:
         pace = Slowdown(slow_factor, session.interrupted)
         values = SharedValues(session.folder)
-        alone = pace.wrap_executor(make_executor(values, replace(context, interrupted=pace.look)))
+        alone = pace.wrap_executor(make_executor(values, replace(context, interrupted=pace.poll)))
         gang = Gang(training, session.folder.path, slow_factor, session.interrupted, secret=secret)
         execute = route_to_gang(alone, gang.execute)
         if launched is None:

@@ -28,16 +28,16 @@ class SimulatedSearch:
     diverge: float = 0.0
     fail: float = 0.0
     running: list[Segment] = field(default_factory=list)
-    begun: list[Segment] = field(default_factory=list)
+    started: list[Segment] = field(default_factory=list)
     scores: dict[Checkpoint, float] = field(default_factory=dict)  # of segments that did not fail
-    least: dict[Checkpoint, float] = field(default_factory=dict)  # each checkpoint's `Segment.least`
+    min_scores: dict[Checkpoint, float] = field(default_factory=dict)  # each checkpoint's `Segment.least`
 
     def step(self) -> bool:
         """Fill the free slots, then finish one segment. Return False if nothing was left."""
         while len(self.running) < self.slots and (segment := self.searcher.next()) is not None:
             self.check(segment)
             self.running.append(segment)
-            self.begun.append(segment)
+            self.started.append(segment)
         if not self.running:
             return False
         segment = self.running.pop(self.random.randrange(len(self.running)))
@@ -62,8 +62,8 @@ class SimulatedSearch:
         assert segment.end > segment.start >= 0
         if segment.source is not None:
             assert self.scores[segment.source] > WORST, "the source checkpoint diverged"
-            assert self.scores[segment.source] >= self.least[segment.source], "the source checkpoint was pruned"
-        self.least[Checkpoint(segment.trial, segment.end)] = segment.least
+            assert self.scores[segment.source] >= self.min_scores[segment.source], "the source checkpoint was pruned"
+        self.min_scores[Checkpoint(segment.trial, segment.end)] = segment.least
         needed = set(self.searcher.needed())
         assert {other.source for other in (*self.running, segment)} - {None} <= needed, "a source in use was released"
 

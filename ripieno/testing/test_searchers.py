@@ -44,7 +44,7 @@ def test_any_order_of_results_ends_and_no_trial_runs_twice_at_once(
     assert search.searcher.finished
     assert search.searcher.next() is None
     assert not list(search.searcher.needed())
-    assert len({segment.trial for segment in search.begun}) == scope.trials
+    assert len({segment.trial for segment in search.started}) == scope.trials
 
 
 @given(scope=scopes, seed=seeds, **rough)
@@ -52,8 +52,8 @@ def test_budgets_and_trials_stay_within_the_scope(
     make: Make, scope: Scope, seed: int, slots: int, diverge: float, fail: float
 ) -> None:
     search = SimulatedSearch(make(scope), score_bowl, Random(seed), slots, diverge, fail).run()
-    assert all(0 < segment.end <= scope.epochs for segment in search.begun)
-    assert all(0 <= segment.trial < scope.trials for segment in search.begun)
+    assert all(0 < segment.end <= scope.epochs for segment in search.started)
+    assert all(0 <= segment.trial < scope.trials for segment in search.started)
 
 
 @given(scope=scopes, space=spaces, seed=seeds, diverge=rough["diverge"])
@@ -61,7 +61,7 @@ def test_every_config_lies_in_the_space(make: Make, scope: Scope, space: Space, 
     search = SimulatedSearch(
         make(replace(scope, space=space)), lambda config, epochs: epochs, Random(seed), 3, diverge
     ).run()
-    assert all(segment.config in space for segment in search.begun)
+    assert all(segment.config in space for segment in search.started)
 
 
 @given(scope=scopes, seed=seeds, at=st.integers(0, 30), **rough)
@@ -73,7 +73,7 @@ def test_a_searcher_out_of_its_state_has_the_same_future(
     for _ in range(at):
         resumed.step()
     resumed.searcher = copy_searcher(resumed.searcher, lambda: make(scope))
-    assert resumed.run().begun == whole.run().begun
+    assert resumed.run().started == whole.run().started
     assert dump_state(resumed.searcher) == dump_state(whole.searcher)
 
 
@@ -86,7 +86,7 @@ def test_while_something_runs_or_is_left_to_do_it_is_not_finished(make: Make, sc
 
 
 def test_it_trains_for_about_as_many_epochs_as_it_says(whole: SimulatedSearch) -> None:
-    trained = sum(segment.end - segment.start for segment in whole.begun)
+    trained = sum(segment.end - segment.start for segment in whole.started)
     assert trained == pytest.approx(whole.searcher.epochs, rel=0.5)
 
 
@@ -102,5 +102,5 @@ def test_the_best_trial_is_trained_for_the_whole_budget(whole: SimulatedSearch) 
 
 
 def test_no_configuration_is_begun_twice(whole: SimulatedSearch) -> None:
-    configs = [repr(sorted(segment.config.items())) for segment in whole.begun if segment.source is None]
+    configs = [repr(sorted(segment.config.items())) for segment in whole.started if segment.source is None]
     assert len(configs) == len(set(configs))

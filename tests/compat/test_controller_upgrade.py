@@ -54,7 +54,7 @@ class Held(Task):
 
 def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack):
     queue = Queue(unpack(SECOND, state="queue"))
-    entries = queue.all()
+    entries = queue.list_all()
     assert not any(entry.damage for entry in entries)
     served_s = sum(entry.served_s for entry in entries)
     assert 3600 * sum(sum_usage_h(queue, (), 0.0, 0.0).values()) == pytest.approx(served_s)

@@ -87,7 +87,7 @@ def test_damaged_weights_are_passed_over_and_never_replaced_by_fresh_ones(unpack
 def test_a_report_has_the_loss_curve(unpack: Unpack) -> None:
     history = read_history(unpack(FIRST, "train") / "train").observer
     assert "loss" in history.curves
-    assert len(history.there) == 4
+    assert len(history.connected) == 4
 
 
 @pytest.mark.parametrize("command", ["replay", "show --why", "show --advice", "bundle"])

@@ -35,7 +35,7 @@ def test_a_node_of_its_type_comes_for_a_run_that_waits_and_goes_when_nobody_need
         queue.add(Entry(run="run", spec={}, cwd="", folder="", kind="GPU A100", submitted_s=0.0))
 
         def goes_on() -> bool:
-            beats.asked.wait(RECONCILE_S)
+            beats.reconcile_requested.wait(RECONCILE_S)
             controller.reconcile(1.0)
             return "run" in engines.at_it
 

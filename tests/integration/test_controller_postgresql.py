@@ -52,7 +52,7 @@ def test_one_of_them_is_at_it_and_the_next_takes_over_when_it_or_its_connection_
     def second() -> None:
         with acquire_leadership(there, stands_by.set) as lead:
             leads.set()
-            while lead.still():
+            while lead.is_leading():
                 lost.wait(0.05)
             lost.set()
 
@@ -60,7 +60,7 @@ def test_one_of_them_is_at_it_and_the_next_takes_over_when_it_or_its_connection_
     with acquire_leadership(here, lambda: pytest.fail("nobody else is at it")) as lead:
         thread.start()
         assert stands_by.wait(100)
-        assert lead.still()
+        assert lead.is_leading()
         assert not leads.is_set()
     assert leads.wait(100)
     server.down()
@@ -83,7 +83,7 @@ def test_who_may_have_been_followed_by_another_writes_nothing_more(server: Serve
         for _ in range(2):
             with pytest.raises(QueueUnusable):
                 lead.queue.change("run", why="it is not")
-        assert not lead.still()
+        assert not lead.is_leading()
     assert queue.get("run").why == "it is next"
 
 
@@ -100,12 +100,12 @@ def test_listings_show_every_change_whoever_makes_it(server: Server, tmp_path: P
             other.change(
                 run, status=random.choice(["waiting", "running", "paused", "done"]), deaths=random.randrange(2)
             )
-        unfinished = [one for one in other.all() if one.status != "done"]
+        unfinished = [one for one in other.list_all() if one.status != "done"]
         first = sorted(unfinished, key=lambda one: 0 if has_allocation(one) else 1 if one.user == "a" else 2)[:5]
         assert queue.list_first("a", 5) == [one for one in unfinished if one in first]
         assert queue.open() == unfinished
         assert queue.list_allocated() == [*filter(has_allocation, unfinished)]
-        assert queue.over(2) == [one for one in reversed(other.all()) if one.status == "done"][:2]
+        assert queue.list_finished(2) == [one for one in reversed(other.list_all()) if one.status == "done"][:2]
 
 
 def open_queue(state: Path, url: str) -> str:
@@ -135,8 +135,8 @@ def test_a_frozen_leader_is_replaced(server: Server, tmp_path: Path, monkeypatch
     queue = Queue(tmp_path, server.url)
     monkeypatch.setattr(leader_election, "PING_S", 3600.0)
     with acquire_leadership(queue, lambda: None) as frozen:
-        with frozen.queue.begun() as connection:
+        with frozen.queue.transaction() as connection:
             assert connection.exec_driver_sql("SHOW idle_session_timeout").scalar() == "15s"
             connection.exec_driver_sql("SET idle_session_timeout = 100")
         with acquire_leadership(queue, lambda: None) as successor:
-            assert (frozen.still(), successor.still()) == (False, True)
+            assert (frozen.is_leading(), successor.is_leading()) == (False, True)

@@ -184,7 +184,7 @@ def test_gpu_workers_search_with_an_all_reduce(tmp_path):
     ],
 )
 def test_what_a_supernet_cannot_honor_is_rejected(autohas, keys, rejected, tmp_path):
-    assert [violation.about[0][-1] for violation in validate_spec(make_spec(tmp_path, autohas, **keys))] == [rejected]
+    assert [violation.paths[0][-1] for violation in validate_spec(make_spec(tmp_path, autohas, **keys))] == [rejected]
 
 
 def test_a_trials_schedule_equals_torchs_across_segments():

@@ -63,7 +63,7 @@ class World:
             "aggregate": Constant(0.1),
         }
         latency = Latency(ShiftedExponential(0.7), factors=factors or {}, by_kind=by_kind)
-        self.pool = VirtualPool(spec.section.most_workers, self.execute, seed=seed, latency=latency, faults=faults)
+        self.pool = VirtualPool(spec.section.max_worker_count, self.execute, seed=seed, latency=latency, faults=faults)
 
     def make_core(self):
         core = build_core(self.spec)
@@ -108,8 +108,8 @@ class World:
             if through_snapshots:
                 self.core = by_snapshot(self.core, self.make_core())
             actions = self.core.handle(wake)
-            self.lineage.answered(wake.events)
-            self.lineage.note(assignment.work for assignment in actions.submit)
+            self.lineage.record_results(wake.events)
+            self.lineage.record_work(assignment.work for assignment in actions.submit)
             self.rows += actions.rows
             self.pool.submit(actions.submit)
             self.pool.cancel(actions.cancel)

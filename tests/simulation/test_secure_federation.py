@@ -27,7 +27,7 @@ from tests.support.digits_task import Digits
 SITES, ROUNDS = 6, 3
 SETTINGS = FederationSettings(
     seed=7,
-    rounds=Rounds(ROUNDS, needed=SITES, asked=SITES, evaluate_every=ROUNDS),
+    rounds=Rounds(ROUNDS, needed=SITES, sampled=SITES, evaluate_every=ROUNDS),
     population=SITES,
     partition=None,
     local={"epochs": 1, "batch_size": 200, "drop_last": False, "proximal": 0.0},
@@ -117,6 +117,6 @@ def test_sites_may_hide_their_samples_from_each_other_and_their_updates_from_the
     strategy = SecureFederation(replace(SETTINGS, local=private))
     values, _ = played(strategy)
     assert parameters(strategy, values).isfinite().all()
-    steps = strategy.state.versions.exposed.steps
+    steps = strategy.state.versions.private_steps.steps
     assert len(steps) == SITES
     assert set(steps.values()) == {ROUNDS * 6.0}, "of 1,200 samples, 200 at a time"

@@ -52,9 +52,9 @@ class Line(Queue):
         return here
 
     @contextmanager
-    def begun(self) -> Iterator[Connection]:
+    def transaction(self) -> Iterator[Connection]:
         self._instant()
-        with super().begun() as connection:
+        with super().transaction() as connection:
             yield connection
         self._instant()
 
@@ -75,7 +75,7 @@ class World(Virtual):
     def __init__(self, queue: Queue, seed: int) -> None:
         super().__init__()
         self._random = random = Random(f"controllers {seed}")
-        with queue.begun() as connection:
+        with queue.transaction() as connection:
             for table in ("runs", "decisions"):  # left by the previous simulation
                 connection.exec_driver_sql(f"delete from {table}")
         self._queue, self._now_s, self._stormy, self._told_why = queue, 0.0, True, False
@@ -215,7 +215,7 @@ class World(Virtual):
     def _wish(self, run: str, wish: DesiredState) -> None:
         if wish is DesiredState.RUN and self._queue.get(run).status is not Status.DONE:
             self._over.discard(run)
-        self._queue.wish(run, wish, self._now_s)
+        self._queue.set_desired_state(run, wish, self._now_s)
         self._wishes[run] = wish
 
     def start(self, entry: Entry) -> Process:
@@ -224,7 +224,7 @@ class World(Virtual):
             raise OSError("no memory for another process")
         process = super().start(entry)
         self._part[entry.run] = entry.part
-        with self._queue.begun() as connection:
+        with self._queue.transaction() as connection:
             decisions = connection.exec_driver_sql("select coalesce(max(number), 0) from decisions").scalar_one()
         self._began.append(Began(entry, decisions))
         self._require_room(entry.run)
@@ -289,9 +289,9 @@ class World(Virtual):
 
     def _require_decided(self) -> None:
         """Assert that all decisions replay, and that each engine was started by one."""
-        noted = list(DecisionLog(self._queue).all())
+        noted = list(DecisionLog(self._queue).iter_all())
         for _, _, decision in noted:
-            assert decision.again() == decision.placed
+            assert decision.recompute() == decision.placed
         for entry, count in self._began:
             if entry.deaths:  # a restart keeps its allocation
                 continue

@@ -46,7 +46,7 @@ def in_turn(workers: int, execute: Execute) -> Pool:
 
 
 def inline(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-    return in_turn(spec.section.most_workers, LocalTask(spec, started.paths).execute(SharedValues(values)))
+    return in_turn(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(SharedValues(values)))
 
 
 def virtual(faults: Faults | None = None) -> OpenPool:
@@ -59,7 +59,7 @@ def virtual(faults: Faults | None = None) -> OpenPool:
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
         execute = LocalTask(spec, started.paths).execute(SharedValues(values))
-        workers, slots = spec.section.most_workers, spec.section.slots
+        workers, slots = spec.section.max_worker_count, spec.section.slots
         return VirtualPool(workers, execute, seed=spec.seed, latency=latency, faults=faults, slots=slots)
 
     return open_pool

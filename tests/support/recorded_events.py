@@ -28,7 +28,7 @@ def wakes_of(spec: Spec, *, mean_s: float = 0.1) -> Iterator[tuple[EventBatch, A
     fast, slow = ShiftedExponential(0.2, mean_s), ShiftedExponential(0.2, 5 * mean_s)
     latency = Latency(
         model=fast,
-        by_worker={spec.section.most_workers - 1: slow},
+        by_worker={spec.section.max_worker_count - 1: slow},
         by_kind={"evaluate": Constant(0.01), PREPARE: Constant(0.0)},
     )
     return played(spec, latency)
@@ -36,7 +36,7 @@ def wakes_of(spec: Spec, *, mean_s: float = 0.1) -> Iterator[tuple[EventBatch, A
 
 def played(spec: Spec, latency: Latency) -> Iterator[tuple[EventBatch, Actions]]:
     """Simulate a whole run on the virtual clock."""
-    core, pool = build_core(spec), VirtualPool(spec.section.most_workers, _answer, seed=spec.seed, latency=latency)
+    core, pool = build_core(spec), VirtualPool(spec.section.max_worker_count, _answer, seed=spec.seed, latency=latency)
     return run_event_loop(core, pool)
 
 

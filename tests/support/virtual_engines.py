@@ -31,7 +31,7 @@ class Virtual:
         self.homeless: set[str] = set()
         self.away_why, self.stuck, self.doubled_speed = "", False, 0.0
 
-    def away(self) -> str:
+    def explain_unavailable(self) -> str:
         return self.away_why
 
     def start(self, entry: Entry) -> Process:
@@ -70,4 +70,4 @@ class Virtual:
             workers=0 if run in self.homeless else workers,
             doubled_speed=self.doubled_speed,
         )
-        self.workers[run] = beats.heard(said) or workers
+        self.workers[run] = beats.record(said) or workers

@@ -132,7 +132,7 @@ def answered(number: int, at_s: float, closed: ClosedRound | None = None) -> tup
 
 
 def seen(failovers: Failovers, attendance: ResultClassifier, wake: EventBatch, actions: Actions) -> None:
-    failovers.seen(wake, actions, attendance.answers(wake, actions))
+    failovers.observe(wake, actions, attendance.answers(wake, actions))
 
 
 def test_a_worker_is_back_when_it_has_a_result_in_time() -> None:
@@ -163,11 +163,11 @@ def test_an_engine_that_was_killed_is_back_when_a_round_closes_and_one_that_was_
 ) -> None:
     """Killed 10 s after its start, resumed 15 s later; its workers went with it."""
     failovers, attendance = Failovers(), ResultClassifier()
-    failovers.recorded(started())  # 22:13:20
+    failovers.observe_record(started())  # 22:13:20
     seen(failovers, attendance, EventBatch(0.0, (Joined("worker-0"),)), NOTHING)
     seen(failovers, attendance, EventBatch(10.0, ()), NOTHING)
-    failovers.recorded(Snapshot(2 if stopped else 1, "1", ""))
-    failovers.recorded(Resumed(2, {}, "2023-11-14T22:13:45+00:00"))
+    failovers.observe_record(Snapshot(2 if stopped else 1, "1", ""))
+    failovers.observe_record(Resumed(2, {}, "2023-11-14T22:13:45+00:00"))
     seen(failovers, attendance, EventBatch(10.0, (Left("worker-0", Cause.PREEMPTED),)), NOTHING)
     seen(failovers, attendance, EventBatch(13.0, (Joined("worker-0"),)), NOTHING)
     seen(failovers, attendance, *answered(1, 15.0, closed_round(1, 0.0, 15.0)))

@@ -18,14 +18,14 @@ def test_tokens_and_operations_are_those_of_the_samples_that_steps_used() -> Non
     for number, (opened_s, closed_s) in enumerate([(10.0, 12.0), (13.0, 15.0)], start=1):
         closed = ClosedRound(number, opened_s, closed_s, closed_s, 1, 2, 2, 1)
         speed.seen(EventBatch(closed_s, ()), Actions(closed=[closed], rows=[Row(number, {"samples": 50.0})]))
-    assert speed.figures == pytest.approx({"samples_per_s": 20, "tokens_per_s": 2000, "mfu": 0.03})
+    assert speed.metrics == pytest.approx({"samples_per_s": 20, "tokens_per_s": 2000, "mfu": 0.03})
 
 
 def test_what_a_worker_does_not_know_is_not_told() -> None:
     speed = Throughput()
-    assert speed.figures == {}
+    assert speed.metrics == {}
     known = prepared("a", operations=3e9, peak=1e12)
     speed.seen(EventBatch(0.0, (known, prepared("b", operations=3e9))), Actions())
     closed = ClosedRound(1, 0.0, 1.0, 1.0, 1, 2, 2, 1)
     speed.seen(EventBatch(1.0, ()), Actions(closed=[closed], rows=[Row(1, {"samples": 50.0})]))
-    assert speed.figures == {"samples_per_s": 50}
+    assert speed.metrics == {"samples_per_s": 50}

@@ -65,7 +65,7 @@ class Median:
         propose: Propose = "evenly",
         startup: Startup = 10,
     ) -> None:
-        self._scope, self._compared, self._learns = scope, compared, propose not in ("evenly", "sobol")
+        self._scope, self._compared, self._model_based = scope, compared, propose not in ("evenly", "sobol")
         self._interval = scope.epochs / 10 if interval is None else interval
         self._proposals = Proposals(scope, SAMPLERS[propose](startup))
         self.state = State()
@@ -74,7 +74,9 @@ class Median:
         state = self.state
         if state.waiting:
             trial = state.waiting.pop(0)
-        elif (proposal := self._proposals.next(state.configs, self._list_history() if self._learns else ())) is None:
+        elif (
+            proposal := self._proposals.next(state.configs, self._list_history() if self._model_based else ())
+        ) is None:
             return None
         else:
             trial = proposal

@@ -96,7 +96,7 @@ class Pbt:
         ] = "perturb",
     ) -> None:
         self._scope, self._quantile, self._resample = scope, quantile, resample
-        self._learns = explore == "gp"
+        self._model_based = explore == "gp"
         self._interval = scope.epochs / 5 if interval is None else interval
         self.state = State([Member(dict(scope.config(trial))) for trial in range(scope.trials)])
 
@@ -117,7 +117,7 @@ class Pbt:
 
     def told(self, trial: int, score: float) -> None:
         member = self.state.members[trial]
-        if self._learns and member.source is not None and score > WORST:
+        if self._model_based and member.source is not None and score > WORST:
             start = member.source.epochs
             rate = (score - member.before) / (member.end - start)
             self.state.gains = [*self.state.gains, Gain(member.config, start / self._scope.epochs, rate)][-MAX_GAINS:]

@@ -23,7 +23,7 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         yield reject(("compile", "mode"), f"applies only to inductor, not to {options.backend}. Remove it.")
     if not spec.task:
         yield from _reject_all({**used, ("tf32",): spec.tf32 is not None}, "applies only to a Task", ("task",))
-    if spec.train is not None and spec.train.shared_out:
+    if spec.train is not None and spec.train.fixed_gradients:
         key = "gradients_per_round" if spec.train.gradients_per_round else "elastic_batch"
         why = f"cannot be combined with train.{key}, whose batches are not assigned to workers in advance"
         yield from _reject_all({LOADER: used[LOADER]}, why, ("train", key))
@@ -40,7 +40,7 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         yield from _reject_all(
             {key: used[key] for key in (LOADER, ("profile",))}, why, ("federate", "local", "privacy")
         )
-    elif federate.real:
+    elif federate.has_real_sites:
         why = "is not available on real clients (sites), which send nothing but updates"
         yield from _reject_all({("profile",): spec.profile}, why, ("federate", "clients"))
 

@@ -92,7 +92,7 @@ def validate_serve(spec: Spec) -> Iterator[Violation]:
     """Check that `serve` agrees with every stage of the spec."""
     stages: list[tuple[Keys, OneVerb]] = [((), spec)]
     stages += [(("then", number), stage) for number, stage in enumerate(spec.then) if len(stage.given) == 1]
-    served = [((*place, stage.verb), stage.section) for place, stage in stages if stage.section.real]
+    served = [((*place, stage.verb), stage.section) for place, stage in stages if stage.section.has_real_sites]
     serve = spec.serve
     if serve is None:
         if served:
@@ -113,7 +113,7 @@ def validate_serve(spec: Spec) -> Iterator[Violation]:
     if duplicates := sorted(name for name, times in Counter(serve.sites).items() if times > 1):
         yield reject(("serve", "sites"), f"lists {', '.join(duplicates)} more than once. Remove the duplicates.")
     for keys, section in served:
-        if (n := section.most_workers) > (named := len(serve.sites)):
+        if (n := section.max_worker_count) > (named := len(serve.sites)):
             max_keys: Keys = ("workers",) if isinstance(section.workers, int) else ("workers", "max")
             why = (
                 f"is {n} but serve.sites lists only {named}. Use {format_keys(max_keys)} <= {named}, "

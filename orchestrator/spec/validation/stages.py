@@ -33,7 +33,7 @@ def validate_previous(spec: Spec) -> Iterator[Violation]:
         return
     if not spec.task or spec.command is not None:
         yield reject(("previous",), "applies only to a Task. Remove it.")
-    elif spec.section.real:
+    elif spec.section.has_real_sites:
         yield reject(("previous",), "would send the server's model and predictions to every site. Remove it.")
     elif spec.resources.per_worker.hosts > 1:
         why = "is not available in workers that span several hosts. Remove it, or resources.per_worker.hosts."

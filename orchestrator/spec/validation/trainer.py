@@ -34,14 +34,14 @@ def validate_trainer(spec: Spec, train: Train) -> Iterator[Violation]:
     stepping: dict[Keys, str] = {(): train.optimizer.name}
     stepping |= {("groups", number): group.name for number, group in enumerate(train.optimizer.groups) if group.name}
     for where, used in stepping.items():
-        if train.steps_itself and used.lower() not in ELEMENTWISE:
+        if train.has_local_optimizer and used.lower() not in ELEMENTWISE:
             allowed = ", ".join(sorted(ELEMENTWISE))
             why = f"is {used}, but {name} cannot shard this optimizer across processes. Use one of {allowed}."
             yield reject(("train", "optimizer", *where, "name"), why, TRAINER)
-    if train.steps_itself and name == "deepspeed" and len(stepping) > 1:
+    if train.has_local_optimizer and name == "deepspeed" and len(stepping) > 1:
         why = "cannot have optimizers of their own when deepspeed shards the optimizer. Use trainer: fsdp or ddp."
         yield reject(("train", "optimizer", "groups"), why, TRAINER)
-    if train.steps_itself:
+    if train.has_local_optimizer:
         yield from _validate_step_options("train", train, name)
     if train.batch_size < ranks:
         why = (
@@ -49,13 +49,13 @@ def validate_trainer(spec: Spec, train: Train) -> Iterator[Violation]:
             f"{ranks}."
         )
         yield reject(("train", "batch_size"), why, ("resources", "per_worker"))
-    if train.late == "interrupt" and not train.steps_itself:
+    if train.late == "interrupt" and not train.has_local_optimizer:
         why = (
             f"is interrupt, but {name} cannot interrupt a backward pass. Set train.late to drop, or train.local_steps "
             "above 1."
         )
         yield reject(("train", "late"), why, TRAINER)
-    if train.learning_rate_rule == "knee" and not train.steps_itself:
+    if train.learning_rate_rule == "knee" and not train.has_local_optimizer:
         why = (
             f"is knee, whose learning rate range tests run in one process and so do not support {name}. Use constant "
             "or proportional."

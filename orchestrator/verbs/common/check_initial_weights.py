@@ -48,7 +48,7 @@ def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchange
     from ripieno.trainers.merging.errors import SourceInvalid, SourceNonFinite
 
     try:
-        source = model.opened()
+        source = model.open()
     except SourceInvalid as invalid:
         return f"cannot be read: {invalid.problem}."
     if why := _find_load_error(spec, model, source, context, unchanged):
@@ -73,7 +73,7 @@ def _find_load_error(spec: Spec, model: FoundModel, source: Source, context: Con
     load = stream_initial_weights if spec.compute.shards_weights else load_pretrained
     try:
         tensors = {name: source.tensor(name) for name in source.headers}
-        load(spec.section.built, tensors, replace(context, room=allocate_on_disk))
+        load(spec.section.build_arguments, tensors, replace(context, room=allocate_on_disk))
     except Exception as error:  # the user's start() may raise anything
         return f"cannot be loaded: {type(context.task).__name__}.start(): {describe_user_error(error)}."
     return ""

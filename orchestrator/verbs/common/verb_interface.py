@@ -60,14 +60,14 @@ class StageDryRun:
         plan: The model, data and optimizers to try.
         optimizers: Key path of each optimizer, by name.
         metrics: Each validation metric that the stage selects by, with its key path.
-        more: Further configurations, by label, that are only trained and only while time remains.
+        extra_plans: Further configurations, by label, that are only trained and only while time remains.
         objectives: Names of further metrics or costs that the stage optimizes.
     """
 
     plan: DryRunPlan
     optimizers: Mapping[str, Keys] = field(default_factory=dict)
     metrics: tuple[tuple[Keys, ByMetric], ...] = ()
-    more: Mapping[str, DryRunPlan] = field(default_factory=dict)
+    extra_plans: Mapping[str, DryRunPlan] = field(default_factory=dict)
     objectives: tuple[str, ...] = ()
 
 
@@ -86,11 +86,12 @@ class Verb:
         goal: The progress measure of the live view.
         plan: The verb's own rows in the output of `--check`.
         describe: A summary of its settings.
-        given: Input tensors or safetensors files by name. The strategy refers to them as `given.<name>`.
+        load_inputs: Input tensors or safetensors files by name. The strategy refers to them as `given.<name>`.
         results: Writes plots and tables into `files.results`, once, when the run is done.
         preparation: By worker role, the parameters of the first work item (kind "prepare"); see `Core`.
         checkpoints: The models to keep on disk during the run, by name.
-        timed: True if all rounds have one kind of work, so that timings identify stragglers and the time saved.
+        detects_stragglers: True if all rounds have one kind of work, so that timings identify stragglers and the time
+            saved.
         tables: The current state of the result tables that are useful before the run is done, by file name.
         resolved: Resolves the spec's external references before it is stored. Raises `BadInput`.
         warnings: The strategy's latest warnings, oldest first.
@@ -104,11 +105,11 @@ class Verb:
     goal: Callable[[Spec], Goal]
     plan: Callable[[Spec, LocalTask], Pairs]
     describe: Callable[[Spec], Pairs]
-    given: Callable[[Spec], Mapping[str, Path | Tensors]] = _none_given
+    load_inputs: Callable[[Spec], Mapping[str, Path | Tensors]] = _none_given
     results: Callable[[FinishedRun], Results] = _nothing
     preparation: Callable[[Spec], Mapping[str, Mapping[str, Json]]] = _no_preparation
     checkpoints: Callable[[Strategy], Mapping[str, Model]] = _no_checkpoints
-    timed: bool = False
+    detects_stragglers: bool = False
     tables: Callable[[Spec, Strategy], Mapping[str, pa.Table]] = _no_tables
     resolved: Callable[[Spec], Spec] = _as_it_is
     warnings: Callable[[Strategy], Sequence[str]] = _no_warnings

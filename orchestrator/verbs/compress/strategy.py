@@ -57,7 +57,7 @@ class Entry(Struct):
     failure: str = ""
 
     @property
-    def settled(self) -> bool:
+    def is_done(self) -> bool:
         return bool(self.splits or self.failure)
 
 
@@ -67,9 +67,9 @@ class State(Struct):
     Attributes:
         entries: The source, then the candidates that have been requested.
         samples: The number of samples by split, once the source is loaded.
-        out: Work id -> index of its entry.
-        todo: Indices of the entries whose evaluation has work to request.
-        settled: The number of entries that have failed or been evaluated on validation data.
+        in_flight: Work id -> index of its entry.
+        pending: Indices of the entries whose evaluation has work to request.
+        num_done: The number of entries that have failed or been evaluated on validation data.
         chosen: Index of the smallest entry within the bound so far.
         adapter_bytes: For a peft model, the source's size without its frozen base. Otherwise 0.
     """
@@ -78,9 +78,9 @@ class State(Struct):
     round: int = 0
     entries: list[Entry] = field(default_factory=list)
     samples: dict[str, int] = {}
-    out: dict[int, int] = {}
-    todo: list[int] = []
-    settled: int = 0
+    in_flight: dict[int, int] = {}
+    pending: list[int] = []
+    num_done: int = 0
     chosen: int = SOURCE
     adapter_bytes: int = 0
 
@@ -102,8 +102,8 @@ class Compression:
         if not state.entries:
             return [self._add_entry("init", {"given": START}, {"source": True})] if free_slots else []
         works: list[Work] = []
-        while state.todo and len(works) < free_slots:
-            number = state.todo.pop(0)
+        while state.pending and len(works) < free_slots:
+            number = state.pending.pop(0)
             if (evaluation := state.entries[number].evaluation) is not None and not state.entries[number].failure:
                 works.extend(self._make_work(number, request) for request in evaluation.take_requests())
         while state.samples and len(state.entries) <= len(self.settings.candidates) and len(works) < free_slots:
@@ -114,7 +114,7 @@ class Compression:
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         rows: list[Row] = []
         for completed in results:
-            number = self.state.out.pop(completed.work.id)
+            number = self.state.in_flight.pop(completed.work.id)
             handle = self._handle_evaluation if completed.work.kind in EVALUATIONS else self._handle_model
             rows.extend(handle(number, completed))
         return rows
@@ -163,7 +163,7 @@ class Compression:
 
     @property
     def _has_chosen(self) -> bool:
-        return self.state.settled > len(self.settings.candidates)
+        return self.state.num_done > len(self.settings.candidates)
 
     def _handle_model(self, number: int, completed: WorkResult) -> Iterator[Row]:
         state, entry, result = self.state, self.state.entries[number], completed.result
@@ -193,26 +193,26 @@ class Compression:
     def _begin_evaluation(self, number: int, split: str) -> None:
         entry = self.state.entries[number]
         if samples := self.state.samples[split]:
-            entry.evaluation = Evaluation(split, 0, entry.weights, samples, together=True)
-            self.state.todo.append(number)
+            entry.evaluation = Evaluation(split, 0, entry.weights, samples, all_at_once=True)
+            self.state.pending.append(number)
 
     def _handle_evaluation(self, number: int, completed: WorkResult) -> Iterator[Row]:
         entry = self.state.entries[number]
         assert entry.evaluation is not None
         try:
-            rows = entry.evaluation.told(completed)
+            rows = entry.evaluation.record_result(completed)
         except RunFailed as error:
             if number == SOURCE or self._has_chosen:
                 raise
             rows, entry.failure = (), error.reason
             self._require_candidate(entry, error.traceback)
         if entry.failure:
-            if not entry.evaluation.out:  # its other parts have returned
+            if not entry.evaluation.in_flight:  # its other parts have returned
                 entry.evaluation, entry.file, entry.weights = None, NONE, NONE
                 yield from self._settle(number)
             return
         if not rows:
-            self.state.todo.append(number)
+            self.state.pending.append(number)
             return
         entry.metrics.update(rows[0].metrics)
         entry.splits.append(entry.evaluation.split)
@@ -225,11 +225,11 @@ class Compression:
     def _settle(self, number: int) -> Iterator[Row]:
         """Count an entry as done, compare it as soon as the source is evaluated, and start the test after the last."""
         state = self.state
-        state.settled += 1
+        state.num_done += 1
         if number == SOURCE and not isfinite(self.compute_loss(self.source)):
             found = ", ".join(f"{name} {value:.4g}" for name, value in self.source.metrics.items())
             raise RunFailed(f"compress.metric is {self.settings.metric!r}, which has no finite value among: {found}")
-        if self.source.settled:
+        if self.source.is_done:
             for other in range(1, len(state.entries)) if number == SOURCE else (number,):
                 if state.entries[other].splits:
                     self._compare(other)
@@ -255,7 +255,7 @@ class Compression:
         return self._make_row({**{f"source_{name}": value for name, value in source.items()}, **chosen})
 
     def _make_row(self, metrics: Mapping[str, float]) -> Row:
-        return Row(self.state.settled, {"progress": float(self.state.settled), **metrics})
+        return Row(self.state.num_done, {"progress": float(self.state.num_done), **metrics})
 
     def _add_entry(self, kind: str, inputs: Mapping[str, Ref], params: Mapping[str, Any]) -> Work:
         self.state.entries.append(Entry())
@@ -265,6 +265,6 @@ class Compression:
     def _make_work(self, number: int, request: WorkRequest) -> Work:
         state = self.state
         work = request.to_work(state.next_id, state.round, self.settings.model)
-        state.out[work.id] = number
+        state.in_flight[work.id] = number
         state.next_id += 1
         return work

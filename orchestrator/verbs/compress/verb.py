@@ -82,7 +82,7 @@ COMPRESS = Verb(
     _get_goal,
     _plan,
     _describe,
-    given=_load_inputs,
+    load_inputs=_load_inputs,
     results=_write_results,
     preparation=_build_preparation,
     resolved=lambda spec: inherit_model_arguments(resolve_start(spec)),

@@ -43,9 +43,9 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
 def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
     """Check the partition and the proxy set, loading only the splits that they need."""
 
-    if not federate.real and (train := _load_split(context, Split.TRAIN)) is not None:
+    if not federate.has_real_sites and (train := _load_split(context, Split.TRAIN)) is not None:
         samples = _count_samples(train)
-        minimum = federate.partition.needed
+        minimum = federate.partition.min_samples
         if samples < (needed := federate.population * minimum):
             why = f"is {federate.population}, which at {minimum} samples per client needs {needed:,} training samples,"
             fix = (
@@ -61,7 +61,7 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
     validation = _load_split(context, Split.VALIDATION) if federate.aggregation.rule.uses_proxy else None
     if validation is not None:
         yield from _check_labels(("federate", "aggregation"), validation, "fedavg", needed=False)
-        if _count_samples(validation) and not federate.real:  # an empty split is reported elsewhere
+        if _count_samples(validation) and not federate.has_real_sites:  # an empty split is reported elsewhere
             yield from _check_proxy_disjoint(context, federate.proxy.samples)
 
 
@@ -85,7 +85,7 @@ def _check_personal(context: Context, federate: Federate) -> Iterator[Violation]
     if not federate.personal:
         return
     try:
-        layout = context.model(federate.built).layout
+        layout = context.model(federate.build_arguments).layout
     except (Exception, SystemExit):  # errors of the user's model are reported elsewhere
         return
     keys: Keys = ("federate", "personal")
@@ -170,7 +170,7 @@ def _check_dp_sgd_model(context: Context, federate: Federate) -> Iterator[Violat
         )
         yield reject(("federate", "local", "privacy"), f"{why}Remove order(), or remove privacy.", ("task",))
     try:
-        modules = dict(context.model(federate.built).module.named_modules())
+        modules = dict(context.model(federate.build_arguments).module.named_modules())
     except (Exception, SystemExit):  # errors of the user's model are reported elsewhere
         return
     if found := [name for name, module in modules.items() if isinstance(module, _BatchNorm)]:
@@ -218,8 +218,8 @@ def _check_client_ids(train: Dataset[Any], clients: int) -> Iterator[Violation]:
 def _count_samples_per_client(context: Context | None, federate: Federate) -> int:
     """Return the mean number of samples per simulated client; 0 for sites, or if unknown."""
 
-    train = None if context is None or federate.real else _load_split(context, Split.TRAIN)
-    return 0 if train is None else federate.each(_count_samples(train))
+    train = None if context is None or federate.has_real_sites else _load_split(context, Split.TRAIN)
+    return 0 if train is None else federate.count_client_samples(_count_samples(train))
 
 
 def _check_labels(keys: Keys, dataset: Dataset[Any], fix: str, *, needed: bool, by: str = "") -> Iterator[Violation]:
@@ -253,9 +253,9 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     if federate.server_optimizer is not None:
         stepping["server_optimizer"] = (federate.server_optimizer, ("federate", "server_optimizer"))
     plan = DryRunPlan(
-        model=federate.built,
+        model=federate.build_arguments,
         trained_splits=(
-            *(() if federate.real else (Split.TRAIN,)),
+            *(() if federate.has_real_sites else (Split.TRAIN,)),
             *((Split.VALIDATION,) if federate.aggregation.rule.uses_proxy else ()),
         ),
         batch_size=federate.local.batch_size,

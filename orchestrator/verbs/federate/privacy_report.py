@@ -57,7 +57,7 @@ def collect_sample_privacy_events(spec: Spec, step_counts: PrivateStepCounts) ->
     noise, delta = local.privacy.noise_multiplier, local.privacy.delta
     found = [
         PrivacyEvent(compute_sampling(int(samples), local.batch_size, 1)[0], int(steps), noise)
-        for samples, steps in step_counts.most()
+        for samples, steps in step_counts.iter_worst_cases()
     ]
     return (*list_events(load_prior_record(spec).samples), max(found, key=lambda sums: compute_epsilon(*sums, delta)))
 
@@ -77,7 +77,7 @@ def record_privacy(spec: Spec, strategy: Strategy, files: RunFolder, weights_sha
     """Store the privacy loss of a run of any verb, and of its ancestors, in its model file. Raises OSError."""
     sample_event = None
     if isinstance(strategy, Federation | BufferedFederation | SecureFederation):
-        *_, sample_event = None, *collect_sample_privacy_events(spec, strategy.state.versions.exposed)
+        *_, sample_event = None, *collect_sample_privacy_events(spec, strategy.state.versions.private_steps)
     key = f"run:{files.run}#{weights_sha256[:16]}"
     write_privacy_record(extend_record(load_prior_record(spec), spec, key, sample_event), files.model)
 

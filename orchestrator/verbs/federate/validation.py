@@ -44,13 +44,13 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
         yield from _validate_personal(federate)
     if federate.together > 1:
         yield from _validate_together(federate)
-    if federate.real and federate.partition.name != "iid":
+    if federate.has_real_sites and federate.partition.name != "iid":
         why = (
             "splits one dataset among simulated clients, but real clients (sites) each have their own data. Remove "
             "federate.partition."
         )
         yield reject(("federate", "partition"), why, ("federate", "clients"))
-    if federate.real and federate.prefetch > 1:
+    if federate.has_real_sites and federate.prefetch > 1:
         why = (
             f"is {federate.prefetch}, but only simulated clients can be queued on a worker, and this run has real "
             "clients (sites). Remove federate.prefetch."
@@ -100,14 +100,14 @@ def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
         if is_set:
             other: Keys = ("federate", *path)
             yield reject(keys, f"cannot be combined with {format_keys(other)}: {why}. Remove one of them.", other)
-    if federate.evaluate_clients and federate.evaluate_clients.split != "validation" and not federate.real:
+    if federate.evaluate_clients and federate.evaluate_clients.split != "validation" and not federate.has_real_sites:
         why = "applies only to real clients (sites); simulated clients hold out training samples. Remove it."
         yield reject((*keys, "split"), why, ("federate", "clients"))
 
 
 def _validate_draw(federate: Federate) -> Iterator[Violation]:
     keys: Keys = ("federate", "draw")
-    if federate.real:
+    if federate.has_real_sites:
         why = (
             "simulates which clients are available, so it does not apply to real clients (sites). Remove federate.draw."
         )
@@ -131,7 +131,7 @@ def _validate_draw(federate: Federate) -> Iterator[Violation]:
             f"supports at most {MAX_LISTED_CLIENTS:,} clients. Lower federate.clients, or remove federate.draw.speeds."
         )
         yield reject((*keys, "speeds"), why, ("federate", "clients"))
-    if federate.draw.speeds and federate.asked == federate.needed:
+    if federate.draw.speeds and federate.sampled_clients == federate.updates_per_round:
         why = (
             "has no effect when a round waits for all sampled clients. Set federate.over_sample above 1, or remove "
             "federate.draw.speeds."
@@ -154,17 +154,17 @@ def _validate_draw(federate: Federate) -> Iterator[Violation]:
 
 def _validate_secure(federate: Federate) -> Iterator[Violation]:
     keys: Keys = ("federate", "secure_aggregation")
-    if not federate.real:
+    if not federate.has_real_sites:
         why = (
             "works only with real clients (sites). Set federate.clients to `sites`, or remove "
             "federate.secure_aggregation."
         )
         yield reject(keys, why, ("federate", "clients"))
-    elif federate.needed < FEWEST_SITES:
+    elif federate.updates_per_round < FEWEST_SITES:
         why = f"needs at least {FEWEST_SITES} sites per round to hide each update from the others, but a round has "
         yield reject(
             keys,
-            f"{why}{federate.needed}. Raise federate.clients_per_round, and add sites if needed.",
+            f"{why}{federate.updates_per_round}. Raise federate.clients_per_round, and add sites if needed.",
             ("federate", "workers"),
             ("federate", "clients_per_round"),
         )
@@ -190,7 +190,7 @@ def _validate_secure(federate: Federate) -> Iterator[Violation]:
 
 def _validate_personal(federate: Federate) -> Iterator[Violation]:
     keys, rule = ("federate", "personal"), federate.aggregation
-    if federate.real:
+    if federate.has_real_sites:
         why = (
             "stores each client's personal parameters on the server, but those of a real client (site) must not "
             "leave its machine. "
@@ -214,7 +214,7 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
     """Validate vectorized training, which must treat all clients of a group alike."""
     keys: Keys = ("federate", "together")
     text, rule, optimizer = f"is {federate.together}, but", federate.aggregation, federate.local.optimizer
-    if federate.real:
+    if federate.has_real_sites:
         why = (
             f"{text} real clients (sites) run on separate machines and cannot be trained together. Remove "
             "federate.together."
@@ -227,7 +227,11 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
             f"federate.aggregation to one of {', '.join(ones)}."
         )
         yield reject(keys, why, ("federate", "aggregation"))
-    elif federate.quorum.name != "full" or federate.deadline_s is not None or federate.asked > federate.needed:
+    elif (
+        federate.quorum.name != "full"
+        or federate.deadline_s is not None
+        or federate.sampled_clients > federate.updates_per_round
+    ):
         why = (
             f"{text} clients can be trained together only if each round waits for all of them. Set federate.quorum to "
             "full, and remove federate.over_sample and federate.deadline_s."
@@ -267,7 +271,7 @@ def _validate_privacy(federate: Federate) -> Iterator[Violation]:
             "federate.aggregation to fedavg."
         )
         yield reject(keys, why, ("federate", "aggregation"))
-    if federate.real:
+    if federate.has_real_sites:
         why = (
             "needs Poisson sampling of clients, which is not possible with real clients (sites). Use simulated "
             "clients, or remove federate.privacy."
@@ -279,21 +283,22 @@ def _validate_privacy(federate: Federate) -> Iterator[Violation]:
             "and federate.deadline_s."
         )
         yield reject(keys, why, ("federate", "quorum"), ("federate", "over_sample"), ("federate", "deadline_s"))
-    if federate.needed < min(MIN_PRIVATE_CLIENTS, federate.population):
+    if federate.updates_per_round < min(MIN_PRIVATE_CLIENTS, federate.population):
         why = (
-            f"samples clients independently, so with {federate.needed} clients expected per round, a round may have "
+            f"samples clients independently, so with {federate.updates_per_round} clients expected per round, "
+            "a round may have "
             "none. "
         )
         why += f"Use clients_per_round >= {min(MIN_PRIVATE_CLIENTS, federate.population)}."
         yield reject(keys, why, ("federate", "clients_per_round"))
 
-    limit = federate.needed / 10
+    limit = federate.updates_per_round / 10
     if (
         federate.privacy is not None
         and federate.privacy.quantile is not None
         and federate.privacy.noise_multiplier >= limit
     ):
-        why = f"needs noise_multiplier < {limit:g} with {federate.needed} clients per round. "
+        why = f"needs noise_multiplier < {limit:g} with {federate.updates_per_round} clients per round. "
         why += "Lower federate.privacy.noise_multiplier, or raise federate.clients_per_round."
         yield reject((*keys, "quantile"), why, (*keys, "noise_multiplier"), ("federate", "clients_per_round"))
 
@@ -303,24 +308,25 @@ def _uses_sgd(federate: Federate) -> bool:
 
 
 def _validate_cohort(federate: Federate) -> Iterator[Violation]:
-    population, key = federate.population, ("federate", "workers" if federate.real else "clients")
+    population, key = federate.population, ("federate", "workers" if federate.has_real_sites else "clients")
     if (cohort := federate.clients_per_round or 0) > population:
         why = f"is {cohort} but there are {population} clients ({format_keys(key)}). Use at most {population}."
         yield reject(("federate", "clients_per_round"), why, key)
-    elif not federate.aggregation.rule.is_buffered and federate.asked > population:
-        limit = population / federate.needed
+    elif not federate.aggregation.rule.is_buffered and federate.sampled_clients > population:
+        limit = population / federate.updates_per_round
         why = (
-            f"is {federate.over_sample:g}, so each round would sample {federate.asked} clients, but there are only "
+            f"is {federate.over_sample:g}, so each round would sample {federate.sampled_clients} clients, "
+            "but there are only "
             f"{population}. "
         )
         keys: Keys = ("federate", "clients_per_round")
         yield reject(
             ("federate", "over_sample"), f"{why}Use at most {limit:g}, or lower {format_keys(keys)}.", keys, key
         )
-    if federate.at_least > federate.needed:
+    if federate.at_least > federate.updates_per_round:
         why = (
-            f"is {federate.at_least} but a round uses only {federate.needed} updates. Use at_least <= "
-            f"{federate.needed}."
+            f"is {federate.at_least} but a round uses only {federate.updates_per_round} updates. Use at_least <= "
+            f"{federate.updates_per_round}."
         )
         yield reject(("federate", "at_least"), why, ("federate", "clients_per_round"))
 
@@ -338,7 +344,7 @@ def _validate_proxy(federate: Federate) -> Iterator[Violation]:
 
 
 def _validate_quorum(federate: Federate) -> Iterator[Violation]:
-    quorum, sampled = federate.quorum, federate.asked
+    quorum, sampled = federate.quorum, federate.sampled_clients
     if (k := quorum.results or 0) > sampled:
         why = f"is {k} but a round samples only {sampled} clients, so no round could finish. Use k <= {sampled}."
         yield reject((*QUORUM, quorum.name, "k"), why, ("federate", "clients_per_round"), ("federate", "clients"))
@@ -356,10 +362,10 @@ def _validate_quorum(federate: Federate) -> Iterator[Violation]:
                 "optimizer to sgd."
             )
             yield reject(QUORUM, why + fix, OPTIMIZER)
-        if Need.ONE_EACH in quorum.needs and not federate.real and sampled > federate.most_workers:
+        if Need.ONE_EACH in quorum.needs and not federate.has_real_sites and sampled > federate.max_worker_count:
             why = f"is {quorum.name}, which assumes one client per worker, but a round has {sampled} clients for "
             fix = f"Use {list_quorums_without(Need.ONE_EACH, Need.STEPS)}, or federate.workers >= {sampled}."
-            why = f"{why}{federate.most_workers} workers. {fix}"
+            why = f"{why}{federate.max_worker_count} workers. {fix}"
             yield reject(QUORUM, why, ("federate", "workers"), ("federate", "clients_per_round"))
 
 
@@ -382,7 +388,10 @@ def _validate_buffered(federate: Federate) -> Iterator[Violation]:
             "federate.server_optimizer."
         )
         yield reject(("federate", "server_optimizer"), why, rule)
-    if federate.needed > federate.population:
-        why = f"is {federate.needed} but there are {federate.population} clients, with at most one update each. "
+    if federate.updates_per_round > federate.population:
+        why = (
+            f"is {federate.updates_per_round} but there are {federate.population} clients, "
+            "with at most one update each. "
+        )
         keys = (*rule, federate.aggregation.name, "buffer")
         yield reject(keys, f"{why}Use at most {federate.population}.", ("federate", "clients"))

@@ -55,9 +55,11 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
     aggregation, local = federate.aggregation, federate.local
     settings = FederationSettings(
         seed=spec.seed,
-        rounds=Rounds(federate.rounds, federate.needed, federate.asked, federate.evaluate_every.rounds),
+        rounds=Rounds(
+            federate.rounds, federate.updates_per_round, federate.sampled_clients, federate.evaluate_every.rounds
+        ),
         population=federate.population,
-        partition=None if federate.real else _encode_partition(spec, federate),
+        partition=None if federate.has_real_sites else _encode_partition(spec, federate),
         local={
             "epochs": local.epochs,
             "batch_size": local.batch_size,
@@ -73,15 +75,15 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         control=aggregation.rule.control,
         privacy=federate.privacy.model_dump(exclude={"delta", "epsilon"}) if federate.privacy else None,
         server_optimizer=federate.server_optimizer.settings if federate.server_optimizer else None,
-        model=federate.built,
+        model=federate.build_arguments,
         started=federate.start is not None,
-        min_workers=federate.least_workers,
+        min_workers=federate.min_worker_count,
         compression=federate.compression.settings if federate.compression else None,
         draw=_build_client_sampling(federate),
         personal=federate.personal,
-        together=federate.together,
+        group_size=federate.together,
         summed=federate.together > 1 and aggregation.rule.of_mean and federate.privacy is None,
-        remote_groups=federate.most_workers if spec.behavior >= 2 and _needs_only_mean(federate) else 0,
+        remote_groups=federate.max_worker_count if spec.behavior >= 2 and _needs_only_mean(federate) else 0,
         send_progress=spec.behavior >= 2,
         split_state=spec.behavior >= 2 and bool(aggregation.rule.control),
         on_workers=spec.passes_on_workers,
@@ -104,9 +106,13 @@ def _build_client_evaluation(federate: Federate) -> ClientEvaluationSettings | N
 def _needs_only_mean(federate: Federate) -> bool:
     """Return whether simulated clients may be averaged on their workers, because nothing needs a single update."""
     rule = federate.aggregation.rule
-    waits_for_all = federate.quorum.name == "full" and federate.deadline_s is None and federate.asked == federate.needed
+    waits_for_all = (
+        federate.quorum.name == "full"
+        and federate.deadline_s is None
+        and federate.sampled_clients == federate.updates_per_round
+    )
     per_client = rule.control or federate.personal or federate.compression or federate.privacy or federate.local.privacy
-    return rule.of_mean and waits_for_all and not (per_client or federate.real)
+    return rule.of_mean and waits_for_all and not (per_client or federate.has_real_sites)
 
 
 def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:
@@ -133,8 +139,8 @@ def _build_quorum(spec: Spec) -> Quorum:
     federate = _get_section(spec)
     if federate.aggregation.rule.is_buffered:
         return First()
-    whole = federate.quorum.name == "full" and federate.asked > federate.needed
-    policy = Static(federate.needed) if whole else federate.quorum.policy()
+    whole = federate.quorum.name == "full" and federate.sampled_clients > federate.updates_per_round
+    policy = Static(federate.updates_per_round) if whole else federate.quorum.policy()
     if federate.deadline_s is not None:
         policy = Deadline(policy, federate.deadline_s, federate.at_least)
     return MinimumResults(policy) if federate.secure_aggregation else policy
@@ -150,10 +156,10 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     if federate.aggregation.rule.uses_proxy:
         proxy_samples = min(federate.proxy.samples, local.samples(Split(federate.proxy.split)))
         pairs.append(("proxy set", f"{format_count(proxy_samples, 'samples')} of the {federate.proxy.split} split"))
-    if federate.real:
+    if federate.has_real_sites:
         return [("data", "each site's own"), *pairs, *report_sample_privacy_bound(spec, EXAMPLE_SITE_SAMPLES)]
     samples = local.samples(Split.TRAIN)
-    each = federate.each(samples)
+    each = federate.count_client_samples(samples)
     return [
         ("data", f"{samples:,} samples, about {each:,} per client"),
         *pairs,
@@ -172,7 +178,11 @@ def _describe(spec: Spec) -> Pairs:
         ("rounds", f"{federate.rounds}, {_describe_quorum(federate)}"),
         ("client", local),
         ("aggregation", f"{federate.aggregation.name} ({rule})" if rule else federate.aggregation.name),
-        *([("warning", warning)] if (warning := federate.aggregation.check_cohort_size(federate.needed)) else []),
+        *(
+            [("warning", warning)]
+            if (warning := federate.aggregation.check_cohort_size(federate.updates_per_round))
+            else []
+        ),
         *([("compression", f"{federate.compression}")] if federate.compression else []),
         *([("secure sum", "the server sees only the sum of the updates")] if federate.secure_aggregation else []),
         *(
@@ -190,10 +200,13 @@ def _describe(spec: Spec) -> Pairs:
 
 
 def _describe_clients(federate: Federate) -> str:
-    if federate.real:
-        return f"{federate.workers} sites, {federate.asked} per round"
+    if federate.has_real_sites:
+        return f"{federate.workers} sites, {federate.sampled_clients} per round"
     stacked = f", up to {federate.together} trained at once" if federate.together > 1 else ""
-    return f"{federate.population} simulated, {federate.asked} per round{stacked}, {_describe_partition(federate)}"
+    return (
+        f"{federate.population} simulated, {federate.sampled_clients} per round{stacked}, "
+        f"{_describe_partition(federate)}"
+    )
 
 
 def _describe_partition(federate: Federate) -> str:
@@ -206,9 +219,9 @@ def _describe_partition(federate: Federate) -> str:
 
 def _describe_quorum(federate: Federate) -> str:
     if federate.aggregation.rule.is_buffered:
-        return f"one for every {federate.needed} updates"
+        return f"one for every {federate.updates_per_round} updates"
     deadline = "" if federate.deadline_s is None else f", at most {federate.deadline_s:g} s"
-    return f"quorum {federate.quorum} of {federate.needed}{deadline}"
+    return f"quorum {federate.quorum} of {federate.updates_per_round}{deadline}"
 
 
 def _load_inputs(spec: Spec) -> Mapping[str, Path]:
@@ -221,12 +234,12 @@ def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
     worker: dict[str, Json] = {
         "splits": [Split.TRAIN],
         "same_data": not spec.served,
-        "model": federate.built,
+        "model": federate.build_arguments,
         "batch_size": local.batch_size,
         "optimizer": local.optimizer.settings,
         **({"together": True} if federate.together > 1 else {}),
     }
-    return {WORKER: worker, AGGREGATOR: {"model": federate.built}}
+    return {WORKER: worker, AGGREGATOR: {"model": federate.build_arguments}}
 
 
 def _write_results(finished: FinishedRun) -> Results:
@@ -237,21 +250,24 @@ def _write_results(finished: FinishedRun) -> Results:
     partition = finished.strategy.partition
     rows: Sequence[tuple[str, str]] = write_federation(finished, finished.values.get(partition) if partition else {})
     from_where = build_start_lineage(finished, _get_section(finished.spec).start)
-    sums = collect_sample_privacy_events(finished.spec, finished.strategy.state.versions.exposed)
+    sums = collect_sample_privacy_events(finished.spec, finished.strategy.state.versions.private_steps)
     if sums:
         save_privacy_events(sums, finished.files.results)
     private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
     rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *rows]
-    rows = [*rows, *private, *finished.strategy.left_out.rows(), *finished.strategy.state.traffic.rows()]
+    rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
     tags = {**from_where.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
-        tags=tags, rows=rows, parents=from_where.parents, divided=_make_partition_tags(_get_section(finished.spec))
+        tags=tags,
+        rows=rows,
+        parents=from_where.parents,
+        partition_tags=_make_partition_tags(_get_section(finished.spec)),
     )
 
 
 def _make_partition_tags(federate: Federate) -> Mapping[str, str]:
     """Return the tags that describe the simulated partition; none for real sites."""
-    if federate.real:
+    if federate.has_real_sites:
         return {}
     return {"ripieno.clients": str(federate.population), "ripieno.partition": _describe_partition(federate)}
 

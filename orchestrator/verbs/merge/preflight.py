@@ -40,7 +40,7 @@ def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
     if not needing_data:
         return
     try:
-        context.clients(Natural(merge.most_sources))
+        context.clients(Natural(merge.max_sources))
     except ClientIdsMissing as error:
         why = (
             f"is {needing_data[0]}, which needs the training data of each model to merge, but the dataset does not say "
@@ -61,7 +61,9 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     named = {name for recipe in merge.method for name in recipe}
     parents = merge.parents
     plan = DryRunPlan(
-        model=merge.built if parents is not None else get_common_arguments(merge, find_merge_inputs(spec).all),
+        model=merge.build_arguments
+        if parents is not None
+        else get_common_arguments(merge, find_merge_inputs(spec).all),
         trained_splits=(Split.TRAIN,) if parents is not None or named & DATA_DEPENDENT_METHODS else (),
         batch_size=64 if parents is None else parents.batch_size,
         optimizers={} if parents is None else {"optimizer": parents.optimizer.settings},

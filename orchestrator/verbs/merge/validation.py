@@ -75,6 +75,6 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
     elif not merge.sources:
         why = "is empty. List the models to merge, or train them in this run with parents: {count: 4}."
         yield reject(SOURCES, why, PARENTS)
-    elif merge.most_sources < 2 and merge.base is None:
+    elif merge.max_sources < 2 and merge.base is None:
         why = "has only one model. List at least two, or set merge.base."
         yield reject(SOURCES, why, BASE)

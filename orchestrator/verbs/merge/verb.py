@@ -44,13 +44,13 @@ def _build_strategy(spec: Spec) -> Merging:
     assert len(files) == len(merge.sources), "a resolved spec has only file sources"
     return Merging(
         MergingSettings(
-            wanted=[MethodChoice(name, options) for name, options in merge.grid],
+            methods=[MethodChoice(name, options) for name, options in merge.grid],
             sources=[(file.name, file.model or {}) for file in files],
             with_base=merge.base is not None,
             parents=None if merge.parents is None else _build_parents(merge.parents),
             metric=merge.metric,
             mode=merge.direction,
-            model=merge.built,
+            model=merge.build_arguments,
             trials=merge.trials,
             seed=spec.seed,
             negative_flips=merge.negative_flips,
@@ -77,7 +77,7 @@ def _get_goal(spec: Spec) -> Goal:
     merge = _get_section(spec)
     if spec.of_files:
         return Goal("merged", 100.0, "% merged", "")
-    sources = merge.most_sources
+    sources = merge.max_sources
     candidates = merge.recipes + sum(sources - 1 for name, _ in merge.grid if name == "greedy_soup")
     trained = 0 if merge.parents is None else merge.parents.count + (merge.parents.start_epochs > 0)
     return Goal(
@@ -160,7 +160,7 @@ MERGE = Verb(
     _get_goal,
     _plan,
     _describe,
-    given=_load_inputs,
+    load_inputs=_load_inputs,
     results=_write_results,
     preparation=_build_preparation,
     resolved=_resolve,

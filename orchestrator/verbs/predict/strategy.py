@@ -39,7 +39,7 @@ class State(Struct):
     fingerprint: float | None = None  # of the data when the run began
     requested: int = 0  # samples
     done: int = 0  # samples
-    again: list[int] = []
+    to_retry: list[int] = []
     failures: dict[int, int] = {}
     parts: dict[int, Ref] = {}
 
@@ -67,9 +67,9 @@ class Prediction:
             return [request.to_work(0, 0, self._model)]
         works: list[Work] = []
         free = sum(idle.free.values())
-        while len(works) < free and (state.again or state.requested < state.samples):
-            if state.again:
-                start = state.again.pop()
+        while len(works) < free and (state.to_retry or state.requested < state.samples):
+            if state.to_retry:
+                start = state.to_retry.pop()
             else:
                 start, state.requested = state.requested, state.requested + self._part_size
             params = {**self._source, "start": start, "count": self._count_samples(start)}
@@ -129,7 +129,7 @@ class Prediction:
     def _retry(self, start: int, failure: Failure) -> None:
         """Request a part again that the core gave up on. Raise RunFailed after ATTEMPTS failures."""
         state = self.state
-        state.again.append(start)
+        state.to_retry.append(start)
         state.failures[start] = state.failures.get(start, 0) + 1
         if state.failures[start] >= ATTEMPTS:
             reason = f"the prediction of the part starting at sample {start:,} failed {ATTEMPTS} times"

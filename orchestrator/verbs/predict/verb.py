@@ -93,7 +93,7 @@ def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
     arguments = {**((model and model.arguments) or {}), **predict.model}
     if model is not None:
         restore_labels(context.task, model.path)
-        if why := describe_model_mismatch(context.task, arguments, model.opened()):
+        if why := describe_model_mismatch(context.task, arguments, model.open()):
             yield reject(("predict", "start"), f"{why}. Use the task and predict.model that it was trained with.")
             return
     try:
@@ -122,7 +122,7 @@ PREDICT = Verb(
     lambda spec: Goal(PROGRESS, 100.0, "% predicted", "writing the table", rounds=False),
     lambda spec, local: (),
     _describe,
-    given=lambda spec: {"start": _find_model(spec).path},
+    load_inputs=lambda spec: {"start": _find_model(spec).path},
     results=_write_results,
     resolved=_resolve,
     validate=_validate,

@@ -48,7 +48,7 @@ def _list_decisions(search: Search) -> tuple[Category, ...]:
 
 
 def _count_candidates(search: Search) -> int:
-    return get_options(search).candidates or max(MIN_CANDIDATES, search.most_workers)
+    return get_options(search).candidates or max(MIN_CANDIDATES, search.max_worker_count)
 
 
 def _resolve_weights(search: Search) -> Weights:
@@ -106,7 +106,7 @@ def _build_quorum(spec: Spec) -> Quorum:
 
 def _get_goal(spec: Spec) -> Goal:
     then = "retraining the best configurations"
-    return Goal("update", get_options(get_search_section(spec)).updates, "updates", then, shown=("confidence",))
+    return Goal("update", get_options(get_search_section(spec)).updates, "updates", then, extra_metrics=("confidence",))
 
 
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
@@ -147,7 +147,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
         write_policy,
     )
 
-    search, plan = get_search_section(finished.spec), autohas.settings.final.course
+    search, plan = get_search_section(finished.spec), autohas.settings.final.plan
     rows = build_trial_rows(autohas.table, search.keep, plan)
     kept = write_trials(finished, autohas.table, rows, autohas.finale.chosen)
     write_policy(finished.history(), finished.files.results)
@@ -187,7 +187,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
         ),
         (
             "chosen",
-            f"{plan.metric} {plan.shown(best.score):.4g}, {trained} from scratch",
+            f"{plan.metric} {plan.to_metric(best.score):.4g}, {trained} from scratch",
         ),
         ("", format_config(best.config)),
         *wanted,

@@ -40,7 +40,7 @@ def get_trial_defaults(search: Search) -> TrialSettings:
     if (schedule := search.learning_rate_schedule) is not None:
         settings = {"name": schedule.name, **schedule.options}
         options["schedule"] = {"settings": settings, "per": schedule.per, "epochs": search.epochs}
-    return TrialSettings(optimizer, search.batch_size, options, search.built, trainer)
+    return TrialSettings(optimizer, search.batch_size, options, search.build_arguments, trainer)
 
 
 def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
@@ -57,7 +57,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     message: set[str] = set()
     checked: set[str] = set()
     for _, config in cover_options(discretize(space, 2)):
-        settings = get_trial_defaults(search).of(config)["optimizer"]
+        settings = get_trial_defaults(search).build_params(config)["optimizer"]
         assert isinstance(settings, Mapping)
         if not (isinstance(lr := settings["lr"], int | float) and lr > 0):  # already reported
             settings = {**settings, "lr": search.optimizer.lr}
@@ -107,11 +107,11 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     assert spec.search is not None
     search = spec.search
     first = DryRunPlan(
-        model={**search.pick_example_model(), **search.built},
+        model={**search.pick_example_model(), **search.build_arguments},
         trained_splits=(Split.TRAIN,),
         evaluated_splits=(*([Split.TRAIN] if search.folds else []), Split.VALIDATION, Split.TEST),
         batch_size=search.batch_size,
-        offloaded=0 if search.trainer is None else search.trainer.offloaded,
+        offloaded=0 if search.trainer is None else search.trainer.offloaded_copies,
         trainer=get_distributed_trainer(spec),
         optimizers={"optimizer": search.optimizer.settings},
     )
@@ -122,7 +122,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     for number, config in cover_options(categories):
         if not (all(is_valid_value(name, value) for name, value in config.items()) and whole.allows(config)):
             continue  # already reported, or excluded by a constraint
-        params: Mapping[str, Any] = get_trial_defaults(search).of(config)
+        params: Mapping[str, Any] = get_trial_defaults(search).build_params(config)
         optimizers = {"optimizer": params["optimizer"]}
         plan = replace(
             first, model=params["model"], batch_size=params["batch_size"], optimizers=optimizers, evaluated_splits=()

@@ -45,7 +45,7 @@ def check_search_models(task: Task, training: TrialSettings, space: Space) -> It
     for number, config in cover_options(categories):
         if monotonic() - start_s > BUDGET_S:
             return
-        name, arguments = categories[number].name, training.model_of(config)
+        name, arguments = categories[number].name, training.build_model_arguments(config)
         if (
             not name.startswith("model.")
             or not space.allows(config)

@@ -82,7 +82,7 @@ def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[
             trial=number,
             rank=ranks.get(number),
             status=trial.status,
-            value=plan.shown(trial.score) if trial.score > WORST else None,
+            value=plan.to_metric(trial.score) if trial.score > WORST else None,
             epochs=trial.epochs,
             seconds=trial.seconds,
             worker=trial.worker,
@@ -113,7 +113,12 @@ def write_trials(finished: FinishedRun, table: TrialTable, rows: Sequence[TrialR
     search = get_search_section(finished.spec)
     numbered = {row.trial: row for row in rows}
     best = [
-        KeptTrial(numbered[kept.trial], kept.epochs, kept.weights, get_trial_defaults(search).model_of(kept.config))
+        KeptTrial(
+            numbered[kept.trial],
+            kept.epochs,
+            kept.weights,
+            get_trial_defaults(search).build_model_arguments(kept.config),
+        )
         for kept in table.best(search.keep)
     ]
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)

@@ -43,7 +43,7 @@ def _build_strategy(spec: Spec) -> SupernetSearch:
     options, training = autohas_verb.get_options(search), TRAIN.strategy(_make_train_spec(spec))
     assert isinstance(training, SyncTraining)
     architecture, tuning = split_decisions(short.decisions)
-    *others, largest = list_covering_architectures(architecture, short.final.course.training)
+    *others, largest = list_covering_architectures(architecture, short.final.plan.training)
     changes = [{name: value for name, value in other.items() if largest.get(name) != value} for other in others]
     removed = [[name for name in largest if name not in other] for other in others]
     training.settings = replace(
@@ -96,7 +96,9 @@ def _write_results(finished: FinishedRun) -> Results:
 SUPERNET = Method(
     _build_strategy,
     lambda spec: TRAIN.quorum(_make_train_spec(spec)),
-    lambda spec: Goal("searched", 1.0, "of the search", "retraining the best configurations", shown=("confidence",)),
+    lambda spec: Goal(
+        "searched", 1.0, "of the search", "retraining the best configurations", extra_metrics=("confidence",)
+    ),
     _plan,
     _describe,
     _write_results,

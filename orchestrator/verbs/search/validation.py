@@ -266,8 +266,8 @@ def _validate_supernet(search: Search, options: AutohasOptions, decisions: tuple
             yield reject(("search", "space"), why, weights)
     if not any(decision.name.startswith("model.") for decision in decisions):
         yield reject(("search", "space"), "has no model argument for a supernet. Set search.method to asha.", weights)
-    if (k := options.quorum.results or 0) > search.most_workers:
-        why = f"is {k}, but a step has one gradient from each of {search.most_workers} workers. Use a smaller k."
+    if (k := options.quorum.results or 0) > search.max_worker_count:
+        why = f"is {k}, but a step has one gradient from each of {search.max_worker_count} workers. Use a smaller k."
         yield reject((*AUTOHAS, "quorum", options.quorum.name, "k"), why, ("search", "workers"))
 
 
@@ -297,7 +297,7 @@ def _validate_quorum(search: Search, options: AutohasOptions) -> Iterator[Violat
     if not quorum.needs.isdisjoint(needs := (Need.GRADIENTS, Need.STEPS, Need.PARTS)):
         why = f"is {quorum.name}, which needs gradients, but autohas candidates return none. "
         yield reject((*AUTOHAS, "quorum"), f"{why}Use {list_quorums_without(*needs)}.")
-    candidates = options.candidates or max(4, search.most_workers)
+    candidates = options.candidates or max(4, search.max_worker_count)
     if (k := quorum.results or 0) > candidates:
         why = (
             f"is {k} but each policy update tries only {candidates} candidates, so no update could finish. "

@@ -76,7 +76,7 @@ def _build_trials(spec: Spec) -> Trials:
     search, searcher = get_search_section(spec), build_searcher(spec)
     top, seeds = search.retraining
     settings = SearchSettings(
-        course=build_trial_settings(spec),
+        plan=build_trial_settings(spec),
         trials=search.trials,
         epochs=search.epochs,
         top=top,
@@ -118,7 +118,7 @@ def _write_results(finished: FinishedRun) -> Results:
 
     trials = finished.strategy
     assert isinstance(trials, Trials)
-    rows = build_trial_rows(trials.table, trials.settings.keep, trials.settings.course)
+    rows = build_trial_rows(trials.table, trials.settings.keep, trials.settings.plan)
     chosen = trials.chosen
     kept = write_trials(finished, trials.table, rows, chosen.trial)
     history = [TrialRecord(trial.config, trial.score) for _, trial in sorted(trials.table.trials.items())]
@@ -148,7 +148,7 @@ def _summarize_trials(trials: Trials, rows: Sequence[TrialRow]) -> Pairs:
     found = len(trials.candidates)
     note = f" the {found} usable configurations" if 0 < found < trials.settings.top else ""
     confirmation = f", and {format_amount(confirming)} to confirm{note}"
-    chosen, plan = trials.chosen, trials.settings.course
+    chosen, plan = trials.chosen, trials.settings.plan
     confirmed = f", mean of {trials.settings.seeds} runs from scratch" if chosen.confirmed else ""
     if plan.folds:
         refit = any(run.weights for run in trials.confirmation.runs)
@@ -161,7 +161,7 @@ def _summarize_trials(trials: Trials, rows: Sequence[TrialRow]) -> Pairs:
             "training",
             f"{format_progress(spent, whole * len(rows), 'epochs')} that full trials would take{confirmation}",
         ),
-        ("chosen", f"trial {chosen.trial}, {plan.metric} {plan.shown(chosen.score):.4g}{confirmed}"),
+        ("chosen", f"trial {chosen.trial}, {plan.metric} {plan.to_metric(chosen.score):.4g}{confirmed}"),
         ("", format_config(chosen.config)),
         *summarize_front(rows, plan.metric),
     ]
@@ -263,7 +263,7 @@ SEARCH = Verb(
     goal=lambda spec: get_search_method(spec).goal(spec),
     plan=lambda spec, local: get_search_method(spec).plan(spec, local),
     describe=_describe,
-    given=lambda spec: locate_start(spec, get_search_section(spec).start),
+    load_inputs=lambda spec: locate_start(spec, get_search_section(spec).start),
     results=lambda finished: get_search_method(finished.spec).results(finished),
     tables=build_live_tables,
     preparation=_build_preparation,

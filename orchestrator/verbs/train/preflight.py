@@ -84,7 +84,7 @@ def _check_optimizer_state(train: Train, before: FinalCheckpoint, context: Conte
     if not (changed := sorted(key for key in {*old, *new} - {"name", "lr"} if old.get(key) != new.get(key))):
         return
     try:
-        stepper = context.stepper(train.built, new)
+        stepper = context.stepper(train.build_arguments, new)
     except TrainersError:  # reported elsewhere
         return
     weights = before.weights[PARAMETERS].clone()
@@ -108,7 +108,7 @@ def _count_scheduler_steps(train: Train, schedule: Schedule, context: Context) -
     if not samples:
         return 0
     per_epoch = count_blocks_per_epoch(samples, train.batch_size, train.drop_last)
-    at_once = train.local_steps * (train.shared_out or train.most_workers)
+    at_once = train.local_steps * (train.fixed_gradients or train.max_worker_count)
     return count_schedule_steps(schedule.per, Blocks(per_epoch).count_in_epochs(train.epochs), per_epoch, at_once) - 1
 
 
@@ -135,7 +135,10 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
 
     assert spec.train is not None
     train = spec.train
-    optimizers = {"optimizer": train.optimizer, **({"outer_optimizer": train.outer} if train.steps_itself else {})}
+    optimizers = {
+        "optimizer": train.optimizer,
+        **({"outer_optimizer": train.outer} if train.has_local_optimizer else {}),
+    }
     best: dict[Keys, ByMetric | None] = {
         ("train", "early_stopping"): train.early_stopping,
         ("train", "checkpoints", "best"): train.checkpoints.best,
@@ -143,12 +146,12 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     }
     metrics = tuple((keys, chosen) for keys, chosen in best.items() if chosen is not None)
     plan = DryRunPlan(
-        model=train.built,
+        model=train.build_arguments,
         trained_splits=(Split.TRAIN,),
         batch_size=train.micro_batch_size or train.batch_size,
         precision=train.precision,
-        separate_aggregator=not train.steps_itself,
-        offloaded=0 if train.trainer is None else train.trainer.offloaded,
+        separate_aggregator=not train.has_local_optimizer,
+        offloaded=0 if train.trainer is None else train.trainer.offloaded_copies,
         on_disk=spec.compute.shards_weights and bool(os.environ.get(SHARED_ROOT_VARIABLE)),
         trainer=get_distributed_trainer(spec),
         optimizers={name: optimizer.settings for name, optimizer in optimizers.items()},

@@ -21,12 +21,12 @@ ELASTIC: Keys = ("train", "elastic_batch")
 def validate_train(spec: Spec) -> Iterator[Violation]:
     train = spec.train
     assert train is not None
-    if (k := train.quorum.results or 0) > (n := train.most_results):
-        limit_keys = PER_ROUND if train.shared_out else locate_max_workers(spec)
+    if (k := train.quorum.results or 0) > (n := train.max_results):
+        limit_keys = PER_ROUND if train.fixed_gradients else locate_max_workers(spec)
         fix = f"Use k <= {n} or {format_keys(limit_keys[1:])} >= {k}."
         why = f"is {k} but {format_keys(limit_keys)} is {n}, so no round could finish. {fix}"
         yield reject(("train", "quorum", train.quorum.name, "k"), why, limit_keys)
-    if train.continues is not None and (train.start is not None or train.steps_itself):
+    if train.continues is not None and (train.start is not None or train.has_local_optimizer):
         other = "start" if train.start is not None else "local_steps" if train.local_steps > 1 else "trainer"
         why = (
             f"restores weights and optimizer state, which conflicts with train.{other}. Remove train.continues or "
@@ -55,23 +55,23 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
 
 
 def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:
-    if not train.shared_out:
+    if not train.fixed_gradients:
         return
     related = PER_ROUND if train.gradients_per_round is not None else ELASTIC
     if Need.ONE_EACH in train.quorum.needs:
         why = (
             f"is {train.quorum.name}, which assumes one gradient per worker, but with {format_keys(related)} a worker "
-            f"may compute several gradients per step. Use {list_quorums_without(*train.lacks)}."
+            f"may compute several gradients per step. Use {list_quorums_without(*train.unmet_needs)}."
         )
         yield reject(("train", "quorum"), why, related)
-    if train.steps_itself:
+    if train.has_local_optimizer:
         why = (
             "needs one optimizer for all workers, but with "
             f"train.{'local_steps' if train.local_steps > 1 else 'trainer'} each worker runs its own optimizer. "
             f"Remove {format_keys(related)} or train.{'local_steps' if train.local_steps > 1 else 'trainer'}."
         )
         yield reject(related, why, ("train", "local_steps" if train.local_steps > 1 else "trainer"))
-    if (workers := train.most_workers) > (limit := train.most_results):
+    if (workers := train.max_worker_count) > (limit := train.max_results):
         why = f"is {workers}, but a step has at most {limit} gradients, so the other workers would always be idle."
         yield reject(locate_max_workers(spec), f"{why} Use at most {limit} workers.", related)
     if train.compression is not None:
@@ -85,8 +85,8 @@ def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:
 
 
 def _validate_elastic_batch(train: Train, limit: int) -> Iterator[Violation]:
-    if train.most_results == train.shared_out:
-        batch = train.shared_out * train.batch_size
+    if train.max_results == train.fixed_gradients:
+        batch = train.fixed_gradients * train.batch_size
         why = (
             f"is {limit}, but a step already has {batch} samples, so the batch could not grow. Use at least "
             f"{batch + train.batch_size}."
@@ -127,7 +127,7 @@ def _validate_interrupt(train: Train) -> Iterator[Violation]:
     if Need.LATE in train.quorum.needs:
         why = (
             f"is {train.quorum.name}, which needs the arrival times of late gradients, but `train.late: interrupt` "
-            f"cancels those gradients. Use {list_quorums_without(*train.lacks)}, or set train.late to drop."
+            f"cancels those gradients. Use {list_quorums_without(*train.unmet_needs)}, or set train.late to drop."
         )
         yield reject(("train", "quorum"), why, ("train", "late"))
 
@@ -135,7 +135,7 @@ def _validate_interrupt(train: Train) -> Iterator[Violation]:
 def _validate_compression(train: Train) -> Iterator[Violation]:
     if train.compression is None or not train.compression.delays:
         return
-    keys, stepping = ("outer_optimizer", train.outer) if train.steps_itself else ("optimizer", train.optimizer)
+    keys, stepping = ("outer_optimizer", train.outer) if train.has_local_optimizer else ("optimizer", train.optimizer)
     if stepping.name.lower() != "sgd" or stepping.options.get("momentum"):
         name = train.compression.name
         why = (
@@ -144,7 +144,7 @@ def _validate_compression(train: Train) -> Iterator[Violation]:
         )
         fix = (
             "."
-            if train.steps_itself
+            if train.has_local_optimizer
             else f", or set train.local_steps above 1, or use a compression method other than {name}."
         )
         yield reject(("train", keys), why + fix, ("train", "compression"))
@@ -168,7 +168,7 @@ def _validate_exchange(spec: Spec, train: Train) -> Iterator[Violation]:
 
 
 def _validate_audit(spec: Spec, train: Train) -> Iterator[Violation]:
-    if train.audit_every is not None and train.most_workers < 2:
+    if train.audit_every is not None and train.max_worker_count < 2:
         why = "compares the gradients of several workers, but the run has only one. Use at least 2 workers."
         yield reject(("train", "audit_every"), why, locate_max_workers(spec))
     if train.audit_every is not None and spec.deterministic != "strict":
@@ -195,33 +195,34 @@ def _validate_overlap(train: Train) -> Iterator[Violation]:
 
 def _validate_local_steps(train: Train) -> Iterator[Violation]:
     steps = ("train", "local_steps")
-    if Need.PARTS in train.quorum.needs and not train.steps_itself:
+    if Need.PARTS in train.quorum.needs and not train.has_local_optimizer:
         why = (
             f"is {train.quorum.name}, which lets slow workers stop partway through their local steps, but each worker "
-            f"computes only one gradient per round. Use {list_quorums_without(*train.lacks)}, or train.local_steps > "
+            f"computes only one gradient per round. Use {list_quorums_without(*train.unmet_needs)}, "
+            "or train.local_steps > "
             "1."
         )
         yield reject(("train", "quorum"), why, steps)
-    if train.outer_optimizer is not None and not train.steps_itself:
+    if train.outer_optimizer is not None and not train.has_local_optimizer:
         why = (
             "applies only to local steps, but train.local_steps is 1. Use train.local_steps > 1, or remove "
             "train.outer_optimizer."
         )
         yield reject(("train", "outer_optimizer"), why, steps)
-    if train.steps_itself and train.learning_rate_rule == "knee":
+    if train.has_local_optimizer and train.learning_rate_rule == "knee":
         why = (
             "is knee, which is not supported when each worker runs its own optimizer (train.local_steps or "
             "train.trainer). Use constant or proportional."
         )
         yield reject(("train", "learning_rate_rule"), why, steps)
-    if train.steps_itself and train.trainer is not None and train.learning_rate_plateau is not None:
+    if train.has_local_optimizer and train.trainer is not None and train.learning_rate_plateau is not None:
         why = (
             f"is not supported when {train.trainer.name} runs the optimizer. Use train.learning_rate_schedule instead."
         )
         yield reject(("train", "learning_rate_plateau"), why, ("train", "trainer"))
-    single = train.most_workers == 1  # a single worker's quorum has nothing to decide
+    single = train.max_worker_count == 1  # a single worker's quorum has nothing to decide
     if (
-        train.steps_itself
+        train.has_local_optimizer
         and not single
         and Need.GRADIENTS in train.quorum.needs
         and train.optimizer.name.lower() != "sgd"

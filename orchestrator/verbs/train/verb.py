@@ -63,7 +63,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         dtype=train.exchange_dtype,
         exact=spec.exact,
         snapshot_s=spec.times.snapshot_s,
-        min_workers=train.least_workers,
+        min_workers=train.min_worker_count,
         in_place_parameters=IN_PLACE_PARAMETERS,
     )
     return CollectiveTraining(settings, collective)
@@ -72,7 +72,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
 def _build_settings(spec: Spec) -> SyncTrainingSettings:
     train = _get_section(spec)
     local = None
-    if train.steps_itself:
+    if train.has_local_optimizer:
         local = LocalSteps(train.local_steps, train.outer.settings)
     schedule = train.learning_rate_schedule
     stopping, checkpoints = train.early_stopping, train.checkpoints
@@ -84,14 +84,14 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         drop_last=train.drop_last,
         epochs=train.epochs,
         optimizer=train.optimizer.settings,
-        workers=train.shared_out or train.most_workers,
-        shared=GlobalBatch(train.shared_out, train.most_results) if train.shared_out else None,
+        workers=train.fixed_gradients or train.max_worker_count,
+        shared=GlobalBatch(train.fixed_gradients, train.max_results) if train.fixed_gradients else None,
         step=step,
-        model=train.built,
+        model=train.build_arguments,
         evaluate_every=train.evaluate_every.model_dump(),
         gradient_statistics=Need.GRADIENTS in train.quorum.needs,
         statistics_every=getattr(train.quorum.policy(), "statistics_every", 1) if spec.behavior >= 2 else 1,
-        rough_norms=spec.behavior >= 2 and not train.shared_out,
+        rough_norms=spec.behavior >= 2 and not train.fixed_gradients,
         seed_by_block=spec.behavior >= 2,
         send_progress=spec.behavior >= 2,
         prefetch=spec.compute.loader.depth,
@@ -130,8 +130,8 @@ def _encode_trainer(spec: Spec) -> dict[str, Json] | None:
         return None
     return {
         **train.trainer.settings,
-        "optimizer": train.optimizer.settings if train.steps_itself else None,
-        **encode_options(train if train.steps_itself else StepOptions(), StepOptions),
+        "optimizer": train.optimizer.settings if train.has_local_optimizer else None,
+        **encode_options(train if train.has_local_optimizer else StepOptions(), StepOptions),
         "precision": train.precision,
     }
 
@@ -147,7 +147,7 @@ def _get_goal(spec: Spec) -> Goal:
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
     samples, train, exchange = local.samples(Split.TRAIN), _get_section(spec), choose_exchange(spec)
     total_blocks = ceil(count_blocks_per_epoch(samples, train.batch_size, train.drop_last) / train.local_steps)
-    min_steps, max_steps = ceil(total_blocks / train.most_results), ceil(total_blocks / (train.shared_out or 1))
+    min_steps, max_steps = ceil(total_blocks / train.max_results), ceil(total_blocks / (train.fixed_gradients or 1))
     rounds = f"{'' if min_steps == max_steps else f'{min_steps:,} to '}{format_count(max_steps, 'rounds')}"
     return [
         ("data", f"{format_count(samples, 'samples')}: {format_count(total_blocks, 'gradients')}, {rounds} per epoch"),
@@ -162,10 +162,12 @@ def _describe(spec: Spec) -> Pairs:
         ("workers", f"{train.workers}, quorum {train.quorum}{late}"),
         ("training", f"{format_count(train.epochs, 'epochs')}, batches of {train.batch_size}, {train.optimizer}"),
     ]
-    if train.shared_out:
+    if train.fixed_gradients:
         elastic = train.elastic_batch
         growth = "" if elastic is None else f"; up to {elastic.max:,} samples with enough workers"
-        batches = f"{train.shared_out} batches, divided among the workers" if train.shared_out > 1 else "1 batch"
+        batches = (
+            f"{train.fixed_gradients} batches, divided among the workers" if train.fixed_gradients > 1 else "1 batch"
+        )
         pairs.append(("per step", f"{batches}{growth}"))
     if train.trainer is not None:
         each = spec.resources.per_worker
@@ -201,7 +203,7 @@ def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
     worker: dict[str, Json] = {
         "splits": [Split.TRAIN],
         "same_data": True,
-        "model": train.built,
+        "model": train.build_arguments,
         "batch_size": train.batch_size,
         "micro_batch_size": train.micro_batch_size,
         "precision": train.precision,
@@ -210,8 +212,8 @@ def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
     }
     if has_single_worker(spec) or (spec.builds_on_workers and choose_exchange(spec).path == "collective"):
         return {WORKER: worker}  # the aggregator builds a model only if it gets work
-    stepped_by = train.outer if train.steps_itself else train.optimizer
-    return {WORKER: worker, AGGREGATOR: {"model": train.built, "optimizer": stepped_by.settings}}
+    stepped_by = train.outer if train.has_local_optimizer else train.optimizer
+    return {WORKER: worker, AGGREGATOR: {"model": train.build_arguments, "optimizer": stepped_by.settings}}
 
 
 def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
@@ -282,7 +284,7 @@ def _summarize_steps(train: Train, strategy: SyncTraining) -> Pairs:
         (
             "steps",
             f"{', '.join(counts)}; equivalent to {batches.worth:,.0f} steps with a batch size of "
-            f"{train.shared_out * train.batch_size:,}",
+            f"{train.fixed_gradients * train.batch_size:,}",
         )
     ]
 
@@ -322,7 +324,7 @@ TRAIN = Verb(
     results=_write_results,
     preparation=_build_preparation,
     checkpoints=_get_checkpoints,
-    timed=True,
+    detects_stragglers=True,
     resolved=resolve_start,
     warnings=_get_warnings,
     validate=validate_train,

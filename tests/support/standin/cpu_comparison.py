@@ -42,7 +42,7 @@ def run_in_process(task: Task, verb: str, section: Mapping[str, Any], device: to
             return on_device(work)
 
     core = build_core(spec, ready=True)
-    for _, actions in run_event_loop(core, in_turn(spec.section.most_workers, execute)):
+    for _, actions in run_event_loop(core, in_turn(spec.section.max_worker_count, execute)):
         for failure in filter(None, (one.result.failure for one in actions.told)):
             raise AssertionError(f"{failure.message}\n{failure.traceback}")
     return Trained(values.get(core.strategy.model.weights), core.strategy.figures, kinds, passes)

@@ -116,7 +116,7 @@ def settings(
     """Return the settings for simulated clients or, with `real`, for sites."""
     return FederationSettings(
         seed=7,
-        rounds=Rounds(rounds, needed=needed, asked=asked, evaluate_every=3),
+        rounds=Rounds(rounds, needed=needed, sampled=asked, evaluate_every=3),
         population=CLIENTS,
         partition=None if real else {"kind": "iid", "clients": CLIENTS, "seed": 7},
         local={"epochs": 1, "batch_size": 5},
@@ -156,7 +156,7 @@ CASES: Mapping[str, Case] = {
         partial(SecureFederation, settings("fedavg", asked=5, needed=5, real=True)), partial(make_quorum, "full"), KINDS
     ),
     "federate three together": Case(
-        partial(Federation, replace(settings("fedavg", needed=6), together=3)), partial(make_quorum, "full"), KINDS
+        partial(Federation, replace(settings("fedavg", needed=6), group_size=3)), partial(make_quorum, "full"), KINDS
     ),
     "federate compressed": Case(
         partial(Federation, settings("fedavg", compressed=True)), partial(make_quorum, "static", k=4), KINDS

@@ -121,11 +121,11 @@ def test_decisions_are_made_again_and_compared(tmp_path: Path) -> None:
     decisions = DecisionLog(Queue(tmp_path / "runs"))
     jobs = [Job(run, "ann", 0.0, (size,), (), 0.0) for run, size in (("wide", 3), ("small", 1), ("tiny", 1))]
     state = State(0.0, 1, 3, [structs.replace(jobs[0], held={0: 3}), *jobs[1:]])
-    decisions.note("CPU", Fifo(), state, Fifo().place(state))  # changes nothing
+    decisions.record("CPU", Fifo(), state, Fifo().place(state))  # changes nothing
     state = structs.replace(state, jobs=jobs[1:])
-    decisions.note("CPU", Fifo(), state, Fifo().place(state))
+    decisions.record("CPU", Fifo(), state, Fifo().place(state))
     assert ripieno("controller", "replay")[:2] == (0, "replayed 1 decision: all identical\n")
-    decisions.note("GPU", Las(), state, {"small": {0: 1}})
+    decisions.record("GPU", Las(), state, {"small": {0: 1}})
     code, told, _ = ripieno("controller", "replay")
     assert code == 1
     assert "GPU: tiny gets 1 instead of 0\nreplayed 2 decisions: 1 different\n" in told

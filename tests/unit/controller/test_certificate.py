@@ -28,7 +28,7 @@ def aged(request, tmp_path, monkeypatch):
         patch.setattr(self_signed_certificate, "datetime", Past)
         key, certificate = (pem.decode() for pem in self_signed_certificate.make_certificate(SERVER_NAME))
     controlled = Controlled(tmp_path / "runs")
-    with controlled.queue.begun() as connection:
+    with controlled.queue.transaction() as connection:
         connection.exec_driver_sql("insert into identity values (?, ?, 'token')", (key, certificate))
     controlled.comes()
     yield controlled, structs.replace(controlled.client.admit("ann"), certificate=certificate), request.param

@@ -110,13 +110,13 @@ def test_what_an_engine_said_before_an_order_is_no_answer_to_it() -> None:
     beats = Heartbeats(lambda: 0.0)
     two = pb.Progress(run="elastic", workers=2)
     beats.order("elastic", 6)
-    assert beats.heard(two) == 6, "which it is about to have"
+    assert beats.record(two) == 6, "which it is about to have"
     beats.order("elastic", 2)
     assert beats.get_confirmed_workers("elastic") is None
-    assert not beats.asked.is_set()
-    beats.heard(two)
+    assert not beats.reconcile_requested.is_set()
+    beats.record(two)
     assert beats.get_confirmed_workers("elastic") == 2
-    assert beats.asked.is_set(), "others wait for what it has given back"
+    assert beats.reconcile_requested.is_set(), "others wait for what it has given back"
 
 
 def test_runs_start_in_order_and_who_waits_knows_why(queue: Queue) -> None:
@@ -287,7 +287,7 @@ def test_a_cluster_is_asked_to_grow_for_who_waits_as_far_as_it_can_and_for_nobod
     assert asked[2:] == [], "it does not use them yet, and they would go again"
     cluster.look(10.0)
     cluster.look(11.0)
-    queue.wish("too much", DesiredState.CANCEL, 11.5)
+    queue.set_desired_state("too much", DesiredState.CANCEL, 11.5)
     cluster.engines.ended("runs", "done")
     for now_s in (12.0, 13.0, 20.0, 21.0):
         cluster.look(now_s)
@@ -411,6 +411,6 @@ def test_a_run_may_say_how_long_it_waits_for_its_start(queue: Queue) -> None:
     cluster.look(HOUR_S + 1)
     assert queue.get("impatient").status is Status.FAILED
     assert re.search("max_wait_h.* 1 of 1 CPUs", queue.get("impatient").why)
-    queue.wish("impatient", DesiredState.RUN, HOUR_S + 2)
+    queue.set_desired_state("impatient", DesiredState.RUN, HOUR_S + 2)
     cluster.look(2 * HOUR_S)
     assert queue.get("impatient").status is Status.WAITING

@@ -13,14 +13,14 @@ from tests.unit.controller.test_controller import entry
 
 
 def columns(queue: Queue) -> set[str]:
-    with queue.begun() as connection:
+    with queue.transaction() as connection:
         return {row[1] for row in connection.exec_driver_sql("pragma table_info(runs)")}
 
 
 def test_a_queue_of_an_older_version_is_brought_up_to_date_or_left_as_it_was(tmp_path: Path) -> None:
     queue = Queue(tmp_path)
     queue.add(entry("run"))
-    with queue.begun() as connection:
+    with queue.transaction() as connection:
         connection.exec_driver_sql("update alembic_version set version_num = '0001'")
         for index in inspect(connection).get_indexes("runs"):
             connection.exec_driver_sql(f"drop index {index['name']}")
@@ -34,6 +34,6 @@ def test_a_queue_of_an_older_version_is_brought_up_to_date_or_left_as_it_was(tmp
     with pytest.raises(QueueUnusable, match="duplicate column name: cpus_each"):
         Queue(tmp_path)
     assert columns(queue) == before
-    with queue.begun() as connection:
+    with queue.transaction() as connection:
         connection.exec_driver_sql("alter table runs drop column cpus_each")
     assert Queue(tmp_path).get("run") == entry("run")

@@ -115,10 +115,10 @@ def test_retention_deletes_only_old_runs_that_nothing_needs(controlled):
         finish(queue, run, since_s=day * DAY_S)
     add(queue, "waits", spec={"train": {"start": "run:needed"}})
     retention.enforce(10 * DAY_S)
-    assert len(queue.all()) == 4
+    assert len(queue.list_all()) == 4
     controlled.client.set_policy({"retention_days": 5})
     retention.enforce(10 * DAY_S)
-    assert [entry.run for entry in queue.all()] == ["needed", "recent", "waits"]
+    assert [entry.run for entry in queue.list_all()] == ["needed", "recent", "waits"]
     assert [(entry.action, entry.about) for entry in controlled.client.audit(1)] == [("delete", "old")]
 
 

@@ -80,7 +80,7 @@ def test_a_run_is_submitted_told_changed_and_read(controlled: Controlled) -> Non
     controlled.queue.change("b", status="done")
     assert [run.run for run in client.runs()] == ["a"]
     assert client.priority("a", -3).priority == -3
-    controlled.beats.heard(pb.Progress(run="a", done=1.5, total=3, unit="epochs", present=2, workers=2))
+    controlled.beats.record(pb.Progress(run="a", done=1.5, total=3, unit="epochs", present=2, workers=2))
     run = client.run("a")
     assert (run.status, run.done, run.total, run.unit, run.workers) == ("waiting", 1.5, 3.0, "epochs", 2)
     get_log_path(controlled.queue.folder, "a").write_text("it has said so")
@@ -93,7 +93,7 @@ def test_a_run_is_submitted_told_changed_and_read(controlled: Controlled) -> Non
     save_outcome(an_outcome(folder))
     assert client.run("b").outcome == an_outcome(folder)
     assert [(run.run, run.outcome is None) for run in client.runs(over=9)] == [("a", True), ("b", False)]
-    controlled.beats.heard(pb.Progress(run="a", frame=b"\x80"))
+    controlled.beats.record(pb.Progress(run="a", frame=b"\x80"))
     with pytest.raises(Refused, match="version of Ripieno"):
         client.run("a")
 
@@ -141,7 +141,7 @@ def test_what_was_refused_is_in_the_audit_log_whoever_asked(controlled: Controll
     for who, refused in (("eve", "eve .*view.*submit"), ("somebody", "token")):
         with pytest.raises(Refused, match=refused):
             Client(access=tmp_path / who).cancel("a")
-    with controlled.queue.begun() as connection:
+    with controlled.queue.transaction() as connection:
         found = connection.exec_driver_sql("select user, asked, about, refused from audit where refused != ''").all()
         connection.exec_driver_sql("drop table users")
     assert [(row.asked, row.about) for row in found] == [("cancel", "a")] * 2
@@ -199,7 +199,7 @@ def test_who_wants_a_type_or_a_label_that_there_is_too_little_of_hears_what_ther
 
 
 def test_no_worker_gets_what_no_node_has() -> None:
-    rules = AdmissionRules({"CPU": 9, "GPU": 8}, of_a_node={"CPU": 9, "GPU": 4})
+    rules = AdmissionRules({"CPU": 9, "GPU": 8}, largest_node={"CPU": 9, "GPU": 4})
     with pytest.raises(Refused, match="8 GPUs on one node"):
         rules.admit_run("task:Task", RunResources("GPU", 0.0, 8.0, least=1, most=1), "ann")
     rules.admit_run("task:Task", RunResources("GPU", 0.0, 4.0, least=2, most=2), "ann")
@@ -332,7 +332,10 @@ def test_an_engine_does_as_it_is_told_whatever_becomes_of_its_controller(
     frame = controlled.client.run("a").frame
     assert frame is not None
     assert (frame.unit, controlled.client.runs()[0].frame) == ("epochs", None), "a list of many has no pictures"
-    prometheus_metrics.ENGINES.latest = {**controlled.beats.said(), "of another version": pb.Progress(frame=b"\x80")}
+    prometheus_metrics.ENGINES.latest = {
+        **controlled.beats.get_latest(),
+        "of another version": pb.Progress(frame=b"\x80"),
+    }
     gauges = {family.name: family.samples for family in prometheus_metrics.ENGINES.collect()}
     for name, value in (("workers", 0), ("unrecorded_seconds", 3)):
         assert [(sample.labels, sample.value) for sample in gauges[f"ripieno_run_{name}"]] == [({"run": "a"}, value)]

@@ -278,7 +278,7 @@ def test_commands_that_execute_a_task_are_for_its_owner(controlled, users):
 
 def replace_command(monkeypatch, code):
     monkeypatch.setattr(remote_commands, "make_python_command", lambda *_: [sys.executable, "-c", code])
-    return remote_commands.CommandService._slots._held
+    return remote_commands.CommandService._slots._taken
 
 
 def test_a_hanging_command_is_killed_and_frees_its_slot(users, monkeypatch):
@@ -331,7 +331,7 @@ def test_a_deletion_spares_the_package_of_a_submission_in_progress(controlled, u
     add = controlled.queue.add
     monkeypatch.setattr(controlled.queue, "add", lambda entry: (users["ann"].delete("a"), add(entry)))
     users["ben"].submit(SPEC, name="b")
-    assert [Path(entry.cwd, "task.py").exists() for entry in controlled.queue.all()] == [True]
+    assert [Path(entry.cwd, "task.py").exists() for entry in controlled.queue.list_all()] == [True]
 
 
 @pytest.mark.slow

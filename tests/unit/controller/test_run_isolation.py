@@ -60,7 +60,7 @@ def test_list_shows_text_literally(controlled, monkeypatch, tmp_path, text):
 def test_a_damaged_record_fails_only_its_run(queue, damage):
     for run in "ab":
         queue.add(entry(run))
-    with queue.begun() as connection:
+    with queue.transaction() as connection:
         connection.exec_driver_sql(f"update runs set {damage} where run = 'a'")
     Cluster(queue).look(1.0)
     assert [queue.get(run).status for run in "ab"] == ["failed", "running"]

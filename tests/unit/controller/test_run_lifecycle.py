@@ -40,12 +40,12 @@ def test_an_engine_that_no_signal_reaches_hears_by_its_beat_that_it_is_to_stop(q
     engines, beats = Virtual(), Heartbeats()
     queue.add(entry("elsewhere"))
     Controller(queue, engines, beats, CAPACITY, POLICIES["fifo"]()).reconcile(0.0)
-    queue.wish("elsewhere", DesiredState.PAUSE, 1.0)
+    queue.set_desired_state("elsewhere", DesiredState.PAUSE, 1.0)
     for second in (1, 2):  # by a controller that has just taken over
         Controller(queue, engines, beats := Heartbeats(), CAPACITY, POLICIES["fifo"]()).reconcile(second)
     assert beats.stopped("elsewhere")
     engines.ended("elsewhere", "interrupted")
-    queue.wish("elsewhere", DesiredState.RUN, 3.0)
+    queue.set_desired_state("elsewhere", DesiredState.RUN, 3.0)
     controller = Controller(queue, engines, beats, CAPACITY, POLICIES["fifo"]())
     for second in (3, 4):
         controller.reconcile(second)
@@ -119,6 +119,6 @@ def test_an_engine_that_may_not_die_is_given_up_at_once_and_goes_on_when_it_is_t
     cluster.look(2.0)
     failed = queue.get("run")
     assert (failed.status, "died once" in failed.why) == ("failed", True)
-    queue.wish("run", DesiredState.RUN, 2.5)
+    queue.set_desired_state("run", DesiredState.RUN, 2.5)
     cluster.look(3.0)
     assert queue.get("run").status == "running"

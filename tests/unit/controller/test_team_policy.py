@@ -184,15 +184,15 @@ def test_the_time_limit_counts_time_with_resources_and_restarts_on_resume(contro
                 cluster.engines.ended(run, "interrupted")
 
     look(0)
-    queue.wish("a", DesiredState.PAUSE, 0.0)
+    queue.set_desired_state("a", DesiredState.PAUSE, 0.0)
     look(1)
     assert [queue.get(run).status for run in ("a", "short")] == ["paused", "failed"]
-    queue.wish("a", DesiredState.RUN, 0.0)
+    queue.set_desired_state("a", DesiredState.RUN, 0.0)
     for hour, status in ((10, "running"), (10.9, "running"), (11, "failed")):
         look(hour)
         assert queue.get("a").status == status
     assert "2 h" in queue.get("a").why
-    queue.wish("a", DesiredState.RUN, 0.0)
+    queue.set_desired_state("a", DesiredState.RUN, 0.0)
     look(12)
     look(13.9)
     assert queue.get("a").status == "running"
@@ -238,7 +238,7 @@ def test_hold_starts_nothing_and_drain_requeues_every_run(controlled):
     cluster.engines.ended("a", "interrupted")
     cluster.look(HOUR_S + 2)
     assert [(run.status, run.deaths) for run in queue.open()] == [("waiting", 0)] * 2
-    queue.wish("b", DesiredState.CANCEL, 0.0)
+    queue.set_desired_state("b", DesiredState.CANCEL, 0.0)
     assert ripieno("controller", "release")[0] == 0
     cluster.look(HOUR_S + 3)
     assert cluster.engines.started == ["a", "a"]

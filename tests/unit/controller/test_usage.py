@@ -39,7 +39,9 @@ def test_an_elastic_run_says_what_its_next_worker_is_worth_and_a_rigid_one_nothi
     frame = msgspec.msgpack.encode(figures.frame())
     for done in range(5):
         for run in ("elastic", "rigid"):
-            beats.heard(pb.Progress(run=run, done=done, total=99, present=2, workers=2, frame=frame, doubled_speed=1.5))
+            beats.record(
+                pb.Progress(run=run, done=done, total=99, present=2, workers=2, frame=frame, doubled_speed=1.5)
+            )
     running = [entry("elastic", Status.RUNNING, 2, 8), entry("rigid", Status.RUNNING, 2, 2)]
     running[1] = msgspec.structs.replace(running[1], least=2)
     cluster = describe_usage([*running, entry("waits", Status.WAITING, 2, 8)], {"GPU": 8, "CPU": 4}, beats, "head:8265")

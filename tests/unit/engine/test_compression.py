@@ -39,7 +39,7 @@ class OfAnotherHost(SharedValues):
 
 
 def elsewhere(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-    return in_turn(spec.section.most_workers, LocalTask(spec, started.paths).execute(OfAnotherHost(values)))
+    return in_turn(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(OfAnotherHost(values)))
 
 
 @pytest.mark.parametrize("open_pool", [inline, elsewhere])

@@ -56,7 +56,7 @@ def test_the_bounds_for_a_search_hold_the_best_learning_rate_of_its_trials(tmp_p
     rates = {"optimizer.lr": {"choice": [10.0**power for power in range(-6, 2)]}}
     outcome = start(spec(space=rates, method="grid", epochs=2, model={"width": 16}), open_pool=inline)
     best = json.loads(outcome.tags["ripieno.chosen"])["optimizer.lr"]
-    assert found.least_searched < best < found.most
+    assert found.search_low < best < found.most
 
 
 def test_the_curve_is_drawn_over_the_learning_rates_that_the_steps_had(tmp_path: Path) -> None:

@@ -79,9 +79,9 @@ def test_fewer_points_keep_the_least_and_the_greatest_in_order_of_time(count: in
 def test_each_part_of_a_workers_time_is_what_most_of_it_went_into() -> None:
     half = CELLS / 2
     history = History(elapsed_s=float(CELLS), started_s=0.0)
-    history.there = {"there": [(0.0, float("inf"))], "gone": [(0.0, half)]}
+    history.connected = {"there": [(0.0, float("inf"))], "gone": [(0.0, half)]}
     history.timeline.add("there", 0.0, 1.0, Verdict.IN_TIME)
-    history.timeline.reach(history.elapsed_s)
+    history.timeline.extend_to(history.elapsed_s)
     history.timeline.add("there", 1.0, half, Verdict.IN_TIME)
     history.timeline.add("there", half, CELLS - 1.0, Verdict.LATE)
     (chart,) = chart_workers(history)

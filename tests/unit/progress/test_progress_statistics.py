@@ -66,18 +66,18 @@ def test_workers_are_counted_and_not_what_they_are_asked_for() -> None:
 def test_nothing_is_left_to_do_once_a_run_has_ended_wherever_that_is() -> None:
     figures = ProgressTracker(Goal("epoch", 9.0, "epochs"))  # as of a run that stops early: it will come to one
     for wake, actions in wakes_of(spec_of(quorum={"static": {"k": 3}})):
-        assert not figures.frame().over
+        assert not figures.frame().is_saving
         figures.add(wake, actions)
-    assert (figures.frame().over, figures.frame().left_s) == (True, None)
+    assert (figures.frame().is_saving, figures.frame().left_s) == (True, None)
 
 
 def test_nothing_is_left_to_do_once_a_run_has_failed() -> None:
     figures = ProgressTracker(Goal("epoch", 1.0, "epochs"))
     for wake, actions in list(wakes_of(spec_of()))[:MIDWAY]:
         figures.add(wake, actions)
-    assert not figures.frame().over
+    assert not figures.frame().is_saving
     figures.add(EventBatch(99.0, ()), NO_ACTIONS)
-    assert (figures.frame().over, figures.frame().left_s) == (True, None)
+    assert (figures.frame().is_saving, figures.frame().left_s) == (True, None)
 
 
 def test_what_a_straggler_computes_in_vain_is_counted_as_late() -> None:
@@ -205,7 +205,7 @@ def nothing(*, waiting: str = "", decided: tuple[DecisionRecord, ...] = ()) -> A
 
 def test_how_a_search_stands_is_shown_as_soon_as_it_says_so_and_who_is_at_a_trial() -> None:
     shown = ("trials", "best_accuracy")
-    figures = ProgressTracker(Goal("epochs", 9.0, "epochs of all trials", shown=shown, rounds=False))
+    figures = ProgressTracker(Goal("epochs", 9.0, "epochs of all trials", extra_metrics=shown, rounds=False))
     figures.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
     assert format_state(figures.frame()) == "starting, 2 workers connected"
     figures.add(EventBatch(0.0, ()), Actions([Assignment(Work(0, 0, "trial", {}, {}), "worker-1", 1)], ()))

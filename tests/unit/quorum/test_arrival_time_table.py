@@ -80,8 +80,8 @@ def test_an_untried_k_looks_like_the_last_seen_one_and_a_forgotten_one_is_rememb
     knowing = fit_order_table(rounds, 4, current=2, by_rank={1: 9.0, 4: 8.0})
     assert fresh is not None
     assert knowing is not None
-    assert fresh.steady().seconds == pytest.approx((1.0, 2.0, 2.0, 2.0), abs=1e-2)
-    assert knowing.steady().seconds == pytest.approx((1.0, 2.0, 5.0, 8.0), abs=1e-2)
+    assert fresh.get_diagonal().seconds == pytest.approx((1.0, 2.0, 2.0, 2.0), abs=1e-2)
+    assert knowing.get_diagonal().seconds == pytest.approx((1.0, 2.0, 5.0, 8.0), abs=1e-2)
     assert parse_rank_times(knowing.memory()) == pytest.approx({1: 1.0, 2: 2.0, 3: 5.0, 4: 8.0})
 
 
@@ -96,4 +96,4 @@ def test_many_workers_make_a_table_of_24_a_side_with_the_step_in_it() -> None:
     assert table is not None
     assert table.seconds.shape == (len(table.ks), len(table.ks))
     assert len(table.ks) <= 24
-    assert table.steady().maximize_throughput() == 75
+    assert table.get_diagonal().maximize_throughput() == 75

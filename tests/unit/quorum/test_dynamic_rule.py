@@ -32,7 +32,7 @@ def test_no_k_beyond_the_limit_and_none_of_much_less_progress(progress: Progress
     choice = maximize_progress_rate(progress, times)
     rates = {k: progress.gain(k) / seconds for k, seconds in zip(times.ks, times.seconds, strict=True)}
     assert choice.limit == max(times.ks, key=lambda k: (k / times.at(k), k))
-    if choice.hopeless:
+    if choice.no_progress:
         assert max(rates.values()) <= 0
         assert choice.k == choice.limit
     else:

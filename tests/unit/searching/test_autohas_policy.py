@@ -35,8 +35,8 @@ from tests.support.soak_marks import seldom
 FLAT = (Category("a", (1, 2, 3)), Category("b", ("x", "y")))
 TREE = (
     Category("a", (1, 2, 3)),
-    Category("under 1", ("x", "y"), parent=0, under=1),
-    Category("under that", (5, 6, 7), parent=1, under=0),
+    Category("under 1", ("x", "y"), parent=0, parent_option=1),
+    Category("under that", (5, 6, 7), parent=1, parent_option=0),
     Category("one", (9,)),
     Category("b", (False, True)),
 )
@@ -398,8 +398,8 @@ def test_a_slow_option_that_is_better_wins() -> None:
 def test_figures_name_every_decision_between_options_and_the_mean_of_logarithms_of_positive_ones() -> None:
     decisions = (
         Category("kind", ("sgd", "adam")),
-        Category("decay", (0.01, 1.0), parent=0, under=0),
-        Category("decay", (0.1, 10.0), parent=0, under=1),
+        Category("decay", (0.01, 1.0), parent=0, parent_option=0),
+        Category("decay", (0.1, 10.0), parent=0, parent_option=1),
         Category("momentum", (0.0, 0.9)),
         Category("one", (9,)),
     )

@@ -25,7 +25,7 @@ MIXED, _ = read_space({"a": {"choice": {"x": {"b": {"float": [0, 1]}}, "y": {}, 
 def test_of_few_configurations_each_is_tried_once_and_the_search_ends(method: str) -> None:
     assert FEW.size == 8
     play = SimulatedSearch(SEARCHERS[method](Scope(FEW, 1, 30, 9.0)), lambda config, epochs: epochs, Random(0)).run()
-    begun = [repr(segment.config) for segment in play.begun if segment.source is None]
+    begun = [repr(segment.config) for segment in play.started if segment.source is None]
     assert len(begun) == len(set(begun)) == 8
     assert play.searcher.finished
 
@@ -41,7 +41,7 @@ def test_no_configuration_comes_twice_whatever_the_space(space: Space, seed: int
 
 def test_an_option_without_a_number_is_tried_once_beside_one_that_has_any_number_of_values() -> None:
     play = SimulatedSearch(SEARCHERS["random"](Scope(MIXED, 0, 40, 1.0)), lambda config, epochs: 0.0, Random(0)).run()
-    assert sum(segment.config["a"] != "x" for segment in play.begun) == 2
+    assert sum(segment.config["a"] != "x" for segment in play.started) == 2
 
 
 @pytest.mark.parametrize("method", ["random", "tpe", "asha", "median"])
@@ -49,7 +49,7 @@ def test_the_best_of_an_earlier_search_are_tried_first_and_then_others(method: s
     scope = Scope(TRAINING, 0, 20, 9.0)
     known = tuple(TrialRecord(scope.config(number + 100), float(number % 7)) for number in range(14))
     play = SimulatedSearch(SEARCHERS[method](replace(scope, known=known)), score_bowl, Random(0), slots=1).run()
-    begun = [segment.config for segment in play.begun if segment.source is None]
+    begun = [segment.config for segment in play.started if segment.source is None]
     assert begun[:3] == [known[6].config, known[13].config, known[5].config]
     assert len({repr(config) for config in begun}) == 20
 
@@ -58,4 +58,4 @@ def test_a_draw_that_learns_needs_no_trials_of_its_own_where_an_earlier_search_h
     scope = Scope(TRAINING, 0, 9, 1.0)
     known = tuple(TrialRecord(config, score_bowl(config, 1.0)) for config in map(scope.config, range(100, 130)))
     play = SimulatedSearch(SEARCHERS["tpe"](replace(scope, known=known)), score_bowl, Random(0), slots=1).run()
-    assert [segment.config for segment in play.begun][3:] != [scope.config(trial) for trial in range(3, 9)]
+    assert [segment.config for segment in play.started][3:] != [scope.config(trial) for trial in range(3, 9)]

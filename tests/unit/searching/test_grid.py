@@ -25,14 +25,14 @@ SPACE, NO_FAULTS = read_space(
 
 def configs(space: Space, trials: int, seed: int = 0, values: int = 3) -> list[str]:
     play = SimulatedSearch(Grid(Scope(space, seed, trials, 1.0), values), lambda config, epochs: 0.0, Random(0)).run()
-    return [repr(segment.config) for segment in play.begun]
+    return [repr(segment.config) for segment in play.started]
 
 
 def test_every_value_meets_every_other_and_what_hangs_under_an_option_only_it() -> None:
     found = configs(SPACE, 1000)
     assert len(found) == len(set(found)) == 3 * 2 * (3 + 1)
     play = SimulatedSearch(Grid(Scope(SPACE, 0, 1000, 1.0)), score_bowl, Random(0)).run()
-    assert {round(float(str(segment.config["optimizer.lr"])), 6) for segment in play.begun} == {0.001, 0.01, 0.1}
+    assert {round(float(str(segment.config["optimizer.lr"])), 6) for segment in play.started} == {0.001, 0.01, 0.1}
 
 
 @given(spaces, st.integers(1, 30), st.integers(0, 1000), st.integers(1, 4))

@@ -58,7 +58,7 @@ def direction_in(spec: Spec) -> str:
         return strategy.settings.best[1]
     if isinstance(strategy, Merging):
         return strategy.settings.mode
-    course = strategy.settings.final.course if hasattr(strategy.settings, "final") else strategy.settings.course
+    course = strategy.settings.final.plan if hasattr(strategy.settings, "final") else strategy.settings.plan
     return str(course.mode)
 
 

@@ -109,8 +109,8 @@ def test_the_worst_quarter_takes_over_weights_and_settings_of_the_best_quarter()
 
 def test_with_quantile_zero_nobody_ever_takes_over() -> None:
     play = SimulatedSearch(population(8, 0.0), score_bowl, Random(0)).run()
-    assert all(segment.source is None or segment.source.trial == segment.trial for segment in play.begun)
-    assert len(play.begun) == 8 * 4
+    assert all(segment.source is None or segment.source.trial == segment.trial for segment in play.started)
+    assert len(play.started) == 8 * 4
 
 
 @given(size=st.integers(1, 12), seed=seeds, slots=st.integers(1, 12))
@@ -126,7 +126,7 @@ def test_every_member_trains_to_the_end_and_the_upper_part_never_changes(size: i
                 assert segment.source.trial == segment.trial
 
     play = Watched(population(size), score_bowl, Random(seed), slots).run()
-    ends = {segment.trial: segment.end for segment in play.begun}
+    ends = {segment.trial: segment.end for segment in play.started}
     assert ends == dict.fromkeys(range(size), 4.0)
 
 
@@ -158,7 +158,7 @@ def test_a_member_that_takes_over_from_one_with_fewer_epochs_trains_those_too() 
 
 def test_a_member_whose_segments_always_fail_is_given_up() -> None:
     play = SimulatedSearch(population(4), score_bowl, Random(0), fail=1.0).run()
-    assert len(play.begun) == 4 * 3
+    assert len(play.started) == 4 * 3
 
 
 def falling(rate: float, epoch: float) -> float:

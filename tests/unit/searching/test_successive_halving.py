@@ -61,18 +61,18 @@ def test_a_score_is_higher_for_better_and_finite() -> None:
 @pytest.mark.parametrize("first", [1.0, None])
 def test_27_trials_halve_by_3_to_27_9_3_1_and_cost_81_epochs_of_training(first: float | None) -> None:
     play = SimulatedSearch(SuccessiveHalving(scope(27, 27), 3, first), score_bowl, Random(0)).run()
-    assert Counter(segment.end for segment in play.begun) == {1: 27, 3: 9, 9: 3, 27: 1}
-    assert sum(segment.end for segment in play.begun) == 108  # if each began from scratch
-    assert sum(segment.end - segment.start for segment in play.begun) == 81
+    assert Counter(segment.end for segment in play.started) == {1: 27, 3: 9, 9: 3, 27: 1}
+    assert sum(segment.end for segment in play.started) == 108  # if each began from scratch
+    assert sum(segment.end - segment.start for segment in play.started) == 81
 
 
 @given(trials=st.integers(1, 40), eta=st.sampled_from([2.0, 2.5, 3.0, 4.0]), seed=st.integers(0, 1000))
 def test_a_rung_of_halving_goes_on_with_its_best(trials: int, eta: float, seed: int) -> None:
     play = SimulatedSearch(SuccessiveHalving(scope(trials, 27), eta), score_bowl, Random(seed)).run()
-    budgets = sorted({segment.end for segment in play.begun})
+    budgets = sorted({segment.end for segment in play.started})
     for rung, (budget, further) in enumerate(pairwise(budgets), start=1):
         scores = {place.trial: value for place, value in play.scores.items() if place.epochs == budget}
-        went_on = {segment.trial for segment in play.begun if segment.end == further}
+        went_on = {segment.trial for segment in play.started if segment.end == further}
         assert went_on == set(rank_trials(scores)[: count_survivors(trials, eta, rung)])
 
 
@@ -137,8 +137,8 @@ def test_whoever_asha_promotes_was_then_among_the_best(
                 assert segment.trial in rank_trials(rung)[: int(len(rung) / eta)]
 
     play = Watched(Asha(scope(trials, 9), eta, 1), score_bowl, Random(seed), slots, diverge).run()
-    assert len({(segment.trial, segment.end) for segment in play.begun}) == len(play.begun)
-    assert sum(segment.source is None for segment in play.begun) == trials
+    assert len({(segment.trial, segment.end) for segment in play.started}) == len(play.started)
+    assert sum(segment.source is None for segment in play.started) == trials
 
 
 def test_whom_asha_gives_up_would_never_have_gone_on() -> None:

@@ -21,7 +21,7 @@ SHARED = TrialSettings(
 
 
 def test_an_empty_configuration_leaves_what_is_shared() -> None:
-    assert SHARED.of({}) == {
+    assert SHARED.build_params({}) == {
         "model": {"width": 32, "head": {"layers": 2}},
         "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9},
         "batch_size": 64,
@@ -32,7 +32,7 @@ def test_an_empty_configuration_leaves_what_is_shared() -> None:
 
 def test_every_name_of_a_configuration_gets_to_its_place() -> None:
     config = {"model.width": 8, "model.head.layers": 3, "optimizer.lr": 0.1, "batch_size": 16, "clip_norm": 1.0}
-    assert SHARED.of(config) == {
+    assert SHARED.build_params(config) == {
         "model": {"width": 8, "head": {"layers": 3}},
         "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9},
         "batch_size": 16,
@@ -43,10 +43,10 @@ def test_every_name_of_a_configuration_gets_to_its_place() -> None:
 
 
 def test_another_optimizer_keeps_the_shared_learning_rate_and_none_of_the_other_options() -> None:
-    assert SHARED.of({"optimizer.name": "adamw"})["optimizer"] == {"name": "adamw", "lr": 0.05}
-    assert SHARED.of({"optimizer.name": "sgd"})["optimizer"] == {"name": "sgd", "lr": 0.05, "momentum": 0.9}
+    assert SHARED.build_params({"optimizer.name": "adamw"})["optimizer"] == {"name": "adamw", "lr": 0.05}
+    assert SHARED.build_params({"optimizer.name": "sgd"})["optimizer"] == {"name": "sgd", "lr": 0.05, "momentum": 0.9}
     config = {"optimizer.name": "adamw", "optimizer.weight_decay": 0.1}
-    assert SHARED.of(config)["optimizer"] == {"name": "adamw", "lr": 0.05, "weight_decay": 0.1}
+    assert SHARED.build_params(config)["optimizer"] == {"name": "adamw", "lr": 0.05, "weight_decay": 0.1}
 
 
 def test_another_optimizer_keeps_the_parameter_groups_without_options_that_it_may_lack() -> None:
@@ -55,17 +55,21 @@ def test_another_optimizer_keeps_the_parameter_groups_without_options_that_it_ma
         {"match": "head", "name": "muon", "lr": 0.1, "eps": 1},
     )
     shared = TrialSettings({"name": "adamw", "lr": 0.1, "groups": [{**body, "eps": 0.1}, apart]}, 1)
-    assert shared.of({"optimizer.name": "sgd"})["optimizer"] == {"name": "sgd", "lr": 0.1, "groups": [body, apart]}
-    searched = shared.of({"optimizer.name": "adam", "optimizer.eps": 0.5})["optimizer"]
+    assert shared.build_params({"optimizer.name": "sgd"})["optimizer"] == {
+        "name": "sgd",
+        "lr": 0.1,
+        "groups": [body, apart],
+    }
+    searched = shared.build_params({"optimizer.name": "adam", "optimizer.eps": 0.5})["optimizer"]
     assert searched == {**shared.optimizer, "name": "adam", "eps": 0.5}
     released = replace(shared, keep_groups=False)
-    assert released.of({"optimizer.name": "sgd"})["optimizer"] == {"name": "sgd", "lr": 0.1}
+    assert released.build_params({"optimizer.name": "sgd"})["optimizer"] == {"name": "sgd", "lr": 0.1}
 
 
 @given(seeds=st.tuples(st.integers(0, 1000), st.integers(0, 1000)))
 def test_two_different_samples_train_differently(seeds: tuple[int, int]) -> None:
     one, other = (SPACE.sample(Random(seed)) for seed in seeds)
-    assert (one == other) == (SHARED.of(one) == SHARED.of(other))
+    assert (one == other) == (SHARED.build_params(one) == SHARED.build_params(other))
 
 
 @pytest.mark.parametrize("name", ["model.width", "model.a.b", "optimizer.lr", "batch_size", "clip_norm"])

@@ -22,26 +22,26 @@ FIRST, WIDE, SMALL = (
 
 def test_who_waits_for_whom_and_for_how_long() -> None:
     """There is a decision each 60 s, and a start takes 30."""
-    assert simulate_trace([FIRST, WIDE, SMALL], Fifo(), 2, 4).went == [
+    assert simulate_trace([FIRST, WIDE, SMALL], Fifo(), 2, 4).outcomes == [
         JobOutcome(FIRST, 60.0, 660.0, 0),
         JobOutcome(WIDE, 650.0, 950.0, 0),  # it gets all 8 that there are
         JobOutcome(SMALL, 890.0, 950.0, 0),
     ]
-    small = simulate_trace([FIRST, WIDE, SMALL], Las(), 2, 4).went[0]
+    small = simulate_trace([FIRST, WIDE, SMALL], Las(), 2, 4).outcomes[0]
     assert small == JobOutcome(SMALL, 50.0, 110.0, 0), "it passes the one that does not fit"
 
 
 def test_who_is_stopped_loses_no_progress_but_a_start() -> None:
     long, urgent = Arrival("long", "", 0.0, 1, 2 * 86400.0), Arrival("short", "", 60_000.0, 1, 60.0)
-    short, late = simulate_trace([long, urgent], Las(), 1, 1).went
+    short, late = simulate_trace([long, urgent], Las(), 1, 1).outcomes
     assert (short.took_s < 3 * 60, late.stopped) == (True, 1)
-    assert late.took_s == 60.0 + 2 * START_S + long.lasts_s + 120.0  # for two cycles the other one had it
+    assert late.took_s == 60.0 + 2 * START_S + long.duration_s + 120.0  # for two cycles the other one had it
 
 
 def test_failures_cost_what_they_do_by_their_rate() -> None:
     jobs = [Arrival(str(number), "", 0.0, 8, 360_000.0) for number in range(64)]  # each 100 h on 8 GPUs
     calm, stormy = (simulate_trace(jobs, Fifo(), 64, 8, failure_h=hours) for hours in (float("inf"), 0.5))
-    lost_s = sum(went.took_s for went in stormy.went) - sum(went.took_s for went in calm.went)
+    lost_s = sum(went.took_s for went in stormy.outcomes) - sum(went.took_s for went in calm.outcomes)
     assert lost_s / 45.0 == pytest.approx(64 * 100 / (0.5 * 1024 / 8), rel=0.3)
 
 
@@ -52,9 +52,9 @@ def test_every_job_ends_once_and_none_before_it_can(policy: str, drawn: list[tup
         for n, (at, gpus, lasts) in enumerate(sorted(drawn))
     ]
     played = simulate_trace(arrivals, POLICIES[policy](), 2, 4, shares={"a": 1.0, "b": 1.0})
-    assert sorted(went.arrival for went in played.went) == sorted(arrivals)
-    for went in played.went:
-        assert went.took_s >= went.waited_s + START_S * (1 + went.stopped) + went.arrival.lasts_s - 1e-6
+    assert sorted(went.arrival for went in played.outcomes) == sorted(arrivals)
+    for went in played.outcomes:
+        assert went.took_s >= went.waited_s + START_S * (1 + went.stopped) + went.arrival.duration_s - 1e-6
     assert all(moment.used <= 8 for moment in played.moments)
 
 

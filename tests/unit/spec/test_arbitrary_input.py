@@ -124,7 +124,7 @@ def test_what_a_check_did_not_foresee_is_a_sentence_with_its_key() -> None:
 
     first, second = run_guarded(("train",), check_, {})
     assert first == Violation((("a",),), "a: first")
-    assert (second.about, second.message) == ((("train",),), Mentions("train … ZeroDivisionError: division by zero"))
+    assert (second.paths, second.message) == ((("train",),), Mentions("train … ZeroDivisionError: division by zero"))
 
 
 @pytest.mark.parametrize("verb", ["search", "federate"])

@@ -41,7 +41,11 @@ def test_totals_are_split_among_nodes_and_arguments_stay_as_they_are(parse):
     assert (code, spec.command.args, spec.schedule.priority, spec.threads) == (0, words, 3, 1)
     assert spec.command.count_ranks(spec.resources.per_worker) == 8
     resources = compute_run_resources(spec)
-    assert (resources.kind, resources.size(resources.least), resources.beside.size(resources.least)) == ("GPU", 16, 16)
+    assert (resources.kind, resources.size(resources.least), resources.cpu_request.size(resources.least)) == (
+        "GPU",
+        16,
+        16,
+    )
 
 
 @pytest.mark.parametrize(

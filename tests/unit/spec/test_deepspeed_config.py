@@ -41,7 +41,7 @@ def test_a_file_with_automatic_values_sets_the_stage_and_becomes_part_of_the_spe
     trainer = check_config(str(file)).trainer
     assert trainer is not None
     assert trainer.settings["options"] == {"stage": 3, "config": AUTOMATIC}
-    assert trainer.offloaded == 0
+    assert trainer.offloaded_copies == 0
 
 
 def test_an_offload_to_no_device_needs_no_particular_stage() -> None:

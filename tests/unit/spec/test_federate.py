@@ -305,8 +305,8 @@ def test_a_model_that_does_not_fit_or_is_not_finite_cannot_be_started_from(tmp_p
 def test_more_are_asked_than_needed_in_the_proportion_of_over_sampling(clients: int, some: int, over: float) -> None:
     per_round = min(clients, some)
     federate = Federate(workers=2, clients=clients, clients_per_round=per_round, over_sample=over)
-    assert federate.needed == per_round
-    assert per_round <= federate.asked < per_round * over + 1
+    assert federate.updates_per_round == per_round
+    assert per_round <= federate.sampled_clients < per_round * over + 1
 
 
 class Measured(Digits):

@@ -244,7 +244,7 @@ def test_what_is_broken_in_one_stage_hides_nothing_of_the_others() -> None:
         ("then", 2, "federate", "at_least"),
         ("then", 3, "fnord"),
     ]
-    assert next(complaint.about[0] for complaint in validate_spec(spec)) == ("then", 0)
+    assert next(complaint.paths[0] for complaint in validate_spec(spec)) == ("then", 0)
 
 
 def test_a_broken_learning_rate_hides_no_option_of_its_optimizer() -> None:

@@ -20,7 +20,7 @@ def test_a_state_folder_in_the_jobs_own_copy_is_refused(
     (tmp_path / COPY).mkdir(parents=True)
     monkeypatch.chdir(tmp_path / COPY)
     (complaint,) = check_job_state(Spec(task="a:B", state=state))
-    assert complaint.about == (("state",),)
+    assert complaint.paths == (("state",),)
     assert complaint.message == Mentions(f"state: {state} … Ray")
     assert "--set state=/shared/runs" in complaint.message
 

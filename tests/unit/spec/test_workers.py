@@ -45,7 +45,11 @@ def spec_of(verb: str = "train", **section: Any) -> Spec:
 def test_a_range_begins_with_its_least_and_grows_to_its_most(verb: str, least: int, more: int) -> None:
     spec = spec_of(verb, workers={"min": least, "max": least + more})
     section = spec.section
-    assert (section.first_workers, section.least_workers, section.most_workers) == (least, least, least + more)
+    assert (section.initial_worker_count, section.min_worker_count, section.max_worker_count) == (
+        least,
+        least,
+        least + more,
+    )
     assert list(validate_spec(spec)) == []
     assert len(list_initial_resources(spec)) == 1 + least
     assert ("workers", f"{least} to {least + more}") in [
@@ -122,7 +126,11 @@ def test_hosts_that_a_worker_cannot_have_get_this_sentence(spec: Spec, facts: st
 @given(workers=st.integers(1, 20), least=st.none() | st.integers(1, 20))
 def test_one_number_is_all_of_them_from_the_start(verb: str, workers: int, least: int | None) -> None:
     section = spec_of(verb, workers=workers, min_workers=least).section
-    assert (section.first_workers, section.least_workers, section.most_workers) == (workers, least or 1, workers)
+    assert (section.initial_worker_count, section.min_worker_count, section.max_worker_count) == (
+        workers,
+        least or 1,
+        workers,
+    )
 
 
 @given(least=st.integers(1, 5), more=st.integers(0, 5), joined=st.integers(0, 9))

@@ -260,7 +260,7 @@ def test_divergence_is_worse_than_any_figure_though_all_are_below_zero(baseline:
         decisions=discretize(Space((Parameter("model.depth", Choice.of(1, 2, 3)),)), 1),
         updates=40,
         policy=PolicySettings(baseline=baseline),
-        final=replace(final, course=replace(final.course, mode="max")),
+        final=replace(final, plan=replace(final.plan, mode="max")),
     )
     play(autohas, kinds={"candidate": candidate})
     assert find_most_likely(autohas.policy, 1)[0].cell == (0,)

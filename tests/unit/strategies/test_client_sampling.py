@@ -24,8 +24,8 @@ def test_as_many_as_are_wanted_are_drawn_once_each_and_nobody_who_is_unfit(
 ) -> None:
     crowd = ClientPopulation(population, {str(client) for client in unfit if client < population})
     names = sample_clients(ClientSampling(), crowd, wanted, 1, Random(seed))
-    assert len(names) == len(set(names)) == min(wanted, population - len(crowd.unfit))
-    assert set(names) <= {str(client) for client in range(population)} - set(crowd.unfit)
+    assert len(names) == len(set(names)) == min(wanted, population - len(crowd.unusable))
+    assert set(names) <= {str(client) for client in range(population)} - set(crowd.unusable)
 
 
 @given(st.lists(st.floats(0.05, 1), min_size=1, max_size=6), st.integers(1, 50), st.integers(0, 10**6))

@@ -29,14 +29,14 @@ def test_every_block_is_used_exactly_once_however_rounds_close(
             work_id += 1
         lost = [work for work in out if random.random() < 0.2]
         for work in lost:
-            assert blocks.give_back(work) == out.pop(work)[0]
+            assert blocks.release(work) == out.pop(work)[0]
         counted = random.sample(sorted(out), random.randint(0, len(out)))
         done = {work: random.randint(1, steps) for work in counted}
         blocks.use(done)
         used += [number for work in counted for number in out[work][: done[work]]]
     assert len(used) == len(set(used)) == blocks.used
     assert set(range(total)) <= set(used)
-    assert blocks.out == {}
+    assert blocks.in_flight == {}
 
 
 def numbers(spans: Sequence[Span]) -> list[int]:

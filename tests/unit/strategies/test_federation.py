@@ -252,9 +252,9 @@ def test_clients_that_can_never_take_part_cost_themselves_and_are_named(able: in
     asked = [int(str(work.params["client"])) for work in history.works.values() if work.kind == "local_update"]
     unable = [client for client in asked if client >= able]
     assert len(unable) == len(set(unable)) > 0 or able == 11  # each once at most
-    named = [text for _, text in strategy.left_out.rows()]
+    named = [text for _, text in strategy.excluded.rows()]
     assert sorted(named) == sorted(
-        f"client {client}, once: so it is with work {strategy.left_out.reasons[str(client)].split()[-1]}"
+        f"client {client}, once: so it is with work {strategy.excluded.reasons[str(client)].split()[-1]}"
         for client in unable
     )
 
@@ -405,7 +405,7 @@ def test_versions_that_no_update_was_good_for_end_the_run_at_the_third_in_a_row(
 
     def made(counted: float) -> None:
         work = Work(1, 1, "combine", {}, {})
-        versions.made(
+        versions.record_version(
             WorkResult(work, Result(1, 1, "a", {"weights": Ref("1.weights")}, {"counted": counted}, 0, 0), 0), chosen
         )
 

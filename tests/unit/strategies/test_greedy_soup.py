@@ -18,7 +18,7 @@ def test_the_soup_is_never_worse_than_the_best_source_and_holds_it(
     seen = [max(scores.values())]
     while soup.next is not None:
         score = data.draw(st.floats(0, 1))
-        taken = soup.judged(score)
+        taken = soup.record_score(score)
         assert taken == (score > seen[-1])
         seen.append(max(score, seen[-1]))
         assert soup.best == seen[-1]
@@ -32,7 +32,7 @@ def test_every_source_is_tried_once_in_order_of_its_score(scores: dict[int, floa
     tried = []
     while (members := soup.next) is not None:
         tried.append(members[-1])
-        soup.judged(soup.best)  # equal is not better
+        soup.record_score(soup.best)  # equal is not better
     assert [soup.order[0], *tried] == sorted(scores, key=lambda source: (-scores[source], source))
     assert soup.members == [soup.order[0]]
 
@@ -44,5 +44,5 @@ def test_what_comes_next_was_among_the_speculations(scores: dict[int, float], ac
         if soup.next is None:
             break
         guesses = soup.speculations()
-        soup.judged(soup.best + 1 if taken else soup.best)
+        soup.record_score(soup.best + 1 if taken else soup.best)
         assert soup.next is None or soup.next in guesses

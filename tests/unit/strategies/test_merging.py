@@ -102,7 +102,7 @@ def test_each_recipe_alone_comes_to_a_model(recipe: str) -> None:
 
 def test_the_chosen_candidate_is_the_best_and_of_equals_the_first() -> None:
     merging = Play(strategy(*ALL)).to_end().merging
-    judged = [entry for entry in merging.candidates if entry.judged]
+    judged = [entry for entry in merging.candidates if entry.is_evaluated]
     losses = [entry.metrics["validation"]["loss"] for entry in judged]
     assert merging.chosen is judged[losses.index(min(losses))]
     assert merging.best_source is not None
@@ -153,7 +153,7 @@ def test_the_best_is_chosen_of_those_that_keep_to_the_negative_flips(most: float
 
     settings = replace(strategy(*ALL).settings, negative_flips=most)
     merging = Play(Merging(settings), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
-    figures = [entry.metrics["validation"] for entry in merging.candidates if entry.judged]
+    figures = [entry.metrics["validation"] for entry in merging.candidates if entry.is_evaluated]
     assert merging.chosen is not None
     assert merging.chosen.metrics["validation"]["loss"] == min(
         judged["loss"] for judged in figures if judged["negative_flips"] <= most
@@ -302,9 +302,9 @@ def test_of_a_search_all_are_judged_on_a_part_and_the_best_on_all(seed: int, wor
     whole = [asked for asked in evaluations if "drawn" not in asked and asked["split"] == "validation"]
     assert len(whole) == 5 * (len(play.merging.sources) + 3)
     candidates = play.merging.candidates
-    finalists = [entry for entry in candidates if entry.judged]
+    finalists = [entry for entry in candidates if entry.is_evaluated]
     worst, best = (pick(entry.rounds[0]["loss"] for entry in finalists) for pick in (max, min))
-    behind = [entry for entry in candidates if not entry.judged]
+    behind = [entry for entry in candidates if not entry.is_evaluated]
     assert (len(finalists), len(behind)) == (3, 7)
     assert all(entry.rounds[0]["loss"] >= worst for entry in behind)
     assert play.merging.chosen is not None

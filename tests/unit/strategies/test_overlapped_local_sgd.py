@@ -48,7 +48,9 @@ class Run:
 
         seconds = {"init": 0.0, "evaluate": 0.0, "aggregate": 0.0, SEND: send_s, RECEIVE: 0.75}
         latency = Latency(factors={1: slower}, by_kind={kind: Constant(each) for kind, each in seconds.items()})
-        pool = VirtualPool(spec.section.most_workers, execute, latency=latency, faults=faults, slots=spec.section.slots)
+        pool = VirtualPool(
+            spec.section.max_worker_count, execute, latency=latency, faults=faults, slots=spec.section.slots
+        )
         self.told = [told for _, actions in run_event_loop(core, pool) for told in actions.told]
         assert core.strategy.model is not None
         self.weights, self.took_s = self.values.get(core.strategy.model.weights)[PARAMETERS], core.state.now_s

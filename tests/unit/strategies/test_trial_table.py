@@ -47,7 +47,7 @@ def test_what_is_needed_and_the_best_are_kept_and_little_else(seed: int, count: 
         assert there >= needed & ever.keys()
         assert [kept.checkpoint for kept in table.best(1)] == [kept.checkpoint for kept in best[:1]]
         assert [kept.checkpoint for kept in table.best(count)] == [kept.checkpoint for kept in best[:count]]
-        assert len(there) <= table.most or len(there) <= len(needed) + count + 1
+        assert len(there) <= table.prune_above or len(there) <= len(needed) + count + 1
 
 
 def test_the_needed_are_looked_through_a_few_times_only() -> None:

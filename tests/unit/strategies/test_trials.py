@@ -149,7 +149,7 @@ def test_trials_whose_very_first_loss_is_no_number_are_not_told_to_learn_more_sl
 
 
 def test_each_work_goes_on_where_the_one_before_ended_and_none_is_longer_than_asked() -> None:
-    run = Run("random", replace(SETTINGS, course=replace(COURSE, every=2.0), top=0)).go()
+    run = Run("random", replace(SETTINGS, plan=replace(COURSE, every=2.0), top=0)).go()
     of_one = [work for work in run.of("trial") if work.params["number"] == 4]
     spans = [(work.params["start"], work.params["end"]) for work in of_one]
     assert spans == [(0.0, 2.0), (2.0, 4.0), (4.0, 6.0), (6.0, 8.0), (8.0, 9.0)]
@@ -199,7 +199,7 @@ def test_without_confirmation_the_best_trials_own_weights_are_the_model() -> Non
 
 
 def test_less_is_better_where_the_spec_says_so() -> None:
-    run = Run("random", replace(SETTINGS, course=replace(COURSE, mode="min"))).go()
+    run = Run("random", replace(SETTINGS, plan=replace(COURSE, mode="min"))).go()
     rates = [float(str(trial.config["optimizer.lr"])) for trial in run.trials.table.trials.values()]
     assert run.trials.chosen.config["optimizer.lr"] == min(rates)
     best = [row.metrics["best_score"] for row in run.rows if "best_score" in row.metrics]
@@ -326,7 +326,7 @@ def by_rate_and_size(work: Work) -> Mapping[str, float]:
     return {"validation_score": min(rate(work), 0.5), "parameters": round(100 * rate(work))}
 
 
-WEIGHED = replace(SETTINGS, trials=40, course=replace(COURSE, objectives={"parameters": "min"}), top=1)
+WEIGHED = replace(SETTINGS, trials=40, plan=replace(COURSE, objectives={"parameters": "min"}), top=1)
 
 
 @pytest.mark.parametrize("method", ["random", "nsga2", "tpe"])
@@ -346,7 +346,7 @@ def test_a_trial_without_one_of_its_objectives_says_which() -> None:
 
 
 def test_a_trial_goes_on_where_its_checkpoint_is_warm_if_it_can() -> None:
-    run = Run(settings=replace(SETTINGS, course=replace(COURSE, every=1.0)), workers=1).go()
+    run = Run(settings=replace(SETTINGS, plan=replace(COURSE, every=1.0)), workers=1).go()
     assert all(work.place.prefer for work in run.of("trial") if work.inputs)
 
 
@@ -364,7 +364,7 @@ def test_a_work_is_given_up_only_after_a_time_that_grows_with_its_epochs_and_the
 
 @pytest.mark.parametrize("method", ["random", "asha", "successive_halving", "pbt"])
 def test_after_its_budget_nobody_trains_on_and_the_best_is_confirmed_all_the_same(method: str) -> None:
-    settings = replace(SETTINGS, trials=200, budget_s=20.0, course=replace(COURSE, every=3.0))
+    settings = replace(SETTINGS, trials=200, budget_s=20.0, plan=replace(COURSE, every=3.0))
     run = Run(method, settings).go()
     searching = [told for told in run.told if told.work.kind == "trial" and int(str(told.work.params["number"])) < 200]
     assert all(told.dispatched_s < run.trials.state[0].began_s + 20.0 for told in searching)
@@ -375,7 +375,7 @@ def test_after_its_budget_nobody_trains_on_and_the_best_is_confirmed_all_the_sam
 
 @pytest.mark.parametrize("limit", [{"budget_steps": 30}, {"budget_gpu_s": 60.0, "gpus": 2.0}])
 def test_a_budget_of_steps_or_gpu_seconds_is_of_all_trials_together(limit: dict[str, float]) -> None:
-    run = Run("random", replace(SETTINGS, trials=200, course=replace(COURSE, every=3.0), **limit)).go()
+    run = Run("random", replace(SETTINGS, trials=200, plan=replace(COURSE, every=3.0), **limit)).go()
     works = [told for told in run.told if told.work.kind == "trial" and int(str(told.work.params["number"])) < 200]
     spent = [1.0 if "budget_steps" in limit else 2 * told.result.computed_s for told in works]  # a work is a step here
     assert sum(spent[: -run.workers]) < next(iter(limit.values())) <= sum(spent)

@@ -59,7 +59,7 @@ STRATEGIES: Mapping[str, Strategy] = {
     "federate": Federation(
         FederationSettings(
             seed=1,
-            rounds=Rounds(2, needed=2, asked=2),
+            rounds=Rounds(2, needed=2, sampled=2),
             population=2,
             partition={"kind": "iid", "clients": 2, "seed": 1},
             local={"epochs": 1, "batch_size": 10},
@@ -75,7 +75,7 @@ STRATEGIES: Mapping[str, Strategy] = {
     "merge": Merging(
         MergingSettings(
             [MethodChoice("uniform")],
-            parents=Parents(2, 0.0, 1.0, {**TrialSettings(SGD, 10).of({}), "validation": None}),
+            parents=Parents(2, 0.0, 1.0, {**TrialSettings(SGD, 10).build_params({}), "validation": None}),
             metric="auc",
         )
     ),

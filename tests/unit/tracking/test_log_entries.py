@@ -104,7 +104,7 @@ def test_the_spans_of_a_run_have_all_answers_until_the_last_of_them(history: His
             figures = summary.workers
             counted = (
                 sum(worker.answered - worker.failed for worker in figures),
-                sum(worker.late for worker in figures) - len(list(summary.attendance.overdue())),
+                sum(worker.late for worker in figures) - len(list(summary.classifier.overdue())),
                 sum(summary.failures.values()),
             )
     assert counted == (trips, late, failures)

@@ -27,7 +27,7 @@ class Pages:
     def __init__(self, *looks: PageContent) -> None:
         self._looks = iter(looks)
 
-    def look(self) -> PageContent:
+    def collect(self) -> PageContent:
         if (look := next(self._looks, None)) is None:
             raise NoSuchPage("some", "")
         return look
@@ -64,7 +64,7 @@ def test_of_many_runs_only_those_are_read_again_that_have_changed(
     known = RunCache(tmp_path)
 
     def seen() -> dict[str, Run]:
-        return {run.name: run for run in known.look(for_s=60.0)}
+        return {run.name: run for run in known.list_runs(for_s=60.0)}
 
     before = seen()
     assert list(before) == ["r-4", "r-3", "r-2", "r-1", "r-0"]

@@ -70,7 +70,7 @@ def test_a_failure_is_no_end_while_nobody_goes_on(tmp_path: Path) -> None:
 def test_however_long_a_run_is_no_second_of_its_workers_is_lost(works: list[tuple[Verdict, float]]) -> None:
     timeline, now_s = Timeline(), 0.0
     for verdict, took_s in works:
-        timeline.reach(now_s + took_s)
+        timeline.extend_to(now_s + took_s)
         timeline.add("worker", now_s, now_s + took_s, verdict)
         now_s += took_s
     assert now_s <= CELLS * timeline.cell_s

@@ -65,7 +65,7 @@ def test_a_run_without_a_controller_has_its_figures_and_curves(tmp_path: Path) -
         page = visit.get(f"/runs/{run.run}").text
     assert f"{run.metrics['test_accuracy']:.4g}" in page
     assert f"said of {run.run}" in page
-    curves = RunPage(source(tmp_path), Client(tmp_path), run.run).look().draw
+    curves = RunPage(source(tmp_path), Client(tmp_path), run.run).collect().draw
     assert curves is not None
     assert [chart.title for chart in curves()[:2]] == ["loss by step", "loss by time"]
     assert "<button" not in page, "nobody could do it"
@@ -79,7 +79,7 @@ def test_a_search_has_its_best_trials_and_pictures_of_all_before_it_has_left_a_t
     for _ in range(2):
         with browser(tmp_path) as visit:
             pages.append(visit.get(f"/runs/{run.run}").text.partition("Best trials")[2].partition("</table>")[0])
-        drawn = RunPage(source(tmp_path), Client(tmp_path), run.run).look().draw
+        drawn = RunPage(source(tmp_path), Client(tmp_path), run.run).collect().draw
         assert drawn is not None
         assert "trials by end time" in [chart.title for chart in drawn()]
         rmtree(tmp_path / run.run / "results", ignore_errors=True)
@@ -96,7 +96,7 @@ def test_the_page_of_a_run_that_sites_dial_in_to_says_who_is_in_and_who_was_turn
     events: list[Event] = [Joined("a"), Joined("b"), Left("b", Cause.LOST_WORKER)]
     wakes = [EventBatch(float(number), [event]) for number, event in enumerate(events)]
     append(files, Started("r-1", spec.model_dump(mode="json"), "", "", {}, 0, ""), *wakes)
-    RejectionLog(files.turned_away)("192.0.2.7", f"it shows {EVIL}")
+    RejectionLog(files.rejection_log)("192.0.2.7", f"it shows {EVIL}")
     with browser(tmp_path) as visit:
         page = visit.get("/runs/r-1").text
     told = [page.partition(f'id="site-{who}"')[2].partition("</tr>")[0] for who in ("a", "b", "c", "192.0.2.7")]
@@ -221,5 +221,5 @@ def test_a_run_that_takes_the_name_of_one_that_was_deleted_is_shown_and_not_that
     page = RunPage(source(tmp_path), Client(tmp_path), "again")
     for epochs in (0.2, 0.4):
         run = start(digits_spec(tmp_path, epochs=epochs), open_pool=inline, name="again")
-        assert page.look().sections["results"]["rounds"] == str(run.rounds)
+        assert page.collect().sections["results"]["rounds"] == str(run.rounds)
         rmtree(tmp_path / "again")

@@ -10,6 +10,7 @@ from statistics import median
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import OPTIONAL, Counts, Place, Ref, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.evaluation import SAMPLES, WEIGHT
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings
@@ -25,31 +26,31 @@ PREFIX = "clients_"
 MAX_NAMES = 50  # different metrics in a run, since sites choose the names
 
 
-class ClientEvaluation(Struct):
+class ClientEvaluation(Struct, rename=STORED_NAMES):
     """The evaluation of `weights`, version `step`, by the connected sites or by a sample of the simulated clients.
 
     A client that fails is left out, and never ends the run. No decision depends on the metrics.
 
     Attributes:
-        out: The clients that have not answered; None until they are asked.
+        in_flight: The clients that have not answered; None until they are asked.
     """
 
     step: int
     weights: Ref
-    out: dict[str, None] | None = None
+    in_flight: dict[str, None] | None = None
     answers: dict[str, dict[str, float]] = {}
     failures: dict[str, str] = {}
 
     def take_requests(self, settings: FederationSettings, sites: Set[str]) -> Iterator[WorkRequest]:
         """Yield the work to request now. Every evaluation samples the same simulated clients."""
-        if self.out is not None:
+        if self.in_flight is not None:
             return
         assert settings.client_evaluation is not None
         _, limit, split = settings.client_evaluation
         population = range(settings.population) if settings.simulated else sorted(sites)
         chosen = Random(f"{settings.seed} evaluating clients").sample(population, min(limit, len(population)))
-        self.out = dict.fromkeys(map(str, chosen))
-        for client in self.out:
+        self.in_flight = dict.fromkeys(map(str, chosen))
+        for client in self.in_flight:
             simulated = {"number": int(client), "partition": settings.partition} if settings.simulated else None
             params = {"client": client, "simulated": simulated, "split": split, "step": self.step, OPTIONAL: True}
             place = Place() if settings.simulated else Place(worker=client)
@@ -57,10 +58,10 @@ class ClientEvaluation(Struct):
 
     def record(self, completed: WorkResult) -> None:
         """Record a client's result, unless it belongs to an abandoned evaluation."""
-        if self.out is None or completed.work.params["step"] != self.step:
+        if self.in_flight is None or completed.work.params["step"] != self.step:
             return
         client = str(completed.work.params["client"])
-        del self.out[client]
+        del self.in_flight[client]
         if (failure := completed.result.failure) is None:
             self.answers[client] = dict(completed.result.metrics)
         elif "KindUnknown" in failure.message:
@@ -70,7 +71,7 @@ class ClientEvaluation(Struct):
 
     @property
     def complete(self) -> bool:
-        return self.out == {}
+        return self.in_flight == {}
 
     def list_names(self, known: list[str]) -> list[str]:
         """Return `known`, followed by the new metrics that at least half of the answering clients report."""

@@ -65,12 +65,12 @@ class ClientPopulation(Struct):
 
     Attributes:
         population: Number of clients, numbered from 0.
-        unfit: Numbers of unusable clients, as strings.
+        unusable: Numbers of unusable clients, as strings.
         sizes: Samples per client, if sampling needs them.
     """
 
     population: int
-    unfit: Collection[str] = ()
+    unusable: Collection[str] = ()
     sizes: Sequence[float] = ()
 
 
@@ -94,7 +94,7 @@ def sample_clients(
     """
 
     def fit(client: int) -> bool:
-        return str(client) not in population.unfit and draw.is_available_in(client, round_)
+        return str(client) not in population.unusable and draw.is_available_in(client, round_)
 
     if draw.part is not None:
         found = [client for client in range(population.population) if random.random() < draw.part and fit(client)]
@@ -127,7 +127,7 @@ def _sample_uniformly(
 ) -> list[int]:
     """Sample up to `count` clients uniformly from those that satisfy `fit`."""
     found: list[int] = []
-    for draws in (count + len(population.unfit), 4 * count + len(population.unfit), population.population):
+    for draws in (count + len(population.unusable), 4 * count + len(population.unusable), population.population):
         found = [
             client
             for client in random.sample(range(population.population), min(draws, population.population))

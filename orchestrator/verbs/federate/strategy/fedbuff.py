@@ -20,6 +20,7 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
@@ -40,21 +41,21 @@ CROWDED = 16
 FAILURES = 12  # consecutive client failures that end the run
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The state of `BufferedFederation`."""
 
     versions: Versions = field(default_factory=Versions)
     next_id: int = 0
-    asks: int = 0  # clients drawn so far
+    num_sampled: int = 0  # clients drawn so far
     failures: int = 0  # client failures since the last update
-    resting: dict[str, None] = {}  # sites that failed since the last version
-    out: dict[int, tuple[str, int]] = {}  # work id -> client and its base version
+    failed_sites: dict[str, None] = {}  # sites that failed since the last version
+    in_flight: dict[int, tuple[str, int]] = {}  # work id -> client and its base version
     busy: dict[str, None] = {}  # clients that are training, buffered or permanently unusable
     buffer: list[ClientUpdate] = []  # in order of arrival
-    combining: list[ClientUpdate] = []  # updates being aggregated, in order of work id
+    aggregating: list[ClientUpdate] = []  # updates being aggregated, in order of work id
     too_stale: int = 0  # stale updates dropped since the last version
-    left_out: ExcludedClients = field(default_factory=ExcludedClients)
-    unfit: int = 0  # number of permanently unusable simulated clients
+    excluded: ExcludedClients = field(default_factory=ExcludedClients)
+    unusable: int = 0  # number of permanently unusable simulated clients
     residuals: dict[str, Ref] = {}  # client -> compression residual of its last accepted update
     traffic: Traffic = field(default_factory=Traffic)
     server: Ref = NONE  # the hooks' memory
@@ -82,7 +83,7 @@ class BufferedFederation(FederatedStrategy):
         state = self.state
         works = [self._make_work(request, 0) for request in state.versions.take_requests(self.settings, idle.ready)]
         if state.versions.phase is Phase.OPEN:
-            if not state.combining and self._is_buffer_ready(idle):
+            if not state.aggregating and self._is_buffer_ready(idle):
                 works.append(self._make_work(self._combine(), ENDLESS + state.versions.number + 1))
             works.extend(
                 self._make_work(self._request_update(client), ENDLESS) for client in self._sample_clients(idle)
@@ -97,7 +98,7 @@ class BufferedFederation(FederatedStrategy):
             elif completed.work.kind == "combine":
                 rows.append(self._handle_aggregate(completed))
             else:
-                rows.extend(self.state.versions.told(completed))
+                rows.extend(self.state.versions.record_result(completed))
         return rows
 
     def may_ask(self, worker: str) -> bool:
@@ -111,7 +112,7 @@ class BufferedFederation(FederatedStrategy):
         state = self.state
         refs = {*state.versions.refs(self.settings), state.server}
         refs.update(state.residuals.values())
-        refs.update(ref for sent in (*state.buffer, *state.combining) for ref in sent.refs())
+        refs.update(ref for sent in (*state.buffer, *state.aggregating) for ref in sent.refs())
         return refs - {NONE}
 
     # -- requests -----------------------------------------------------------------------------------------------------
@@ -119,7 +120,9 @@ class BufferedFederation(FederatedStrategy):
     def _make_work(self, request: WorkRequest, round_: int) -> Work:
         state = self.state
         kept = request._replace(late=Late.KEEP)
-        work = kept.to_work(state.next_id, round_, self.settings.model, lasting=self.settings.lasting(request.kind))
+        work = kept.to_work(
+            state.next_id, round_, self.settings.model, lasting=self.settings.is_irreplaceable(request.kind)
+        )
         state.next_id += 1
         return work
 
@@ -128,16 +131,16 @@ class BufferedFederation(FederatedStrategy):
         state = self.state
         if len(state.buffer) >= self.settings.rounds.needed:
             return True
-        return bool(state.buffer) and not state.out and not self._free(idle, 1)
+        return bool(state.buffer) and not state.in_flight and not self._free(idle, 1)
 
     def _sample_clients(self, idle: WorkerAvailability) -> Sequence[str]:
         """Sample the clients to start now, and mark them busy."""
         state, settings = self.state, self.settings
-        count = settings.rounds.asked - len(state.out)
-        if count <= 0 or (not settings.simulated and not state.asks and len(idle.free) < settings.min_workers):
+        count = settings.rounds.sampled - len(state.in_flight)
+        if count <= 0 or (not settings.simulated and not state.num_sampled and len(idle.free) < settings.min_workers):
             return ()
         sampled = self._free(idle, count)
-        state.asks += len(sampled)
+        state.num_sampled += len(sampled)
         for client in sampled:
             state.busy[client] = None
         return sampled
@@ -148,7 +151,7 @@ class BufferedFederation(FederatedStrategy):
         Cost: O(wanted) if at least 1/CROWDED of the simulated clients remain free, else O(clients).
         """
         state, settings = self.state, self.settings
-        random = Random(f"{settings.seed} clients from draw {state.asks}")
+        random = Random(f"{settings.seed} clients from draw {state.num_sampled}")
         if settings.simulated and (count + len(state.busy)) * CROWDED <= settings.population * (CROWDED - 1):
             sampled: dict[str, None] = {}
             while len(sampled) < count:
@@ -157,12 +160,12 @@ class BufferedFederation(FederatedStrategy):
                     sampled[client] = None
             return list(sampled)
         all_clients = map(str, range(settings.population)) if settings.simulated else sorted(idle.free)
-        free = [client for client in all_clients if client not in state.busy and client not in state.resting]
+        free = [client for client in all_clients if client not in state.busy and client not in state.failed_sites]
         return random.sample(free, min(count, len(free)))
 
     def _request_update(self, client: str) -> WorkRequest:
         state, settings = self.state, self.settings
-        state.out[state.next_id] = (client, state.versions.number)
+        state.in_flight[state.next_id] = (client, state.versions.number)
         place = Place() if settings.simulated else Place(worker=client)
         params = state.versions.build_local_params(client, settings)
         inputs = {"weights": state.versions.weights}
@@ -176,16 +179,16 @@ class BufferedFederation(FederatedStrategy):
         first, state.buffer = state.buffer[:needed], state.buffer[needed:]
         for sent in first:
             del state.busy[sent.client]
-        state.combining = sorted(first, key=lambda sent: sent.work_id)
-        inputs = build_combine_inputs(state.combining, state.versions.weights, state.server)
-        params = build_combine_params(self.settings, state.combining, state.versions.number)
+        state.aggregating = sorted(first, key=lambda sent: sent.work_id)
+        inputs = build_combine_inputs(state.aggregating, state.versions.weights, state.server)
+        params = build_combine_params(self.settings, state.aggregating, state.versions.number)
         return WorkRequest("combine", inputs, params, self.settings.combine_place, Counts.REQUIRED)
 
     # -- results ------------------------------------------------------------------------------------------------------
 
     def _handle_update(self, completed: WorkResult) -> None:
         state, failure = self.state, completed.result.failure
-        client, version = state.out.pop(completed.work.id)
+        client, version = state.in_flight.pop(completed.work.id)
         if failure is not None:
             self._handle_failure(client, failure)
             return
@@ -204,28 +207,28 @@ class BufferedFederation(FederatedStrategy):
 
     def _handle_failure(self, client: str, failure: Failure) -> None:
         state = self.state
-        state.left_out.failed(client, failure)
+        state.excluded.failed(client, failure)
         if failure.cause is Cause.UNFIT and self.settings.simulated:
-            state.unfit += 1  # it stays in `busy`, so it is never sampled again
-            require_usable_client(state.left_out, state.unfit, self.settings)
+            state.unusable += 1  # it stays in `busy`, so it is never sampled again
+            require_usable_client(state.excluded, state.unusable, self.settings)
         else:
             del state.busy[client]
-        fatal = self.settings.simulated or not (state.out or state.buffer)
+        fatal = self.settings.simulated or not (state.in_flight or state.buffer)
         state.failures += fatal and counts_against_run(failure, self.settings)
         if not self.settings.simulated and failure.cause not in RECOVERABLE_CAUSES:
-            state.resting[client] = None  # or it would keep failing while the others train
-        if not state.out and not state.buffer:
-            state.resting.clear()  # no other site could complete the next version
+            state.failed_sites[client] = None  # or it would keep failing while the others train
+        if not state.in_flight and not state.buffer:
+            state.failed_sites.clear()  # no other site could complete the next version
         if state.failures >= FAILURES:
             reason = f"{FAILURES} clients failed in a row; the last was client {client} with {failure.cause}"
             raise RunFailed(f"{reason}: {failure.message}", traceback=failure.traceback)
 
     def _handle_aggregate(self, completed: WorkResult) -> Row:
         state = self.state
-        metrics = {**completed.result.metrics, "too_stale": float(state.too_stale), **state.traffic.figures}
-        row = state.versions.combined(completed, state.combining, metrics, self.settings)
-        state.combining, state.too_stale = [], 0
+        metrics = {**completed.result.metrics, "too_stale": float(state.too_stale), **state.traffic.metrics}
+        row = state.versions.record_aggregate(completed, state.aggregating, metrics, self.settings)
+        state.aggregating, state.too_stale = [], 0
         if self.settings.send_progress:
             state.server = completed.result.outputs.get("server", NONE)
-        state.resting.clear()
+        state.failed_sites.clear()
         return row

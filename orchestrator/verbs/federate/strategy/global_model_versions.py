@@ -9,6 +9,7 @@ from typing import Protocol
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import AGGREGATOR, NONE, Counts, Json, Model, Place, Ref, Row, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation, read_split_sizes
 from ripieno.orchestrator.strategies.final_metrics import EVALUATED_SPLITS, FinalEvaluation
@@ -34,18 +35,18 @@ class Phase(StrEnum):
     DONE = "done"
 
 
-class Versions(Struct):
+class Versions(Struct, rename=STORED_NAMES):
     """The global model's state, shared by the federated strategies.
 
     Attributes:
         number: The newest version; the initial weights are 0.
         partition: The simulated clients' sample indices.
         sizes: Samples per client, if sampling needs them.
-        asked: The initial work has been requested, and `missing` items of it are outstanding.
+        requested: The initial work has been requested, and `missing` items of it are outstanding.
         samples: Size of each evaluated split.
         evaluation: The running validation; at most one at a time.
-        exposed: DP-SGD steps per client over all versions.
-        wasted: Consecutive versions without a usable update.
+        private_steps: DP-SGD steps per client over all versions.
+        empty_versions: Consecutive versions without a usable update.
         stopping: The run was asked to end early.
         on_clients: The latest federated evaluation; at most one runs at a time.
         client_metrics: The names of the metrics that clients have reported.
@@ -56,21 +57,21 @@ class Versions(Struct):
     weights: Ref = NONE
     partition: Ref = NONE
     sizes: list[float] = []
-    asked: bool = False
+    requested: bool = False
     missing: int = 0
     samples: dict[str, int] = {}
     evaluation: Evaluation | None = None
     final: FinalEvaluation | None = None
-    exposed: PrivateStepCounts = field(default_factory=PrivateStepCounts)
-    wasted: int = 0
+    private_steps: PrivateStepCounts = field(default_factory=PrivateStepCounts)
+    empty_versions: int = 0
     stopping: bool = False
     on_clients: ClientEvaluation | None = None
     client_metrics: list[str] = []
 
     def take_requests(self, settings: FederationSettings, sites: Set[str] = frozenset()) -> Iterator[WorkRequest]:
         """Yield the work to request now regardless of idle workers: initialization and evaluation parts."""
-        if not self.asked:
-            self.asked, self.missing = True, 1 + settings.simulated
+        if not self.requested:
+            self.requested, self.missing = True, 1 + settings.simulated
             inputs = {"given": START} if settings.started else {}
             yield WorkRequest("init", inputs, {"splits": EVALUATED_SPLITS}, settings.model_place, Counts.REQUIRED)
             if settings.simulated:
@@ -86,7 +87,7 @@ class Versions(Struct):
             yield from self.on_clients.take_requests(settings, sites)
             self._end_if_evaluated()  # there may be no site to ask
 
-    def told(self, completed: WorkResult) -> Sequence[Row]:
+    def record_result(self, completed: WorkResult) -> Sequence[Row]:
         """Record the result of such a request. Raise RunFailed if an evaluation part failed too often."""
         if completed.work.kind in EVALUATIONS:
             return self._handle_evaluation(completed)
@@ -104,7 +105,7 @@ class Versions(Struct):
             self.phase = Phase.OPEN
         return ()
 
-    def made(self, completed: WorkResult, settings: FederationSettings) -> None:
+    def record_version(self, completed: WorkResult, settings: FederationSettings) -> None:
         """Record a "combine" result as the new version, and start the periodic or final evaluation if due.
 
         Raises:
@@ -112,8 +113,8 @@ class Versions(Struct):
         """
         self.weights, rounds = completed.result.outputs["weights"], settings.rounds
         self.number += 1
-        self.wasted = 0 if completed.result.metrics["counted"] else self.wasted + 1
-        if self.wasted >= MAX_EMPTY_VERSIONS:
+        self.empty_versions = 0 if completed.result.metrics["counted"] else self.empty_versions + 1
+        if self.empty_versions >= MAX_EMPTY_VERSIONS:
             raise RunFailed(
                 f"no client sent finite weights (free of NaN and Inf) in {MAX_EMPTY_VERSIONS} rounds in a row: lower "
                 "federate.local.optimizer.lr"
@@ -124,7 +125,7 @@ class Versions(Struct):
         ):
             self.on_clients = ClientEvaluation(self.number, self.weights)
         if is_last:
-            self.evaluation, self.final = None, FinalEvaluation.of(self.weights, self.samples, self.number)
+            self.evaluation, self.final = None, FinalEvaluation.start(self.weights, self.samples, self.number)
             self._end_if_evaluated()
         elif self.number % rounds.evaluate_every == 0 and self.evaluation is None and self.samples["validation"]:
             self.evaluation = Evaluation("validation", self.number, self.weights, self.samples["validation"])
@@ -136,19 +137,19 @@ class Versions(Struct):
             return params
         private = params["privacy"]
         assert isinstance(private, Mapping)
-        return {**params, "privacy": {**private, "taken": self.exposed.steps.get(client, 0.0)}}
+        return {**params, "privacy": {**private, "taken": self.private_steps.steps.get(client, 0.0)}}
 
-    def combined(
+    def record_aggregate(
         self,
         completed: WorkResult,
         updates: Sequence[ClientUpdate],
         metrics: Mapping[str, float],
         settings: FederationSettings,
     ) -> Row:
-        """Record the version aggregated from `updates`, and return its metrics row. Raises as `made` does."""
-        self.made(completed, settings)
+        """Record the version aggregated from `updates`, and return its metrics row. Raises as `record_version` does."""
+        self.record_version(completed, settings)
         for update in updates:
-            self.exposed.add(update.client, update.metrics)
+            self.private_steps.add(update.client, update.metrics)
         return Row(self.number, summarize_round(self.number, updates, metrics))
 
     def model(self, arguments: Mapping[str, Json]) -> Model | None:
@@ -156,7 +157,7 @@ class Versions(Struct):
         return Model(self.weights, arguments) if self.weights else None
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         """The last version's metrics."""
         if self.final is None or self.on_clients is None or self._awaits_clients:
             return None if self.final is None else self.final.metrics
@@ -192,9 +193,9 @@ class Versions(Struct):
     def _handle_evaluation(self, completed: WorkResult) -> Sequence[Row]:
         rows: Sequence[Row] = ()
         if self.final is not None:
-            rows = self.final.told(completed)
+            rows = self.final.record_result(completed)
             self._end_if_evaluated()
-        elif self.evaluation is not None and (rows := self.evaluation.told(completed)):
+        elif self.evaluation is not None and (rows := self.evaluation.record_result(completed)):
             self.evaluation = None
         return rows
 
@@ -203,7 +204,7 @@ class FederatedState(Protocol):
     """The state fields common to the federated strategies."""
 
     versions: Versions
-    left_out: ExcludedClients
+    excluded: ExcludedClients
 
 
 class FederatedStrategy:
@@ -226,7 +227,7 @@ class FederatedStrategy:
 
     @property
     def figures(self) -> Mapping[str, float] | None:
-        return self.state.versions.figures
+        return self.state.versions.final_metrics
 
     @property
     def partition(self) -> Ref:
@@ -234,5 +235,5 @@ class FederatedStrategy:
         return self.state.versions.partition
 
     @property
-    def left_out(self) -> ExcludedClients:
-        return self.state.left_out
+    def excluded(self) -> ExcludedClients:
+        return self.state.excluded

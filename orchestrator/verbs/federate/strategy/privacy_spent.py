@@ -22,7 +22,7 @@ class PrivateStepCounts(Struct):
             self.samples[client] = metrics["samples"]
             self.steps[client] = self.steps.get(client, 0.0) + metrics["steps"]
 
-    def most(self) -> Iterator[tuple[float, float]]:
+    def iter_worst_cases(self) -> Iterator[tuple[float, float]]:
         """Yield (samples, steps) of the worst-case clients: no other has fewer samples and more steps."""
         steps = 0.0
         for client in sorted(self.samples, key=lambda client: (self.samples[client], -self.steps[client])):

@@ -21,6 +21,7 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import MIN_RESULTS
 from ripieno.orchestrator.quorum.requirements import FEWEST_SITES
@@ -55,21 +56,21 @@ KINDS = ("secure_keys", "secure_shares", "secure_update", "secure_opening")
 OUTPUTS = ("keys", "sealed", "masked", "opened")
 
 
-class State(Struct):
-    """The state of `SecureFederation`. `told` holds each site's output per stage."""
+class State(Struct, rename=STORED_NAMES):
+    """The state of `SecureFederation`. `stage_outputs` holds each site's output per stage."""
 
     versions: Versions = field(default_factory=Versions)
     next_id: int = 0
     attempt: int = 0
     server: Ref = NONE  # the server optimizer's state
     stage: Stage = Stage.KEYS
-    asked: dict[str, None] = {}  # in this stage
-    out: dict[int, str] = {}  # work id -> site
-    told: list[dict[str, Ref]] = field(default_factory=lambda: [{}, {}, {}, {}])
+    requested: dict[str, None] = {}  # in this stage
+    in_flight: dict[int, str] = {}  # work id -> site
+    stage_outputs: list[dict[str, Ref]] = field(default_factory=lambda: [{}, {}, {}, {}])
     metrics: dict[str, dict[str, float]] = {}  # training metrics by site
     sent: ClientUpdate | None = None  # the mean update, as if from one client
     traffic: Traffic = field(default_factory=Traffic)
-    left_out: ExcludedClients = field(default_factory=ExcludedClients)
+    excluded: ExcludedClients = field(default_factory=ExcludedClients)
 
 
 class SecureFederation(FederatedStrategy):
@@ -91,7 +92,7 @@ class SecureFederation(FederatedStrategy):
     @property
     def signals(self) -> Mapping[str, float]:
         """The minimum number of results, below which the round would restart."""
-        return {MIN_RESULTS: float(self._fewest)}
+        return {MIN_RESULTS: float(self._min_sites)}
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
@@ -114,7 +115,7 @@ class SecureFederation(FederatedStrategy):
             elif completed.work.kind == "combine":
                 rows.append(self._handle_aggregate(completed))
             else:
-                rows.extend(self.state.versions.told(completed))
+                rows.extend(self.state.versions.record_result(completed))
         if counted:
             self._finish_stage(counted)
         return rows
@@ -123,14 +124,14 @@ class SecureFederation(FederatedStrategy):
         state = self.state
         if state.versions.phase is not Phase.OPEN or state.stage is not Stage.KEYS:
             return False
-        return worker in state.asked or len(state.asked) < self.settings.rounds.asked
+        return worker in state.requested or len(state.requested) < self.settings.rounds.sampled
 
     def held(self) -> Iterable[Ref]:
         state = self.state
         refs = {
             *state.versions.refs(self.settings),
             state.server,
-            *(ref for shares in state.told for ref in shares.values()),
+            *(ref for shares in state.stage_outputs for ref in shares.values()),
         }
         refs.update(state.sent.refs() if state.sent else ())
         return refs - {NONE}
@@ -144,18 +145,18 @@ class SecureFederation(FederatedStrategy):
         work = request.to_work(state.next_id, round_, self.settings.model, lasting=request.kind in KINDS)
         state.next_id += 1
         if work.place.worker:
-            state.out[work.id] = work.place.worker
+            state.in_flight[work.id] = work.place.worker
         return work
 
     def _list_requests(self, idle: WorkerAvailability) -> Iterable[WorkRequest]:
         state = self.state
         if state.stage is Stage.KEYS:
             sites = self._sample_clients(idle)
-        elif state.asked:
+        elif state.requested:
             return
         else:
-            sites = list(state.told[state.stage - 1]) if state.stage < Stage.SUM else [AGGREGATOR]
-        state.asked.update(dict.fromkeys(sites))
+            sites = list(state.stage_outputs[state.stage - 1]) if state.stage < Stage.SUM else [AGGREGATOR]
+        state.requested.update(dict.fromkeys(sites))
         if state.stage is Stage.SUM:
             yield self._sum()
         elif state.stage is Stage.COMBINE:
@@ -169,15 +170,15 @@ class SecureFederation(FederatedStrategy):
     def _sample_clients(self, idle: WorkerAvailability) -> Sequence[str]:
         """Sample idle sites until enough are asked."""
         state, settings = self.state, self.settings
-        if not state.asked and len(idle.free) < max(FEWEST_SITES, settings.min_workers):
+        if not state.requested and len(idle.free) < max(FEWEST_SITES, settings.min_workers):
             return ()
-        free = sorted(worker for worker in idle.free if worker not in state.asked)
+        free = sorted(worker for worker in idle.free if worker not in state.requested)
         random = Random(f"{settings.seed} sites of round {state.versions.number + 1}, attempt {state.attempt}")
-        return random.sample(free, min(settings.rounds.asked - len(state.asked), len(free)))
+        return random.sample(free, min(settings.rounds.sampled - len(state.requested), len(free)))
 
     def _request_site_stage(self, site: str) -> WorkRequest:
         state, stage = self.state, self.state.stage
-        keys, sealed, masked, _ = state.told
+        keys, sealed, masked, _ = state.stage_outputs
         params: dict[str, Json] = {"client": site, "sites": [*keys], "threshold": self._threshold}
         inputs: Mapping[str, Ref] = {}
         if stage is Stage.SHARES:
@@ -190,7 +191,7 @@ class SecureFederation(FederatedStrategy):
         return WorkRequest(KINDS[stage], inputs, params, Place(worker=site), Counts.QUORUM)
 
     def _sum(self) -> WorkRequest:
-        keys, sealed, masked, opened = self.state.told
+        keys, sealed, masked, opened = self.state.stage_outputs
         inputs = {
             "weights": self.state.versions.weights,
             **self._number_outputs("keys", keys),
@@ -208,16 +209,18 @@ class SecureFederation(FederatedStrategy):
     def _number_outputs(self, prefix: str, outputs: Mapping[str, Ref]) -> Mapping[str, Ref]:
         """Name each site's output by the site's index among those that sent keys."""
         return {
-            f"{prefix}.{number}": outputs[site] for number, site in enumerate(self.state.told[0]) if site in outputs
+            f"{prefix}.{number}": outputs[site]
+            for number, site in enumerate(self.state.stage_outputs[0])
+            if site in outputs
         }
 
     @property
     def _threshold(self) -> int:
         """The number of sites that must finish the round: a majority, so two halves cannot unmask different sums."""
-        return len(self.state.told[0]) // 2 + 1
+        return len(self.state.stage_outputs[0]) // 2 + 1
 
     @property
-    def _fewest(self) -> int:
+    def _min_sites(self) -> int:
         """The number of sites that must respond in each stage."""
         return max(FEWEST_SITES, self._threshold)
 
@@ -225,26 +228,26 @@ class SecureFederation(FederatedStrategy):
 
     def _handle_failure(self, completed: WorkResult, failure: Failure) -> None:
         state = self.state
-        site = state.out.pop(completed.work.id, None)
+        site = state.in_flight.pop(completed.work.id, None)
         if site is None:
             return  # its stage is over
-        state.left_out.failed(site, failure)
+        state.excluded.failed(site, failure)
         if state.stage is Stage.KEYS and failure.cause in RECOVERABLE_CAUSES:
-            state.asked.pop(site, None)
-        if not state.out:
+            state.requested.pop(site, None)
+        if not state.in_flight:
             self._restart_round(f"last error: {failure.cause}: {failure.message}")
 
     def _finish_stage(self, counted: Sequence[WorkResult]) -> None:
         """Finish a stage. Sites that missed its quorum are out of this round."""
         state, stage = self.state, self.state.stage
         by_site = {str(completed.work.params["client"]): completed.result for completed in counted}
-        state.told[stage] = {site: by_site[site].outputs[OUTPUTS[stage]] for site in sorted(by_site)}
+        state.stage_outputs[stage] = {site: by_site[site].outputs[OUTPUTS[stage]] for site in sorted(by_site)}
         if stage is Stage.UPDATE:
             state.metrics = {site: dict(result.metrics) for site, result in by_site.items()}
-        state.out.clear()
-        state.asked.clear()
-        if len(by_site) < self._fewest:
-            self._restart_round(f"{len(by_site)} of {len(state.told[0])} sites were left")
+        state.in_flight.clear()
+        state.requested.clear()
+        if len(by_site) < self._min_sites:
+            self._restart_round(f"{len(by_site)} of {len(state.stage_outputs[0])} sites were left")
         else:
             state.stage = Stage(stage + 1)
 
@@ -259,8 +262,8 @@ class SecureFederation(FederatedStrategy):
 
     def _clear(self) -> None:
         state = self.state
-        state.stage, state.told, state.metrics, state.sent = Stage.KEYS, [{}, {}, {}, {}], {}, None
-        state.asked.clear()
+        state.stage, state.stage_outputs, state.metrics, state.sent = Stage.KEYS, [{}, {}, {}, {}], {}, None
+        state.requested.clear()
 
     def _handle_sum(self, completed: WorkResult) -> None:
         state = self.state
@@ -270,14 +273,14 @@ class SecureFederation(FederatedStrategy):
             completed.work.id, "all", state.versions.number, completed.result.outputs["update"], base, metrics
         )
         state.stage = Stage.COMBINE
-        state.asked.clear()
+        state.requested.clear()
 
     def _handle_aggregate(self, completed: WorkResult) -> Row:
         state, metrics = self.state, dict(completed.result.metrics)
         state.server = completed.result.outputs.get("server", NONE)
         clients = [ClientUpdate(0, site, 0, NONE, NONE, metrics) for site, metrics in state.metrics.items()]
         metrics |= {"counted": float(len(clients)), "samples": sum(client.metrics["samples"] for client in clients)}
-        row = state.versions.combined(completed, clients, metrics, self.settings)
+        row = state.versions.record_aggregate(completed, clients, metrics, self.settings)
         state.attempt = 0
         self._clear()
         return row

@@ -38,13 +38,13 @@ class Rounds:
     Attributes:
         rounds: Number of model versions to produce, >= 1.
         needed: Updates needed per round, >= 1.
-        asked: Clients sampled per round, >= needed.
+        sampled: Clients sampled per round, >= needed.
         evaluate_every: Rounds between validations, >= 1.
     """
 
     rounds: int
     needed: int
-    asked: int
+    sampled: int
     evaluate_every: int = 1
 
 
@@ -79,7 +79,7 @@ class FederationSettings:
         compression: Codec for updates: {"name", options…}, see `trainers.compression`; None for none.
         draw: Sampling of simulated clients.
         personal: Patterns of the parameters that stay on clients; see `trainers.operations.federate.personalization`.
-        together: Simulated clients trained in one work item, >= 1.
+        group_size: Simulated clients trained in one work item, >= 1.
         summed: Such a group returns only the sum of its weights, which is all that the rule needs.
         remote_groups: If workers are on other hosts, split a round into this many groups that each upload only their
             mean. 0 if the rule or the quorum needs each update.
@@ -108,7 +108,7 @@ class FederationSettings:
     compression: Mapping[str, Json] | None = None
     draw: ClientSampling = field(default_factory=ClientSampling)
     personal: Sequence[str] = ()
-    together: int = 1
+    group_size: int = 1
     summed: bool = False
     remote_groups: int = 0
     on_workers: bool = False
@@ -144,7 +144,7 @@ class FederationSettings:
         """True if clients add privacy noise, which cannot be reproduced."""
         return bool(self.local.get("privacy"))
 
-    def lasting(self, kind: str) -> bool:
+    def is_irreplaceable(self, kind: str) -> bool:
         """Return True if the outputs of this operation cannot be recomputed."""
         if kind == "local_update":
             return not self.simulated or (self.noisy and bool(self.control))
@@ -266,7 +266,7 @@ def build_combine_params(
         "population": settings.population,
         "proxy": settings.proxy,
         "optimizer": settings.server_optimizer,
-        "privacy": None if settings.privacy is None else {**settings.privacy, "expected": settings.rounds.asked},
+        "privacy": None if settings.privacy is None else {**settings.privacy, "expected": settings.rounds.sampled},
         **({"split_state": True} if settings.split_state else {}),
         **settings.encode_progress(version),
         **settings.compressed,

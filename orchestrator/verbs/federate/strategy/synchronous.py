@@ -22,6 +22,7 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
@@ -51,27 +52,27 @@ ALONE, TOGETHER, AVERAGED = "local_update", "local_updates", "mean_update"
 ATTEMPTS = 3  # the run fails after every client of one round has failed this often
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The state of `Federation`."""
 
     versions: Versions = field(default_factory=Versions)
     next_id: int = 0
-    spared: int = 0  # work ids saved by training clients in groups
+    saved_ids: int = 0  # work ids saved by training clients in groups
     attempt: int = 0  # times that all sampled clients, or all connected sites, failed in this round
     server: Ref = NONE  # the rule's server state
     memory: dict[str, Ref] = {}  # client -> client state
-    own: dict[str, Ref] = {}  # client -> personalized parameters
+    personal: dict[str, Ref] = {}  # client -> personalized parameters
     residuals: dict[str, Ref] = {}  # client -> compression residual of its last counted update
     traffic: Traffic = field(default_factory=Traffic)
-    homes: dict[str, str] = {}  # simulated client -> its last worker
-    asked: dict[str, None] = {}  # clients of this round
-    out: dict[int, str] = {}  # work id -> client, or the first of a group
+    last_worker: dict[str, str] = {}  # simulated client -> its last worker
+    requested: dict[str, None] = {}  # clients of this round
+    in_flight: dict[int, str] = {}  # work id -> client, or the first of a group
     sent: list[ClientUpdate] = []  # counted updates in order of work id, set when the quorum is met
-    combining: bool = False  # aggregation is running
+    aggregating: bool = False  # aggregation is running
     signals: dict[str, float] = {}
-    left_out: ExcludedClients = field(default_factory=ExcludedClients)
-    unfit: dict[str, None] = {}  # permanently unusable simulated clients
-    failing: dict[str, None] = {}  # sites that failed since the last version, latest last
+    excluded: ExcludedClients = field(default_factory=ExcludedClients)
+    unusable: dict[str, None] = {}  # permanently unusable simulated clients
+    failing_sites: dict[str, None] = {}  # sites that failed since the last version, latest last
     step_state: Ref = NONE  # of the server's optimizer and hooks, if it is not part of `server`
 
 
@@ -99,7 +100,7 @@ class Federation(FederatedStrategy):
         if state.versions.phase is Phase.OPEN:
             if not state.sent:
                 works.extend(self._make_work(request) for request in self._request_updates(idle))
-            elif not state.combining:
+            elif not state.aggregating:
                 works.append(self._make_work(self._combine()))
         return works
 
@@ -115,7 +116,7 @@ class Federation(FederatedStrategy):
             elif completed.work.kind == "combine":
                 rows.append(self._handle_aggregate(completed))
             else:
-                rows.extend(self.state.versions.told(completed))
+                rows.extend(self.state.versions.record_result(completed))
         if counted:
             self._handle_quorum(counted)
         return rows
@@ -124,7 +125,7 @@ class Federation(FederatedStrategy):
         state, settings = self.state, self.settings
         if settings.simulated or state.versions.phase is not Phase.OPEN or state.sent:
             return False
-        return worker in state.asked or len(state.asked) < settings.rounds.asked
+        return worker in state.requested or len(state.requested) < settings.rounds.sampled
 
     @property
     def signals(self) -> Mapping[str, float]:
@@ -133,7 +134,7 @@ class Federation(FederatedStrategy):
     def held(self) -> Iterable[Ref]:
         state = self.state
         refs = {*state.versions.refs(self.settings), state.server, state.step_state}
-        refs.update(*(by_client.values() for by_client in (state.memory, state.own, state.residuals)))
+        refs.update(*(by_client.values() for by_client in (state.memory, state.personal, state.residuals)))
         refs.update(ref for sent in state.sent for ref in sent.refs())
         return refs - {NONE}
 
@@ -147,7 +148,7 @@ class Federation(FederatedStrategy):
 
     def _make_work(self, request: WorkRequest) -> Work:
         state = self.state
-        persistent = self.settings.lasting(request.kind)
+        persistent = self.settings.is_irreplaceable(request.kind)
         work = request.to_work(state.next_id, self._round, self.settings.model, lasting=persistent)
         state.next_id += 1
         return work
@@ -155,39 +156,39 @@ class Federation(FederatedStrategy):
     def _sample_clients(self, idle: WorkerAvailability) -> Sequence[str]:
         """Sample the clients to start now."""
         state, settings = self.state, self.settings
-        if settings.simulated and state.asked:
+        if settings.simulated and state.requested:
             return ()
         random = Random(f"{settings.seed} clients of round {self._round}, attempt {state.attempt}")
         if not settings.simulated:
             names = self._sample_sites(idle, random)
         else:
-            population = ClientPopulation(settings.population, state.unfit, state.versions.sizes)
-            names = sample_next_available(settings.draw, population, settings.rounds.asked, self._round, random)
+            population = ClientPopulation(settings.population, state.unusable, state.versions.sizes)
+            names = sample_next_available(settings.draw, population, settings.rounds.sampled, self._round, random)
             if not names:
                 raise RunFailed(
                     f"federate.draw.trace leaves no client available in round {self._round} or later. Extend its "
                     "ranges, or lower federate.rounds"
                 )
             names = select_fastest(settings.draw, population, names, settings.rounds.needed)
-        state.asked.update(dict.fromkeys(names))
+        state.requested.update(dict.fromkeys(names))
         return names
 
     def _sample_sites(self, idle: WorkerAvailability, random: Random) -> Sequence[str]:
         """Sample idle sites until enough are asked."""
         state, settings = self.state, self.settings
-        if not state.asked and len(idle.free) < settings.min_workers:
+        if not state.requested and len(idle.free) < settings.min_workers:
             return ()
-        count = settings.rounds.asked - len(state.asked)
-        free = sorted(worker for worker in idle.free if worker not in state.asked)
-        longest_ago = [site for site in state.failing if site in free][:count]
-        candidates = [site for site in free if site not in state.failing] or longest_ago
+        count = settings.rounds.sampled - len(state.requested)
+        free = sorted(worker for worker in idle.free if worker not in state.requested)
+        longest_ago = [site for site in state.failing_sites if site in free][:count]
+        candidates = [site for site in free if site not in state.failing_sites] or longest_ago
         return random.sample(candidates, min(count, len(candidates)))
 
     def _request_updates(self, idle: WorkerAvailability) -> Iterator[WorkRequest]:
         """Sample clients and request their training, alone or in groups."""
         settings, clients = self.settings, self._sample_clients(idle)
-        if settings.together > 1:
-            return map(self._request_group, split_into_groups(clients, settings.together))
+        if settings.group_size > 1:
+            return map(self._request_group, split_into_groups(clients, settings.group_size))
         if 0 < settings.remote_groups < len(clients) and any(
             REMOTE in joined.labels for joined in idle.joined.values()
         ):
@@ -197,10 +198,10 @@ class Federation(FederatedStrategy):
     def _request_group(self, clients: Sequence[str]) -> WorkRequest:
         """Request training of a group. Each client is seeded by the work id that it would have had on its own."""
         state, settings = self.state, self.settings
-        state.out[state.next_id] = clients[0]
-        first_id = state.next_id + state.spared
-        state.spared += len(clients) - 1
-        if settings.together > 1:
+        state.in_flight[state.next_id] = clients[0]
+        first_id = state.next_id + state.saved_ids
+        state.saved_ids += len(clients) - 1
+        if settings.group_size > 1:
             kind, params = TOGETHER, build_group_params(settings, clients, state.versions.number)
         else:
             local = state.versions.build_local_params(clients[0], settings)
@@ -214,17 +215,17 @@ class Federation(FederatedStrategy):
     def _request_update(self, client: str) -> WorkRequest:
         state, settings = self.state, self.settings
         inputs = {"weights": state.versions.weights}
-        inputs |= {"own": state.own.get(client, NONE), "residual": state.residuals.get(client, NONE)}
+        inputs |= {"own": state.personal.get(client, NONE), "residual": state.residuals.get(client, NONE)}
         if settings.control:
             inputs |= {"server": state.server, "client": state.memory.get(client, NONE)}
-        state.out[state.next_id] = client
-        place = Place(prefer=state.homes.get(client, "")) if settings.simulated else Place(worker=client)
+        state.in_flight[state.next_id] = client
+        place = Place(prefer=state.last_worker.get(client, "")) if settings.simulated else Place(worker=client)
         params = state.versions.build_local_params(client, settings)
         return WorkRequest(ALONE, {k: ref for k, ref in inputs.items() if ref}, params, place, Counts.QUORUM)
 
     def _combine(self) -> WorkRequest:
         state = self.state
-        state.combining = True
+        state.aggregating = True
         inputs = build_combine_inputs(state.sent, state.versions.weights, state.server)
         inputs = {**inputs, "step_state": state.step_state} if state.step_state else inputs
         params = build_combine_params(self.settings, state.sent, state.versions.number)
@@ -234,32 +235,32 @@ class Federation(FederatedStrategy):
 
     def _handle_failure(self, completed: WorkResult, failure: Failure) -> None:
         state, clients = self.state, list_clients(completed.work)
-        if state.out.pop(completed.work.id, None) is None:
+        if state.in_flight.pop(completed.work.id, None) is None:
             return  # its round is over
         for client in clients:
             self._exclude_client(client, failure)
         all_failed = (
-            self.settings.simulated or clients[0] in state.failing
+            self.settings.simulated or clients[0] in state.failing_sites
         )  # sites that have not failed are asked first
         if not self.settings.simulated:
-            state.failing.pop(clients[0], None)
-            state.failing[clients[0]] = None
+            state.failing_sites.pop(clients[0], None)
+            state.failing_sites[clients[0]] = None
             if failure.cause in RECOVERABLE_CAUSES:  # with another cause it would fail again, thousands of times
-                state.asked.pop(clients[0], None)
-        if not state.out:
+                state.requested.pop(clients[0], None)
+        if not state.in_flight:
             self._resample_round(failure, all_failed)
 
     def _exclude_client(self, client: str, failure: Failure) -> None:
         state = self.state
-        state.left_out.failed(client, failure)
+        state.excluded.failed(client, failure)
         if failure.cause is Cause.UNFIT:
-            state.unfit[client] = None
-            require_usable_client(state.left_out, len(state.unfit), self.settings)
+            state.unusable[client] = None
+            require_usable_client(state.excluded, len(state.unusable), self.settings)
 
     def _resample_round(self, failure: Failure, all_failed: bool = True) -> None:
         """Resample after every client of the round failed. Raise RunFailed after ATTEMPTS such failures."""
         state = self.state
-        state.asked.clear()
+        state.requested.clear()
         state.attempt += all_failed and counts_against_run(failure, self.settings)
         if state.attempt >= ATTEMPTS:
             reason = f"all sampled clients failed in round {self._round}, {ATTEMPTS} times in a row"
@@ -267,7 +268,7 @@ class Federation(FederatedStrategy):
 
     def _handle_quorum(self, counted: Sequence[WorkResult]) -> None:
         state, latest = self.state, None
-        state.out.clear()
+        state.in_flight.clear()
         for completed in sorted(counted, key=lambda completed: completed.work.id):
             if completed.work.kind != ALONE:
                 latest = self._count_each(completed) or latest
@@ -311,20 +312,22 @@ class Federation(FederatedStrategy):
         if "client" in outputs:
             state.memory[client] = outputs["client"]
         if "own" in outputs:
-            state.own[client] = outputs["own"]
+            state.personal[client] = outputs["own"]
         if "residual" in outputs:
             state.residuals[client] = outputs["residual"]
         if self.settings.simulated and len(outputs) > 1:  # the client has state
-            state.homes[client] = completed.result.worker
+            state.last_worker[client] = completed.result.worker
 
     def _handle_aggregate(self, completed: WorkResult) -> Row:
         state, outputs, metrics = self.state, completed.result.outputs, completed.result.metrics
         state.server, state.step_state = outputs.get("server", NONE), outputs.get("step_state", NONE)
         state.signals = dict(compute_gradient_signals(state.sent, metrics))
-        row = state.versions.combined(completed, state.sent, {**metrics, **state.traffic.figures}, self.settings)
-        state.sent, state.combining, state.attempt = [], False, 0
-        state.asked.clear()
-        state.failing.clear()
+        row = state.versions.record_aggregate(
+            completed, state.sent, {**metrics, **state.traffic.metrics}, self.settings
+        )
+        state.sent, state.aggregating, state.attempt = [], False, 0
+        state.requested.clear()
+        state.failing_sites.clear()
         return row
 
 

@@ -30,7 +30,9 @@ def write_classes(strategy: Merging, values: Values, file: Path) -> Flips | None
 
     Return the flips, or None if the task is not classification or has no test data.
     """
-    predictions = [values.get(strategy.seen[name]) for name in (BEFORE, AFTER) if name in strategy.seen]
+    predictions = [
+        values.get(strategy.diagnostic_outputs[name]) for name in (BEFORE, AFTER) if name in strategy.diagnostic_outputs
+    ]
     if len(predictions) < 2:
         return None
     targets = predictions[0]["targets"]
@@ -50,9 +52,9 @@ def write_classes(strategy: Merging, values: Values, file: Path) -> Flips | None
 
 def write_cosines(strategy: Merging, values: Values, folder: Path) -> None:
     """Write cosines.arrow, one row per pair of sources, and cosines.png, unless the architectures differ."""
-    if COSINES not in strategy.seen:
+    if COSINES not in strategy.diagnostic_outputs:
         return
-    cosines = values.get(strategy.seen[COSINES])["cosines"]
+    cosines = values.get(strategy.diagnostic_outputs[COSINES])["cosines"]
     names = [entry.label for entry in strategy.sources[: len(cosines)]]
     pairs = [(first, other) for first in range(len(names)) for other in range(len(names))]
     columns = {

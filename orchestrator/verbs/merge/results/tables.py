@@ -92,7 +92,7 @@ def _compute_barrier(strategy: Merging, entry: MergeEntry) -> Mapping[str, float
     Source: Frankle et al. 2020, arXiv:1912.05671, for the midpoint of two models.
     """
     losses = [strategy.sources[member].metrics["validation"].get("loss", nan) for member in entry.members]
-    if entry.recipe not in AVERAGING_METHODS or not entry.judged or len(losses) < 2 or any(map(isnan, losses)):
+    if entry.recipe not in AVERAGING_METHODS or not entry.is_evaluated or len(losses) < 2 or any(map(isnan, losses)):
         return {}
     return {"barrier": entry.metrics["validation"]["loss"] - mean(losses)}
 
@@ -100,13 +100,13 @@ def _compute_barrier(strategy: Merging, entry: MergeEntry) -> Mapping[str, float
 def _build_row(
     kind: str, entry: MergeEntry, selection: SelectionMetric, extra: Mapping[str, float], *, best: bool
 ) -> MergeRow:
-    value, note, metrics = entry.value(selection.metric), entry.note, {**entry.figures, **extra}
-    if NEGATIVE_FLIPS in entry.judgement:
-        note = f"{note}{', ' * bool(note)}{entry.judgement[NEGATIVE_FLIPS]:.1%} negative flips"
-    if not entry.judged:  # evaluated on a subset, so not comparable with the other values
+    value, note, metrics = entry.value(selection.metric), entry.note, {**entry.split_metrics, **extra}
+    if NEGATIVE_FLIPS in entry.selection_metrics:
+        note = f"{note}{', ' * bool(note)}{entry.selection_metrics[NEGATIVE_FLIPS]:.1%} negative flips"
+    if not entry.is_evaluated:  # evaluated on a subset, so not comparable with the other values
         value, note = nan, f"{note}, {format_metric(selection.metric, value)} on that subset"
     return MergeRow(
-        kind, entry.label, entry.recipe, entry.options, entry.members, best, value, metrics, note, entry.judged
+        kind, entry.label, entry.recipe, entry.options, entry.members, best, value, metrics, note, entry.is_evaluated
     )
 
 
@@ -148,7 +148,7 @@ def _describe_flips(flips: Flips | None, source: MergeEntry) -> Pairs:
 
 
 def _format_metrics(entry: MergeEntry) -> str:
-    return ", ".join(format_metric(name, value) for name, value in sorted(entry.figures.items(), reverse=True))
+    return ", ".join(format_metric(name, value) for name, value in sorted(entry.split_metrics.items(), reverse=True))
 
 
 def _build_manifest(finished: FinishedRun, strategy: Merging, chosen: MergeEntry) -> Mapping[str, Any]:

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import NONE, Ref, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.evaluation import Evaluation
 
 CROSS_FITTED = "cross_fitted."
@@ -20,7 +21,7 @@ ENSEMBLE = "ensemble."
 """Prefix of the "ensemble" operation's metrics that are arguments of the resulting model."""
 
 
-class MergeEntry(Struct):
+class MergeEntry(Struct, rename=STORED_NAMES):
     """A source or a candidate.
 
     Attributes:
@@ -29,7 +30,7 @@ class MergeEntry(Struct):
         recipe: A candidate's merge method, run with `options` on the sources numbered in `members`.
         searched: The options chosen by the search, in the form of its space.
         rounds: Its metrics at each rung of that search, the last on all validation data; see `OptionSearch`.
-        asked: Its merge has been requested.
+        requested: Its merge has been requested.
         weights: NONE before the merge, and again once it is eliminated.
         metrics: Whole-split means, by split and name.
         note: Remark for the results table.
@@ -47,7 +48,7 @@ class MergeEntry(Struct):
     searched: dict[str, Any] = {}
     rounds: list[dict[str, float]] = []
     members: list[int] = []
-    asked: bool = False
+    requested: bool = False
     weights: Ref = NONE
     evaluation: Evaluation | None = None
     metrics: dict[str, dict[str, float]] = {}
@@ -59,15 +60,15 @@ class MergeEntry(Struct):
     predictions: Ref = NONE
 
     @property
-    def judged(self) -> bool:
+    def is_evaluated(self) -> bool:
         return "validation" in self.metrics
 
     @property
-    def figures(self) -> Mapping[str, float]:
+    def split_metrics(self) -> Mapping[str, float]:
         """The metrics, named `<split>_<name>`."""
         return {f"{split}_{name}": value for split, named in self.metrics.items() for name, value in named.items()}
 
-    def made(self, completed: WorkResult) -> None:
+    def record_merge(self, completed: WorkResult) -> None:
         """Record the finished merge. Metrics without a dot in their name form the note."""
         self.weights, counted = completed.result.outputs["weights"], completed.result.metrics
         self.arguments |= {name: int(value) for name, value in counted.items() if name.startswith(ENSEMBLE)}
@@ -80,24 +81,24 @@ class MergeEntry(Struct):
         self.note = ", ".join([f"weights {weights}", *notes] if weights else notes)
 
     @property
-    def judgement(self) -> dict[str, float]:
+    def selection_metrics(self) -> dict[str, float]:
         """The validation metrics used for selection.
 
         They are out-of-fold if the model was fitted to validation data (except negative flips), and cover only a subset
         if it was eliminated early.
         """
-        metrics = self.metrics["validation"] if self.judged else self.rounds[-1]
+        metrics = self.metrics["validation"] if self.is_evaluated else self.rounds[-1]
         if not self.cross_fitted:
             return metrics
         return {name: metrics[name] for name in (NEGATIVE_FLIPS,) if name in metrics} | self.cross_fitted
 
     def value(self, metric: str) -> float:
         """Return a selection metric, or NaN if it is missing."""
-        return self.judgement.get(metric, nan)
+        return self.selection_metrics.get(metric, nan)
 
     def copy_results_from(self, other: MergeEntry) -> None:
         """Share the weights and metrics of an identical model."""
-        self.asked, self.weights = True, other.weights
+        self.requested, self.weights = True, other.weights
         self.metrics = {split: dict(metrics) for split, metrics in other.metrics.items()}
         self.note = f"{other.label} alone, the best source"
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Ref, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry
 from ripieno.orchestrator.verbs.merge.strategy.source_models import MergeRequest
 
@@ -17,18 +18,18 @@ MAX_COMPARED = 64
 """Maximum number of sources whose cosines are computed."""
 
 
-class MergeDiagnostics(Struct):
+class MergeDiagnostics(Struct, rename=STORED_NAMES):
     """The diagnostics in progress.
 
     Attributes:
-        todo: Work not yet requested.
+        pending: Work not yet requested.
         left: Number of unfinished diagnostics.
-        seen: Outputs of the successful ones, by name.
+        outputs: Outputs of the successful ones, by name.
     """
 
-    todo: list[MergeRequest] = []
+    pending: list[MergeRequest] = []
     left: int = 0
-    seen: dict[str, Ref] = {}
+    outputs: dict[str, Ref] = {}
 
     @classmethod
     def begin(
@@ -43,12 +44,12 @@ class MergeDiagnostics(Struct):
             todo.append(MergeRequest(name, "predict", {"weights": entry.weights}, {**span, "model": entry.arguments}))
         return cls(todo, len(todo))
 
-    def told(self, name: str, completed: WorkResult) -> None:
+    def record_result(self, name: str, completed: WorkResult) -> None:
         self.left -= 1
         for ref in completed.result.outputs.values():
-            self.seen[name] = ref
+            self.outputs[name] = ref
 
-    def held(self) -> Iterator[Ref]:
-        yield from self.seen.values()
-        for need in self.todo:
+    def list_live_refs(self) -> Iterator[Ref]:
+        yield from self.outputs.values()
+        for need in self.pending:
             yield from need.inputs.values()

@@ -36,7 +36,7 @@ class GreedySoup(Struct):
         """The members of the next soup to evaluate, or None if all sources have been tried."""
         return [*self.members, self.order[self.position]] if self.position < len(self.order) else None
 
-    def judged(self, score: float) -> bool:
+    def record_score(self, score: float) -> bool:
         """Record the score of `next`. Accept that soup and return True only if it is strictly better."""
         source = self.order[self.position]
         self.position += 1

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Counts, Model, Place, Ref, Row, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.merge_options import build_option_space, resolve_options
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
@@ -36,15 +37,15 @@ class Phase(StrEnum):
     DONE = "done"
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The state of `Merging`.
 
     Attributes:
         candidates: In request order, including a greedy soup's speculative ones.
-        out: Work id -> its target: "base", "source.N" or "candidate.N".
-        todo: Entries with work to request.
-        wanted: Number of non-speculative candidates.
-        judged: Number of evaluated sources and non-speculative candidates.
+        in_flight: Work id -> its target: "base", "source.N" or "candidate.N".
+        pending: Entries with work to request.
+        num_candidates: Number of non-speculative candidates.
+        num_evaluated: Number of evaluated sources and non-speculative candidates.
     """
 
     phase: Phase = Phase.SOURCES
@@ -53,12 +54,12 @@ class State(Struct):
     sources: Sources = field(default_factory=Sources)
     candidates: list[MergeEntry] = []
     soup: GreedySoup | None = None
-    out: dict[int, str] = {}
-    todo: list[str] = []
-    wanted: int = 0
-    judged: int = 0
-    predicted: int = 0  # sources whose predictions have arrived
-    looks: MergeDiagnostics = field(default_factory=MergeDiagnostics)
+    in_flight: dict[int, str] = {}
+    pending: list[str] = []
+    num_candidates: int = 0
+    num_evaluated: int = 0
+    num_predicted: int = 0  # sources whose predictions have arrived
+    diagnostics: MergeDiagnostics = field(default_factory=MergeDiagnostics)
     chosen: int = -1  # the best candidate so far
     best_source: int = -1
 
@@ -77,12 +78,12 @@ class Merging:
     def __init__(self, settings: MergingSettings) -> None:
         self.settings = settings
         self.state = State()
-        recipes = [choice.recipe for choice in settings.wanted]
+        recipes = [choice.recipe for choice in settings.methods]
         self._soup_place = recipes.index("greedy_soup") if "greedy_soup" in recipes else None
-        spaces = enumerate(build_option_space(choice.options)[0] for choice in settings.wanted)
+        spaces = enumerate(build_option_space(choice.options)[0] for choice in settings.methods)
         self._searches = {
             place: OptionSearch(
-                space, settings.trials, settings.seed, successive_halving=settings.wanted[place].recipe != "ensemble"
+                space, settings.trials, settings.seed, successive_halving=settings.methods[place].recipe != "ensemble"
             )
             for place, space in spaces
             if space.parameters
@@ -91,10 +92,10 @@ class Merging:
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, slots = self.state, sum(idle.free.values())
         works = [self._make_work(*need) for need in state.sources.take_requests(self.settings, slots)]
-        while state.todo and len(works) < slots:
-            works.extend(self._request_entry_work(state.todo.pop(0)))
-        while state.looks.todo and len(works) < slots:
-            works.append(self._make_work(*state.looks.todo.pop(0)))
+        while state.pending and len(works) < slots:
+            works.extend(self._request_entry_work(state.pending.pop(0)))
+        while state.diagnostics.pending and len(works) < slots:
+            works.append(self._make_work(*state.diagnostics.pending.pop(0)))
         if state.phase is Phase.CANDIDATES:
             works.extend(islice(self._request_speculative_work(), max(0, slots - len(works))))
         return works
@@ -102,12 +103,12 @@ class Merging:
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         rows: list[Row] = []
         for completed in results:
-            name = self.state.out.pop(completed.work.id)
+            name = self.state.in_flight.pop(completed.work.id)
             failure = completed.result.failure
             if completed.work.kind in EVALUATIONS:
                 rows.extend(self._handle_evaluation(name, completed))
             elif name in (COSINES, BEFORE, AFTER):
-                self.state.looks.told(name, completed)
+                self.state.diagnostics.record_result(name, completed)
                 rows.extend(self._report_test())
             elif failure is not None:
                 reason = f"{completed.work.kind} for {name} failed permanently: {failure.cause}: {failure.message}"
@@ -118,9 +119,9 @@ class Merging:
                 self._handle_predictions(name, completed)
             else:
                 entry = self._get_entry(name)
-                entry.made(completed)
+                entry.record_merge(completed)
                 if not entry.speculative:
-                    self.state.todo.append(name)
+                    self.state.pending.append(name)
         return rows
 
     def may_ask(self, worker: str) -> bool:
@@ -142,7 +143,7 @@ class Merging:
     @property
     def figures(self) -> Mapping[str, float] | None:
         chosen = self.chosen
-        return None if chosen is None or self.state.phase not in (Phase.TEST, Phase.DONE) else chosen.figures
+        return None if chosen is None or self.state.phase not in (Phase.TEST, Phase.DONE) else chosen.split_metrics
 
     @property
     def sources(self) -> Sequence[MergeEntry]:
@@ -170,13 +171,13 @@ class Merging:
         return chosen is not None and source is not None and self._score(chosen) > self._score(source)
 
     @property
-    def seen(self) -> Mapping[str, Ref]:
+    def diagnostic_outputs(self) -> Mapping[str, Ref]:
         """The outputs of `MergeDiagnostics`; empty before the test phase."""
-        return self.state.looks.seen
+        return self.state.diagnostics.outputs
 
     def held(self) -> Iterable[Ref]:
         state = self.state
-        refs = {*state.looks.held(), *state.sources.held(self.settings)}
+        refs = {*state.diagnostics.list_live_refs(), *state.sources.list_live_refs(self.settings)}
         for entry in (*self.sources, *state.candidates):
             if not self._is_stale(entry):
                 refs.update((entry.weights, entry.predictions))
@@ -187,14 +188,14 @@ class Merging:
 
     def _handle_source(self, name: str, completed: WorkResult) -> Iterable[Row]:
         state = self.state
-        state.sources.made(self.settings, name, completed)
+        state.sources.record_result(self.settings, name, completed)
         if state.sources.ready:
             state.phase, all_sources = Phase.CANDIDATES, list(range(len(self.sources)))
-            places = range(len(self.settings.wanted))
+            places = range(len(self.settings.methods))
             fixed = [place for place in places if place != self._soup_place and place not in self._searches]
             state.candidates = [self._make_candidate(place, all_sources) for place in fixed]
-            state.wanted = len(fixed)
-            state.todo = [*map("candidate.{}".format, range(len(fixed))), *map("source.{}".format, all_sources)]
+            state.num_candidates = len(fixed)
+            state.pending = [*map("candidate.{}".format, range(len(fixed))), *map("source.{}".format, all_sources)]
             for place in self._searches:
                 self._search(place)
         if completed.work.kind != "trial":
@@ -210,9 +211,9 @@ class Merging:
         while True:
             if (options := search.next(self._list_method_candidates(place), self._score_metrics)) is None:
                 return
-            state.todo.append(f"candidate.{len(state.candidates)}")
+            state.pending.append(f"candidate.{len(state.candidates)}")
             state.candidates.append(self._make_candidate(place, list(range(len(self.sources))), options))
-            state.wanted += 1
+            state.num_candidates += 1
 
     def _list_method_candidates(self, place: int) -> Sequence[MergeEntry]:
         """Return a method's candidates in order of creation."""
@@ -222,7 +223,7 @@ class Merging:
         self, place: int, members: list[int], searched: Mapping[str, Any] | None = None, *, speculative: bool = False
     ) -> MergeEntry:
         """Create a candidate for the method at index `place`, with the options that a search chose, if any."""
-        choice = self.settings.wanted[place]
+        choice = self.settings.methods[place]
         options = resolve_options(choice.options, searched or {})
         arguments: Mapping[str, Any] = self.settings.model
         if choice.recipe == "ensemble":
@@ -241,20 +242,20 @@ class Merging:
             return self._request_evaluation(name, entry, "test", all_at_once=True)
         if entry.weights:
             return self._request_evaluation(name, entry, "validation", all_at_once=True)
-        if entry.asked:
+        if entry.requested:
             return ()
         if entry.recipe == "ensemble" and not all(source.predictions for source in self.sources):
             return self._request_predictions()
-        entry.asked = True
+        entry.requested = True
         return [self._make(name, entry)]
 
     def _request_speculative_work(self) -> Iterator[Work]:
         """Yield, for each soup that may be needed next, its merge or one part of its evaluation."""
         for number, entry in enumerate(self.state.candidates):
-            if not entry.speculative or self._is_stale(entry) or entry.judged:
+            if not entry.speculative or self._is_stale(entry) or entry.is_evaluated:
                 continue
-            if not entry.asked:
-                entry.asked = True
+            if not entry.requested:
+                entry.requested = True
                 yield self._make(f"candidate.{number}", entry)
             elif entry.weights:
                 yield from self._request_evaluation(f"candidate.{number}", entry, "validation", all_at_once=False)
@@ -268,11 +269,11 @@ class Merging:
         """Record a source's predictions. After the last source, queue the ensembles."""
         state = self.state
         self._get_entry(name).predictions = completed.result.outputs["predictions"]
-        state.predicted += 1
-        if state.predicted == len(self.sources):
+        state.num_predicted += 1
+        if state.num_predicted == len(self.sources):
             for number, entry in enumerate(state.candidates):
                 if entry.recipe == "ensemble":
-                    state.todo.append(f"candidate.{number}")
+                    state.pending.append(f"candidate.{number}")
 
     def _request_predictions(self) -> Iterable[Work]:
         span = {"split": "validation", "start": 0, "count": self.state.sources.samples["validation"]}
@@ -306,17 +307,17 @@ class Merging:
             state.soup = GreedySoup.begin({number: self._score(entry) for number, entry in enumerate(self.sources)})
             number = self._find_or_add_soup(state.soup.members)
             state.candidates[number].copy_results_from(self.sources[state.soup.members[0]])
-            state.judged += 1
+            state.num_evaluated += 1
             self._compare(number)
         while (members := state.soup.next) is not None:
             number = self._find_or_add_soup(members)
             entry = state.candidates[number]
-            if not entry.judged:
+            if not entry.is_evaluated:
                 for guess in state.soup.speculations():
                     self._find_or_add_soup(guess, speculative=True)
                 return
             newest = self.sources[members[-1]].label
-            if state.soup.judged(self._score(entry)):
+            if state.soup.record_score(self._score(entry)):
                 entry.note = f"{newest} improves the soup"
             else:
                 entry.note = f"{newest} does not improve the averaged model (the soup), so it is left out"
@@ -329,22 +330,22 @@ class Merging:
             if entry.recipe == "greedy_soup" and entry.members == list(members):
                 if entry.speculative and not speculative:
                     entry.speculative = False
-                    state.wanted += 1
-                    state.judged += entry.judged
-                    state.todo.append(name(number))
+                    state.num_candidates += 1
+                    state.num_evaluated += entry.is_evaluated
+                    state.pending.append(name(number))
                 return number
         assert self._soup_place is not None
         state.candidates.append(self._make_candidate(self._soup_place, list(members), speculative=speculative))
         number = len(state.candidates) - 1
         if not speculative:
-            state.wanted += 1
-            state.todo.append(name(number))
+            state.num_candidates += 1
+            state.pending.append(name(number))
         return number
 
     # -- evaluation ---------------------------------------------------------------------------------------------------
 
     def _request_evaluation(self, name: str, entry: MergeEntry, split: str, *, all_at_once: bool) -> Iterator[Work]:
-        """Yield the work items that evaluate an entry on a split; see `Evaluation.together`."""
+        """Yield the work items that evaluate an entry on a split; see `Evaluation.all_at_once`."""
         if split in entry.metrics:
             return
         if entry.evaluation is None:
@@ -354,8 +355,8 @@ class Merging:
                 if round_ and not search.is_over(self._list_method_candidates(entry.place), round_ - 1):
                     return
                 samples = search.rounds(whole)[round_]
-            entry.evaluation = Evaluation(split, 0, entry.weights, samples, drawn=samples < whole)
-        entry.evaluation.together = all_at_once
+            entry.evaluation = Evaluation(split, 0, entry.weights, samples, subsampled=samples < whole)
+        entry.evaluation.all_at_once = all_at_once
         for request in entry.evaluation.take_requests():
             inputs, params = request.inputs, {**request.params, "model": entry.arguments}
             if request.kind == "evaluate" and self.settings.negative_flips is not None:
@@ -369,16 +370,16 @@ class Merging:
         evaluation = entry.evaluation
         assert evaluation is not None
         prefix = f"{evaluation.split}_"
-        for row in evaluation.told(completed):
+        for row in evaluation.record_result(completed):
             entry.evaluation = None
             metrics = {name.removeprefix(prefix): value for name, value in row.metrics.items()}
-            if evaluation.drawn:
+            if evaluation.subsampled:
                 entry.rounds.append(metrics)
                 return self._handle_subset_score(entry, evaluation.samples)
             entry.metrics[evaluation.split] = metrics
         if entry.evaluation is not None:
             if not entry.speculative:
-                self.state.todo.append(name)
+                self.state.pending.append(name)
             return ()
         if evaluation.split == "test":
             return self._report_test()
@@ -391,10 +392,10 @@ class Merging:
             search.find_eliminated(self._list_method_candidates(entry.place), round_, self._score_metrics)
         ):
             last.weights, last.note = NONE, f"eliminated after {samples:,} samples"
-            state.judged += 1
+            state.num_evaluated += 1
         if search.is_over(self._list_method_candidates(entry.place), round_):
             promoted = (n for n, other in enumerate(state.candidates) if other.place == entry.place and other.weights)
-            state.todo.extend(map("candidate.{}".format, promoted))
+            state.pending.extend(map("candidate.{}".format, promoted))
         self._search(entry.place)
         return [self._make_row({})]
 
@@ -402,36 +403,36 @@ class Merging:
         state = self.state
         if entry.speculative:
             return ()
-        state.judged += 1
+        state.num_evaluated += 1
         kind, _, number = name.partition(".")
         if kind == "source":
-            state.sources.judged += 1
-            if state.sources.judged == len(self.sources):
+            state.sources.num_evaluated += 1
+            if state.sources.num_evaluated == len(self.sources):
                 self._require_metric()
                 scores = [self._score(source) for source in self.sources]
                 state.best_source = scores.index(max(scores))
         elif entry.recipe != "greedy_soup":
             self._compare(int(number))
             if entry.searched:
-                entry.rounds.append(entry.judgement)
+                entry.rounds.append(entry.selection_metrics)
                 self._search(entry.place)
         if state.best_source >= 0:
             self._grow_soup()
         value = entry.value(self.settings.metric)
-        rows = [self._make_row({} if isnan(value) else {self._figure: value})]
+        rows = [self._make_row({} if isnan(value) else {self._metric_key: value})]
         soup_done = state.soup is None or state.soup.next is None
-        if state.best_source >= 0 and soup_done and state.judged == len(self.sources) + state.wanted:
+        if state.best_source >= 0 and soup_done and state.num_evaluated == len(self.sources) + state.num_candidates:
             rows.extend(self._begin_test())
         return rows
 
     def _begin_test(self) -> Iterable[Row]:
         """Start the test phase, releasing all models except the chosen candidate and the best source."""
         state = self.state
-        state.phase, state.todo = Phase.TEST, [f"candidate.{state.chosen}", f"source.{state.best_source}"]
+        state.phase, state.pending = Phase.TEST, [f"candidate.{state.chosen}", f"source.{state.best_source}"]
         samples, base = state.sources.samples["test"], state.sources.base
         assert self.best_source is not None
         assert self.chosen is not None
-        state.looks = MergeDiagnostics.begin(self.sources, base, self.best_source, self.chosen, samples)
+        state.diagnostics = MergeDiagnostics.begin(self.sources, base, self.best_source, self.chosen, samples)
         for entry in (*self.sources, *state.candidates):
             entry.predictions = NONE
             if entry is not self.chosen and entry is not self.best_source:
@@ -440,7 +441,7 @@ class Merging:
 
     def _make_row(self, metrics: Mapping[str, float]) -> Row:
         """Return a metrics row whose `progress` counts the models trained and evaluated."""
-        done = self.state.sources.trained + self.state.judged
+        done = self.state.sources.trained + self.state.num_evaluated
         return Row(done, {"progress": float(done), **metrics})
 
     def _compare(self, number: int) -> None:
@@ -462,16 +463,16 @@ class Merging:
         state, chosen, source = self.state, self.chosen, self.best_source
         assert chosen is not None
         assert source is not None
-        if state.looks.left or (
+        if state.diagnostics.left or (
             state.sources.samples["test"] and not ("test" in chosen.metrics and "test" in source.metrics)
         ):
             return ()
         state.phase = Phase.DONE
-        before = {f"best_source_{name}": value for name, value in source.figures.items()}
-        return [self._make_row({**before, **chosen.figures})]
+        before = {f"best_source_{name}": value for name, value in source.split_metrics.items()}
+        return [self._make_row({**before, **chosen.split_metrics})]
 
     @property
-    def _figure(self) -> str:
+    def _metric_key(self) -> str:
         return f"validation_{self.settings.metric}"
 
     def _require_metric(self) -> None:
@@ -482,7 +483,7 @@ class Merging:
             raise RunFailed(f"merge.metric is {self.settings.metric!r}, but the task's metrics are {known or 'none'}")
 
     def _score(self, entry: MergeEntry) -> float:
-        return self._score_metrics(entry.judgement)
+        return self._score_metrics(entry.selection_metrics)
 
     def _score_metrics(self, metrics: Mapping[str, float]) -> float:
         """Return the score of these metrics; WORST if the metric is missing or not finite.
@@ -511,6 +512,6 @@ class Merging:
         state = self.state
         state.round += counts is Counts.QUORUM  # a separate round, so that it waits for no other work
         work = Work(state.next_id, state.round, kind, inputs, params, Place(), counts)
-        state.out[work.id] = name
+        state.in_flight[work.id] = name
         state.next_id += 1
         return work

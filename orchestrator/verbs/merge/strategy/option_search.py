@@ -44,13 +44,13 @@ class OptionSearch:
     def __init__(self, space: Space, trials: int, seed: int, *, successive_halving: bool = True) -> None:
         """With `successive_halving`, poor candidates are eliminated on a subset of the data."""
         self._proposals = Proposals(Scope(space, seed, trials, epochs=1.0), make_tpe_sampler(STARTUP))
-        self._halves = successive_halving
+        self._successive_halving = successive_halving
 
     def rounds(self, samples: int) -> Sequence[int]:
         """Return the number of validation samples at each rung. The last rung uses all of them."""
         sizes = [samples]
         while (
-            self._halves
+            self._successive_halving
             and count_survivors(self._proposals.trials, ETA, len(sizes)) >= FINALISTS
             and (fewer := ceil(samples / ETA ** len(sizes))) >= MIN_SAMPLES
         ):

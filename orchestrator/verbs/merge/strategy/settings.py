@@ -65,7 +65,7 @@ class MergingSettings:
             limit.
     """
 
-    wanted: Sequence[MethodChoice]
+    methods: Sequence[MethodChoice]
     sources: Sequence[tuple[str, Mapping[str, Any]]] = ()
     with_base: bool = False
     parents: Parents | None = None

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import GIVEN, NONE, Ref, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.evaluation import read_split_sizes
 from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry, make_entry
@@ -32,27 +33,28 @@ class Step(StrEnum):
     READY = "ready"
 
 
-class Sources(Struct):
+class Sources(Struct, rename=STORED_NAMES):
     """Preparation of the sources and the base model.
 
     Attributes:
-        works: Number of work items in the current step, of which `asked` are requested and `done` finished.
+        num_work_items: Number of work items in the current step, of which `requested` are requested and `done`
+            finished.
         samples: Number of samples by split.
         trained: Finished training runs.
-        judged: Sources evaluated on validation data.
+        num_evaluated: Sources evaluated on validation data.
         stepped: Some training run had a finite loss.
     """
 
     step: Step = Step.TAKE
-    works: int = 0
-    asked: int = 0
+    num_work_items: int = 0
+    requested: int = 0
     done: int = 0
     base: Ref = NONE
     start: Ref = NONE
     entries: list[MergeEntry] = []
     samples: dict[str, int] = {}
     trained: int = 0
-    judged: int = 0
+    num_evaluated: int = 0
     stepped: bool = False
 
     @property
@@ -63,12 +65,12 @@ class Sources(Struct):
         """Return up to `free_slots` new work requests of the current step."""
         if self.ready:
             return ()
-        if not self.works:
-            self.works = self._begin(settings)
-        first, self.asked = self.asked, min(self.asked + free_slots, self.works)
-        return [self._make_work(settings, number) for number in range(first, self.asked)]
+        if not self.num_work_items:
+            self.num_work_items = self._begin(settings)
+        first, self.requested = self.requested, min(self.requested + free_slots, self.num_work_items)
+        return [self._make_work(settings, number) for number in range(first, self.requested)]
 
-    def made(self, settings: MergingSettings, name: str, completed: WorkResult) -> None:
+    def record_result(self, settings: MergingSettings, name: str, completed: WorkResult) -> None:
         """Record a result, and advance after the step's last one. Raise RunFailed if too few models remain."""
         weights = completed.result.outputs.get("weights", NONE)
         if completed.work.kind == "init":
@@ -83,10 +85,10 @@ class Sources(Struct):
         else:
             self.entries[int(name.partition(".")[2])].weights = weights
         self.done += 1
-        if self.done == self.works:
+        if self.done == self.num_work_items:
             self._advance_step(settings)
 
-    def held(self, settings: MergingSettings) -> Iterable[Ref]:
+    def list_live_refs(self, settings: MergingSettings) -> Iterable[Ref]:
         """Return the base and the references needed only to prepare the sources."""
         yield from (self.base, self.start)
         if self.step is Step.TAKE and settings.parents is None:
@@ -127,7 +129,7 @@ class Sources(Struct):
         return _request_training(f"source.{number}", number + 1, self.base, settings, parents.epochs)
 
     def _advance_step(self, settings: MergingSettings) -> None:
-        self.works = self.asked = self.done = 0
+        self.num_work_items = self.requested = self.done = 0
         if settings.parents is None or self.step is Step.PARENTS:
             self._end()
         elif self.step is Step.TAKE and settings.parents.start_epochs:

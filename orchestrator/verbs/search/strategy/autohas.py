@@ -224,7 +224,7 @@ class Autohas(PolicySearch):
         return self._state.finale
 
     def held(self) -> Iterable[Ref]:
-        return {self._state.shared, *self._state.finale.held()} - {NONE}
+        return {self._state.shared, *self._state.finale.list_live_refs()} - {NONE}
 
     @property
     def state(self) -> tuple[State, PolicyState]:
@@ -249,10 +249,10 @@ class Autohas(PolicySearch):
         return work
 
     def _training(self, config: Config) -> dict[str, Json]:
-        return self.settings.final.course.training.of(config)
+        return self.settings.final.plan.training.build_params(config)
 
     def _model(self, cell: Cell) -> dict[str, Json]:
-        return self.settings.final.course.training.model_of(build_config(self.settings.decisions, cell))
+        return self.settings.final.plan.training.build_model_arguments(build_config(self.settings.decisions, cell))
 
     def _group(self, cell: Cell) -> str:
         config = build_config(self.settings.decisions, cell)
@@ -273,7 +273,7 @@ class Autohas(PolicySearch):
             cell = self.policy.draw(draws)
             params: Mapping[str, Json] = {
                 **self._training(build_config(settings.decisions, cell)),
-                "metric": settings.final.course.metric,
+                "metric": settings.final.plan.metric,
                 "draw": state.round,
                 "epoch": state.round,
                 "block": 0,
@@ -294,7 +294,7 @@ class Autohas(PolicySearch):
         inputs = {"shared": state.shared} if state.shared else {}
         common = self._training({})
         params: Mapping[str, Json] = {
-            **{name: common[name] for name in ("optimizer", "batch_size", *settings.final.course.training.options)},
+            **{name: common[name] for name in ("optimizer", "batch_size", *settings.final.plan.training.options)},
             "draw": state.round,
             "epoch": state.round,
             "block": settings.steps,
@@ -303,7 +303,7 @@ class Autohas(PolicySearch):
             **({"groups": [self._group(cell) for cell in state.drawn]} if settings.group_by else {}),
             "first_models": []
             if inputs
-            else list_covering_architectures(settings.decisions, settings.final.course.training),
+            else list_covering_architectures(settings.decisions, settings.final.plan.training),
         }
         return self._work("share", inputs, params, settings.model_role, Counts.REQUIRED)
 
@@ -355,8 +355,8 @@ class Autohas(PolicySearch):
             return
         metrics, params = completed.result.metrics, completed.work.params
         samples = metrics["steps"] * float(str(params["batch_size"])) + FORWARD_COST * float(str(params["count"]))
-        state.cost_steps += samples / self.settings.final.course.training.batch_size
-        missing = not metrics["diverged"] and self.settings.final.course.read_metric(metrics) is None
+        state.cost_steps += samples / self.settings.final.plan.training.batch_size
+        missing = not metrics["diverged"] and self.settings.final.plan.read_metric(metrics) is None
         partial = params["count"] != state.samples["validation"]
         unscored = self.settings.widen and partial and (missing or "undefined" in metrics)
         reward = None if unscored else self._compute_reward(metrics)
@@ -371,7 +371,7 @@ class Autohas(PolicySearch):
     def _compute_reward(self, metrics: Mapping[str, float]) -> float | None:
         if metrics["diverged"]:
             return None
-        plan = self.settings.final.course
+        plan = self.settings.final.plan
         self._state.judged |= (value := plan.read_metric(metrics)) is not None
         if value is None:
             self._state.lacks = plan.without(metrics)
@@ -443,4 +443,4 @@ class Autohas(PolicySearch):
         cells = likely if settings.weights == "kept" else add_conservative_candidate(settings.decisions, likely)
         configs = [build_config(settings.decisions, cell) for cell in cells]
         state.shared, state.late, state.phase = NONE, [], Phase.FINAL
-        state.finale = FinalSelection.begun(configs, state.samples, settings.final, state.now_s)
+        state.finale = FinalSelection.start(configs, state.samples, settings.final, state.now_s)

@@ -115,7 +115,7 @@ class State(Struct):
     ended: int = 0  # trials
     stopped: int = 0
     failed: int = 0
-    unfit: int = 0
+    unusable: int = 0
     best: int = -1
     ended_at_best: int = 0
     front: dict[int, Scores] = {}
@@ -415,12 +415,12 @@ class ObjectiveTrials:
     def _count_failure(self, number: int, failure: Failure) -> None:
         state, may_fail = self._state, self.settings.may_fail
         state.failed += 1
-        state.unfit += failure.cause is Cause.UNFIT
+        state.unusable += failure.cause is Cause.UNFIT
         state.traceback = failure.traceback or state.traceback
         if state.failed > may_fail:
             reason = f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}"
             raise RunFailed(f"{reason}; trial {number}: {failure.message}", traceback=failure.traceback)
-        if state.best < 0 and state.unfit >= HOPELESS_TRIALS:
+        if state.best < 0 and state.unusable >= HOPELESS_TRIALS:
             self._fail_unusable()
 
     def _check_limits(self) -> None:

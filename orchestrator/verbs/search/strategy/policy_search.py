@@ -42,7 +42,7 @@ class PolicySearch(ABC):
 
     @property
     def figures(self) -> Mapping[str, float] | None:
-        return self.finale.figures
+        return self.finale.final_metrics
 
     @property
     def table(self) -> TrialTable:

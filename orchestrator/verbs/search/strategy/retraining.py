@@ -42,7 +42,7 @@ class Confirmation(Struct):
     chains: SegmentQueue = field(default_factory=SegmentQueue)
 
     @classmethod
-    def begun(
+    def create(
         cls, configs: Sequence[Config], seeds: int, epochs: float, number: int, start: Ref = NONE
     ) -> Confirmation:
         """Queue the retraining runs.
@@ -69,19 +69,19 @@ class Confirmation(Struct):
     def tell(self, completed: WorkResult, plan: TrialPlan) -> TrainingSegment:
         """Record the result of a work item and return its chain."""
         chain = self.chains.tell(completed)
-        if chain.over:
+        if chain.is_finished:
             run = self.runs[chain.key]
             run.weights, run.score = chain.weights, plan.score(plan.value(completed))
         return chain
 
     @property
-    def over(self) -> int:
+    def num_finished(self) -> int:
         """The number of finished runs."""
         return sum(run.score is not None for run in self.runs)
 
     @property
     def complete(self) -> bool:
-        return self.over == len(self.runs)
+        return self.num_finished == len(self.runs)
 
     def ranking(self) -> list[RankedCandidate]:
         """Return all candidates by descending mean score. Ties go to the more promising one."""
@@ -89,8 +89,8 @@ class Confirmation(Struct):
         order = rank_trials({number: candidate.score for number, candidate in candidates.items()})
         return [candidates[number] for number in order]
 
-    def held(self) -> Iterator[Ref]:
-        yield from self.chains.held()
+    def list_live_refs(self) -> Iterator[Ref]:
+        yield from self.chains.list_live_refs()
         yield from (run.weights for run in self.runs if run.weights)
 
     def _score_candidate(self, candidate: int) -> RankedCandidate:

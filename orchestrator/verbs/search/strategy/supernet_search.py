@@ -187,7 +187,7 @@ class SupernetSearch(PolicySearch):
         return replace(self.settings.final, top=self._plan.top, seeds=self._plan.seeds)
 
     def held(self) -> Iterable[Ref]:
-        return self._training.held() if self._state.first_final_id is None else set(self._state.finale.held())
+        return self._training.held() if self._state.first_final_id is None else set(self._state.finale.list_live_refs())
 
     @property
     def state(self) -> tuple[State, TrainingState, PolicyState, PolicyState]:
@@ -212,7 +212,7 @@ class SupernetSearch(PolicySearch):
     def _make_plan(self) -> Plan:
         """Divide the budget. Until gradients have been timed, GPU-seconds count as the default of two trainings."""
         settings, state, training = self.settings, self._state, self._training.state
-        final, plan = settings.final, settings.final.course
+        final, plan = settings.final, settings.final.plan
         if not training.samples["validation"]:
             raise RunFailed("the search needs validation samples for its rewards, but Task.data returned none")
         validations = ceil(final.epochs / plan.every) * (plan.validation or training.samples["validation"])
@@ -241,7 +241,7 @@ class SupernetSearch(PolicySearch):
     def _configure_training(self) -> None:
         """Give the shared training its length, and the optimizer values that the policy favors."""
         epochs = self._plan.gradients / self._training.state.blocks.per_epoch
-        optimizer: Any = self.settings.final.course.training.of(self._average_tuning())["optimizer"]
+        optimizer: Any = self.settings.final.plan.training.build_params(self._average_tuning())["optimizer"]
         self._training.settings = replace(self._base, epochs=epochs, optimizer=optimizer)
 
     def _average_tuning(self) -> Config:
@@ -269,7 +269,7 @@ class SupernetSearch(PolicySearch):
         if state.tuning.updates < plan.tuning_updates * min(1.0, (state.gradients + 1) / warm_up):
             common = Random(f"{settings.seed} tuning {state.tuning.updates}")
             policy, cell = self._tuner, self._tuner.draw(random)
-            options = settings.final.course.training.of(build_config(settings.tuning, cell))
+            options = settings.final.plan.training.build_params(build_config(settings.tuning, cell))
             batches = {"epoch": state.tuning.updates, "block": 0, "steps": plan.horizon}
             subnet["scoring"] = {
                 **self._describe_scoring(state.tuning.updates),
@@ -288,13 +288,13 @@ class SupernetSearch(PolicySearch):
         return {"subnet": subnet, "drawn": [list(cell), policy.log_probability(cell)]}
 
     def _build_arguments(self, cell: Cell) -> dict[str, Json]:
-        return self.settings.final.course.training.model_of(build_config(self.settings.architecture, cell))
+        return self.settings.final.plan.training.build_model_arguments(build_config(self.settings.architecture, cell))
 
     def _describe_scoring(self, update: int) -> dict[str, Json]:
         """Return what the candidates of one update have in common."""
         count, samples = self.validation_samples, self._training.state.samples["validation"]
         start = Random(f"{self.settings.seed} validation {update}").randrange(samples - count + 1)
-        return {"metric": self.settings.final.course.metric, "start": start, "count": count, "draw": update}
+        return {"metric": self.settings.final.plan.metric, "start": start, "count": count, "draw": update}
 
     def _take_gradient(self, completed: WorkResult) -> None:
         state, settings, metrics = self._state, self.settings, completed.result.metrics
@@ -307,7 +307,7 @@ class SupernetSearch(PolicySearch):
             state.plan = self._make_plan() if state.timed == TIMED_GRADIENTS else state.plan
         if scoring:
             (cell, log_probability), is_tuning = params["drawn"], "optimizer" in scoring
-            reward = compute_reward(metrics, settings.final.course, ModelCosts() if is_tuning else settings.costs)
+            reward = compute_reward(metrics, settings.final.plan, ModelCosts() if is_tuning else settings.costs)
             if reward is not None and not is_tuning:
                 settings.costs.remember(state.within, tuple(cell), metrics, self.policy, settings.final.top)
             (state.tuning if is_tuning else state.architecture).pending.append((tuple(cell), reward, log_probability))
@@ -347,7 +347,7 @@ class SupernetSearch(PolicySearch):
 
     def _widen_validation(self) -> None:
         if self.validation_samples == self._training.state.samples["validation"]:
-            metric = self.settings.final.course.metric
+            metric = self.settings.final.plan.metric
             raise RunFailed(f"no architecture has a finite validation {metric}. Check search.metric and Task.metrics")
         self._state.widenings += 1
 
@@ -356,7 +356,7 @@ class SupernetSearch(PolicySearch):
         cells = self.settings.costs.list_finalists(state.within, self.policy, final.top)
         configs = [{**build_config(self.settings.architecture, cell), **self._average_tuning()} for cell in cells]
         state.first_final_id = training.next_id
-        state.finale = FinalSelection.begun(configs, training.samples, final, state.now_s)
+        state.finale = FinalSelection.start(configs, training.samples, final, state.now_s)
 
 
 def make_architecture_policy(decisions: Sequence[Category], settings: PolicySettings) -> Policy:

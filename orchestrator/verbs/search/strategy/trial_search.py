@@ -25,6 +25,7 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.pareto import Scores
@@ -74,7 +75,7 @@ class SearchSettings:
         stops: The searcher stops trials early, so their number is logged.
     """
 
-    course: TrialPlan
+    plan: TrialPlan
     trials: int
     epochs: float
     top: int = 3
@@ -101,15 +102,15 @@ class ChosenTrial(Struct):
     confirmed: bool
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The state of `Trials`, apart from its searcher."""
 
     phase: Phase = Phase.INIT
     next_id: int = 0
-    asked: bool = False  # "init" has been requested
+    requested: bool = False  # "init" has been requested
     now_s: float = 0.0
     began_s: float = 0.0  # start of the SEARCH phase
-    better: int = 0  # number of scored trials when the best was found
+    best_found_at: int = 0  # number of scored trials when the best was found
     ended_by: str = ""  # the limit that ended the search early
     steps: int = 0  # trial results received
     epochs: float = 0.0  # total epochs trained
@@ -123,7 +124,7 @@ class State(Struct):
     confirmation: Confirmation = msgspec.field(default_factory=Confirmation)
     chosen: ChosenTrial | None = None
     final: FinalEvaluation | None = None
-    lacks: str = ""  # error message of the latest trial without a usable metric
+    metric_error: str = ""  # error message of the latest trial without a usable metric
     failed: int = 0  # trials
     traceback: str = ""  # latest traceback from the task's code
     stopping: bool = False  # the run was asked to end early
@@ -142,10 +143,10 @@ class Trials:
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, works = self._state, list[Work]()
-        if state.phase is Phase.INIT and not state.asked:
-            state.asked = True
+        if state.phase is Phase.INIT and not state.requested:
+            state.requested = True
             started = self.settings.started
-            params = {"model": self.settings.course.training.model_of({}) if started else None}
+            params = {"model": self.settings.plan.training.build_model_arguments({}) if started else None}
             inputs = {"given": START} if started else {}
             place = Place() if started and self.settings.on_workers else Place(role=AGGREGATOR)
             works.append(Work(state.next_id, 0, "init", inputs, params, place, Counts.REQUIRED))
@@ -157,8 +158,8 @@ class Trials:
                 works.append(work)
                 state.next_id += 1
         elif state.final is not None:
-            training = self.settings.course.training
-            arguments = training.model_of(self.chosen.config)
+            training = self.settings.plan.training
+            arguments = training.build_model_arguments(self.chosen.config)
             requests = (add_gang_trainer(request, training.trainer) for request in state.final.take_requests())
             numbered = enumerate(requests, start=state.next_id)
             works.extend(request.to_work(number, 0, arguments) for number, request in numbered)
@@ -173,7 +174,7 @@ class Trials:
                 latest = self._handle_training(completed)
                 samples += completed.result.metrics.get("samples", 0.0)
             elif state.final is not None:
-                rows.extend(state.final.told(completed))
+                rows.extend(state.final.record_result(completed))
             else:
                 state.samples = read_split_sizes(completed)
                 state.start = completed.result.outputs["weights"] if self.settings.started else NONE
@@ -202,7 +203,7 @@ class Trials:
         if self._state.chosen is None and not self.table.best(1):
             return None
         chosen = self.chosen
-        return Model(chosen.weights, self.settings.course.training.model_of(chosen.config))
+        return Model(chosen.weights, self.settings.plan.training.build_model_arguments(chosen.config))
 
     @property
     def figures(self) -> Mapping[str, float] | None:
@@ -241,7 +242,7 @@ class Trials:
 
     def held(self) -> Iterable[Ref]:
         state = self._state
-        refs = {*state.chains.held(), *state.table.held(), *state.confirmation.held()}
+        refs = {*state.chains.list_live_refs(), *state.table.list_live_refs(), *state.confirmation.list_live_refs()}
         if state.phase is not Phase.TEST:
             refs.update((state.start, START if self.settings.started and state.phase is Phase.INIT else NONE))
         if state.chosen is not None:
@@ -263,7 +264,7 @@ class Trials:
 
     def _request_next(self) -> Work | None:
         """Return work for a ready chain, else for the searcher's next segment, if there is one."""
-        state, plan = self._state, self.settings.course
+        state, plan = self._state, self.settings.plan
         if state.phase is Phase.CONFIRM:
             return state.confirmation.ask(state.next_id, replace(plan, folds=0, objectives={}) if plan.folds else plan)
         if not state.chains.ready:
@@ -273,13 +274,13 @@ class Trials:
             chain = state.table.begin(segment, state.now_s)
             chain.weights = chain.weights or state.start
             state.chains.begin(chain)
-        return state.chains.ask(state.next_id, plan, state.table.least)
+        return state.chains.ask(state.next_id, plan, state.table.min_score)
 
     # -- results ------------------------------------------------------------------------------------------------------
 
     def _handle_training(self, completed: WorkResult) -> dict[str, float]:
         """Record a result of a trial or retraining run, and return its metrics to log."""
-        state, plan = self._state, self.settings.course
+        state, plan = self._state, self.settings.plan
         value = plan.value(completed)
         if state.phase is Phase.SEARCH:
             chain = state.chains.tell(completed)
@@ -289,7 +290,7 @@ class Trials:
             state.computed_s += completed.result.computed_s
             state.stepped = state.stepped or has_stepped(completed)
             state.table.trained(chain, completed, value)
-            if chain.over:
+            if chain.is_finished:
                 self._handle_trial_end(chain, completed, plan.score(value))
         else:
             chain = state.confirmation.tell(completed, plan)
@@ -300,24 +301,24 @@ class Trials:
         return {"trial_epochs": chain.at, **logged, **({} if value is None else {f"trial_{plan.metric}": value})}
 
     def _describe_progress(self) -> dict[str, float]:
-        state, plan = self._state, self.settings.course
-        metrics = {"trials": float(state.table.judged + state.confirmation.over), "epochs": state.epochs}
+        state, plan = self._state, self.settings.plan
+        metrics = {"trials": float(state.table.num_evaluated + state.confirmation.num_finished), "epochs": state.epochs}
         if self.settings.stops:
-            metrics["stopped_early"] = float(state.table.early)
+            metrics["stopped_early"] = float(state.table.num_stopped_early)
         if best := state.table.best(1):
-            metrics[f"best_{plan.metric}"] = plan.shown(best[0].score)
+            metrics[f"best_{plan.metric}"] = plan.to_metric(best[0].score)
         return metrics
 
     def _handle_trial_end(self, chain: TrainingSegment, completed: WorkResult, good: float) -> None:
-        plan, metrics, trial = self.settings.course, completed.result.metrics, self.table.trials[chain.key]
+        plan, metrics, trial = self.settings.plan, completed.result.metrics, self.table.trials[chain.key]
         if plan.objectives and completed.result.outputs:
-            trial.others = dict(plan.others(metrics, trial.seconds))
+            trial.others = dict(plan.extract_objectives(metrics, trial.seconds))
         failed = completed.result.failure is not None or "out_of_memory" in metrics
         if not failed and completed.result.outputs and (good == WORST or len(trial.others) < len(plan.objectives)):
             # it trained, but has no usable metric
-            self._state.lacks = plan.without(metrics)
+            self._state.metric_error = plan.without(metrics)
             failed = True
-        self._state.lacks = plan.check_metric_finite(metrics) or self._state.lacks
+        self._state.metric_error = plan.check_metric_finite(metrics) or self._state.metric_error
         others: Scores = ()
         if failed:
             status, good = Status.FAILED, WORST
@@ -329,7 +330,7 @@ class Trials:
                 if completed.result.outputs
                 else "out of memory"
             )
-            trial.cause = text or self._state.lacks
+            trial.cause = text or self._state.metric_error
             self._count_failed(chain.key, failure)
             self.searcher.failed(chain.key)
         else:
@@ -341,7 +342,7 @@ class Trials:
             else:
                 self.searcher.told(chain.key, good)
         if self.table.ended(chain, status, good, others):
-            self._state.better = self.table.judged
+            self._state.best_found_at = self.table.num_evaluated
 
     def _count_failed(self, trial: int, failure: Failure | None) -> None:
         """Count a failed trial. Raise RunFailed above `may_fail`."""
@@ -364,7 +365,7 @@ class Trials:
             best = state.table.distinct(settings.top)
             configs = [kept.config for kept in best]
             state.candidates = [kept.trial for kept in best]
-            state.confirmation = Confirmation.begun(
+            state.confirmation = Confirmation.create(
                 configs, settings.seeds, settings.epochs, settings.trials, state.start
             )
             state.phase = Phase.CONFIRM
@@ -384,11 +385,11 @@ class Trials:
             state.ended_by = state.ended_by or spent[0]
         elif state.stopping and (table.best(1) or state.stepped):
             state.ended_by = state.ended_by or "a request to stop"
-        elif settings.patience and table.judged - state.better >= settings.patience:
+        elif settings.patience and table.num_evaluated - state.best_found_at >= settings.patience:
             state.ended_by = state.ended_by or f"{settings.patience} trials without improvement"
         for chain in state.chains.ready if state.ended_by else ():
             points = table.trials[chain.key].points
-            table.ended(chain, Status.STOPPED, self.settings.course.score(points[-1][1] if points else None))
+            table.ended(chain, Status.STOPPED, self.settings.plan.score(points[-1][1] if points else None))
         if state.ended_by:
             state.chains.ready.clear()
 
@@ -397,8 +398,8 @@ class Trials:
         if not self.table.best(1):
             others = ", the others diverged" if state.failed < trials else ""
             reason = f"none of the {trials} trials is usable: {state.failed} failed{others}"
-            if state.lacks:
-                raise RunFailed(f"{reason}: {state.lacks}")
+            if state.metric_error:
+                raise RunFailed(f"{reason}: {state.metric_error}")
             if state.traceback:
                 raise RunFailed(f"{reason}: {'; '.join(self.table.causes())}", traceback=state.traceback)
             if not state.failed and not state.stepped:
@@ -407,7 +408,7 @@ class Trials:
 
     def _choose(self) -> Sequence[Row]:
         """Choose the candidate with the best mean score, or the best trial if none was retrained successfully."""
-        state, plan, chosen = self._state, self.settings.course, self.chosen
+        state, plan, chosen = self._state, self.settings.plan, self.chosen
         for run in state.confirmation.runs if plan.folds else ():  # trained on all folds; there is nothing to rank
             chosen = msgspec.structs.replace(chosen, weights=run.weights or chosen.weights)
         for best in state.confirmation.ranking()[:1] if not plan.folds else ():
@@ -415,6 +416,6 @@ class Trials:
                 trial, config = state.candidates[best.candidate], dict(best.config)
                 chosen = ChosenTrial(trial, config, best.score, best.weights, confirmed=True)
         state.chosen, state.phase = chosen, Phase.TEST
-        state.final = FinalEvaluation.of(chosen.weights, state.samples, state.steps)
-        metrics = {"chosen_trial": float(chosen.trial), f"chosen_{plan.metric}": plan.shown(chosen.score)}
+        state.final = FinalEvaluation.start(chosen.weights, state.samples, state.steps)
+        metrics = {"chosen_trial": float(chosen.trial), f"chosen_{plan.metric}": plan.to_metric(chosen.score)}
         return [Row(state.steps, {**self._describe_progress(), **metrics}), *state.final.rows()]

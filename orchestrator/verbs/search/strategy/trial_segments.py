@@ -9,6 +9,7 @@ from math import isfinite, nan
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import ANY, LEAST, NONE, Json, Late, Place, Ref, Work, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.searching.metric_direction import Mode
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
@@ -29,7 +30,7 @@ class TrialPlan:
         metric: The validation metric to optimize, in the direction `mode`.
         every: Maximum epochs per work item, > 0.
         validation: Number of validation samples; 0 for all.
-        objectives: Additional objectives by name; see `others`.
+        objectives: Additional objectives by name; see `extract_objectives`.
         epochs: Maximum epochs of a trial, after which it is never continued; 0 for no limit.
         deadline: Derive timeouts from the slowest epoch so far. Otherwise the pool derives them from the longest work
             item so far, which is too tight when a search starts with its shortest ones.
@@ -57,7 +58,7 @@ class TrialPlan:
         value = metrics.get(VALIDATION + self.metric)
         return value if value is not None and isfinite(value) else None
 
-    def others(self, metrics: Mapping[str, float], seconds: float) -> Mapping[str, float]:
+    def extract_objectives(self, metrics: Mapping[str, float], seconds: float) -> Mapping[str, float]:
         """Return the finite additional objectives (model costs, training seconds, task metrics) of a trial."""
         known = {SECONDS: seconds, **{name.removeprefix(VALIDATION): value for name, value in metrics.items()}}
         return {name: known[name] for name in self.objectives if isfinite(known.get(name, nan))}
@@ -66,7 +67,7 @@ class TrialPlan:
         """Return an error message if `metrics` lacks the metric or an objective, else ""."""
         if VALIDATION + self.metric not in metrics:
             missing_name, key = repr(self.metric), "metric"
-        elif missing := self.objectives.keys() - self.others(metrics, 0.0).keys():
+        elif missing := self.objectives.keys() - self.extract_objectives(metrics, 0.0).keys():
             missing_name, key = f"finite {min(missing)!r}", "objectives"
         else:
             return ""
@@ -86,7 +87,7 @@ class TrialPlan:
         """Convert a metric value to a score, where higher is better. None gives WORST."""
         return WORST if value is None else to_score(value, self.mode)
 
-    def shown(self, score: float) -> float:
+    def to_metric(self, score: float) -> float:
         """Convert a score back to the metric value."""
         return score if self.mode == "max" else -score
 
@@ -114,7 +115,7 @@ def has_stepped(completed: WorkResult) -> bool:
     )
 
 
-class TrainingSegment(Struct):
+class TrainingSegment(Struct, rename=STORED_NAMES):
     """The training of one configuration up to `end` epochs, of which `at` are done.
 
     Attributes:
@@ -122,7 +123,7 @@ class TrainingSegment(Struct):
         number: See the "trial" operation, as for `first`.
         weights: The current checkpoint, with `optimizer`. NONE at the start, unless initial weights were given.
         worker: The last worker, which has the checkpoint cached.
-        least: The score needed at the end for the checkpoint to be continued.
+        min_score: The score needed at the end for the checkpoint to be continued.
     """
 
     key: int
@@ -134,19 +135,19 @@ class TrainingSegment(Struct):
     optimizer: Ref = NONE
     worker: str = ANY
     first: int = 0
-    least: float = WORST
+    min_score: float = WORST
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """True if training finished, diverged or failed. Valid after `SegmentQueue.tell` has returned the chain."""
         return not self.weights or self.at == self.end
 
 
-class SegmentQueue(Struct):
+class SegmentQueue(Struct, rename=STORED_NAMES):
     """The trials in progress."""
 
     ready: list[TrainingSegment] = []  # waiting for a worker, oldest first
-    out: dict[int, TrainingSegment] = {}  # running, by work id
+    in_flight: dict[int, TrainingSegment] = {}  # running, by work id
     epoch_s: float = 0.0  # duration of the slowest epoch so far
 
     def begin(self, chain: TrainingSegment) -> None:
@@ -160,11 +161,11 @@ class SegmentQueue(Struct):
                 no weights, which saves most of the cost of a short trial.
         """
         chain = self.ready.pop(0)
-        self.out[work_id] = chain
+        self.in_flight[work_id] = chain
         end = chain.at + plan.every
         end = chain.end if end > chain.end * (1 - CLOSE) else end
         params: dict[str, Json] = {
-            **plan.training.of(chain.config),
+            **plan.training.build_params(chain.config),
             "number": chain.number,
             "first": chain.first,
             "start": chain.at,
@@ -176,8 +177,11 @@ class SegmentQueue(Struct):
             **({"last": True} if end == plan.epochs else {}),
             **({"epochs": plan.epochs} if plan.send_epochs else {}),
         }
-        if end == chain.end and (min_score := min_score if end == plan.epochs else min(min_score, chain.least)) > WORST:
-            params |= {LEAST: plan.shown(min_score), "mode": plan.mode}
+        if (
+            end == chain.end
+            and (min_score := min_score if end == plan.epochs else min(min_score, chain.min_score)) > WORST
+        ):
+            params |= {LEAST: plan.to_metric(min_score), "mode": plan.mode}
         inputs = {name: ref for name, ref in (("weights", chain.weights), ("optimizer", chain.optimizer)) if ref}
         estimated_s = max(LEAST_S, PATIENCE * self.epoch_s * (end - chain.at))
         timeout_s = estimated_s if plan.deadline and self.epoch_s else None
@@ -186,7 +190,7 @@ class SegmentQueue(Struct):
 
     def tell(self, completed: WorkResult) -> TrainingSegment:
         """Advance and return this result's chain, and requeue it unless it is over. A failed chain has no weights."""
-        chain = self.out.pop(completed.work.id)
+        chain = self.in_flight.pop(completed.work.id)
         outputs = completed.result.outputs
         chain.weights, chain.optimizer = outputs.get("weights", NONE), outputs.get("optimizer", NONE)
         chain.worker = completed.result.worker
@@ -194,13 +198,13 @@ class SegmentQueue(Struct):
             end = get_numeric_param(completed.work, "end")
             self.epoch_s = max(self.epoch_s, completed.result.computed_s / (end - chain.at))
             chain.at = end
-            if not chain.over:
+            if not chain.is_finished:
                 self.ready.append(chain)
         return chain
 
-    def held(self) -> Iterator[Ref]:
-        for chain in (*self.ready, *self.out.values()):
+    def list_live_refs(self) -> Iterator[Ref]:
+        for chain in (*self.ready, *self.in_flight.values()):
             yield from (ref for ref in (chain.weights, chain.optimizer) if ref)
 
     def __len__(self) -> int:
-        return len(self.ready) + len(self.out)
+        return len(self.ready) + len(self.in_flight)

@@ -11,6 +11,7 @@ from heapq import nsmallest
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import NONE, Json, Ref, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.searching.pareto import Scores, add_to_front
 from ripieno.orchestrator.searching.searcher import Checkpoint, Segment
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -83,13 +84,13 @@ class TrialCheckpoint(Struct):
         return Checkpoint(self.trial, self.epochs)
 
 
-class TrialTable(Struct):
+class TrialTable(Struct, rename=STORED_NAMES):
     """All trials and their kept checkpoints.
 
     Attributes:
         kept: Checkpoints by trial, in training order.
         leader: The trial with the best checkpoint.
-        least: The score needed to be among the kept best.
+        min_score: The score needed to be among the kept best.
         front: With several objectives, the scores of the Pareto-optimal trials, which rank first.
 
     Cost: amortized O(1) per segment.
@@ -98,20 +99,20 @@ class TrialTable(Struct):
     trials: dict[int, Trial] = {}
     kept: dict[int, list[TrialCheckpoint]] = {}
     checkpoints: int = 0  # number kept
-    most: int = 0  # number of checkpoints above which `keep` prunes again
+    prune_above: int = 0  # number of checkpoints above which `keep` prunes again
     leader: int = -1
-    least: float = WORST
-    judged: int = 0  # trials with a first result
-    early: int = 0  # trials paused or stopped before the full budget
+    min_score: float = WORST
+    num_evaluated: int = 0  # trials with a first result
+    num_stopped_early: int = 0  # trials paused or stopped before the full budget
     front: dict[int, Scores] = {}
 
     def begin(self, segment: Segment, now_s: float) -> TrainingSegment:
         """Mark the trial as running and return the chain that trains this segment."""
         config = dict(segment.config)
         trial = self.trials.setdefault(segment.trial, Trial(config, now_s))
-        self.early -= trial.status is Status.WAITING
+        self.num_stopped_early -= trial.status is Status.WAITING
         trial.config, trial.status = config, Status.RUNNING
-        chain = TrainingSegment(segment.trial, segment.trial, config, segment.end, least=segment.least)
+        chain = TrainingSegment(segment.trial, segment.trial, config, segment.end, min_score=segment.least)
         if segment.source is not None:
             checkpoint_id = segment.source
             source = next(kept for kept in self.kept[checkpoint_id.trial] if kept.checkpoint == checkpoint_id)
@@ -134,8 +135,8 @@ class TrialTable(Struct):
         Its weights are kept until `keep` releases them. `others` are the scores of the additional objectives.
         """
         trial = self.trials[chain.key]
-        self.judged += trial.segments == 0
-        self.early += status in EARLY
+        self.num_evaluated += trial.segments == 0
+        self.num_stopped_early += status in EARLY
         trial.status, trial.score, trial.segments = status, max(trial.score, score), trial.segments + 1
         if chain.weights:
             kept = TrialCheckpoint(
@@ -157,12 +158,12 @@ class TrialTable(Struct):
 
         Pruning runs, and `needed` is iterated, only when the number of checkpoints has grown by more than an eighth.
         """
-        if self.checkpoints <= self.most:
+        if self.checkpoints <= self.prune_above:
             return
         retained: set[tuple[int, float]] = set(needed)
         first = [*self.best(count), *self.distinct(distinct)]
         if len(first) == count + distinct and not self.front:
-            self.least = min(kept.score for kept in first)
+            self.min_score = min(kept.score for kept in first)
         best = {(kept.trial, kept.epochs) for kept in first}
         before, self.kept, self.checkpoints = self.kept, {}, 0
         for kept in (each for checkpoints in before.values() for each in checkpoints):
@@ -173,7 +174,7 @@ class TrialTable(Struct):
                 kept.optimizer = NONE
             self.kept.setdefault(kept.trial, []).append(kept)
             self.checkpoints += 1
-        self.most = self.checkpoints + self.checkpoints // 8
+        self.prune_above = self.checkpoints + self.checkpoints // 8
 
     def best(self, count: int) -> Sequence[TrialCheckpoint]:
         """Return the best checkpoint of each of the top trials, best first.
@@ -204,9 +205,9 @@ class TrialTable(Struct):
         for trial in self.trials.values():
             if trial.status is Status.WAITING:
                 trial.status = Status.STOPPED
-        self.most = 0
+        self.prune_above = 0
 
-    def held(self) -> Iterator[Ref]:
+    def list_live_refs(self) -> Iterator[Ref]:
         for kept in self.kept.values():
             for checkpoint in kept:
                 yield checkpoint.weights

@@ -71,7 +71,7 @@ class CollectiveTraining(ReplicaGradients):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
-        if not state.exchange.path and state.phase is Phase.GRADIENTS and not state.blocks.out:
+        if not state.exchange.path and state.phase is Phase.GRADIENTS and not state.blocks.in_flight:
             self._switch_if_useful(idle)
         if not self._active or state.phase not in TRAINING:
             return super().ask(idle)
@@ -247,7 +247,7 @@ class CollectiveTraining(ReplicaGradients):
         own = [one for one in step.contributions if one.worker == worker] if step and step.params is None else []
         if step and own and failure.cause in BACKWARD_FAILURES:
             step.contributions.remove(own[-1])  # only a member's last gradient is counted before it is finished
-            self._blame(self.state.blocks.give_back(own[-1].id), completed)
+            self._blame(self.state.blocks.release(own[-1].id), completed)
             if failure.cause is Cause.UNFIT:
                 self._membership.warn(f"{worker}: {failure.message}")
             return

@@ -81,13 +81,13 @@ class Evaluations:
             state.evaluation = Evaluation("validation", state.step, weights, samples) if samples else None
             state.evaluating_epoch = state.passed / state.blocks.per_epoch
         if state.evaluation is not None:
-            state.evaluation.together = together
+            state.evaluation.all_at_once = together
 
     def take_result(self, completed: WorkResult) -> Sequence[Row]:
         state, evaluation = self._state, self._state.evaluation
         if state.final is not None:
-            return self._finish_if_evaluated(state.final.told(completed))
-        rows = evaluation.told(completed) if evaluation is not None else ()
+            return self._finish_if_evaluated(state.final.record_result(completed))
+        rows = evaluation.record_result(completed) if evaluation is not None else ()
         if evaluation is None or not rows:
             return rows
         state.evaluation = None
@@ -129,7 +129,7 @@ class Evaluations:
         state, model = self._state, self.model
         assert model is not None
         state.phase, state.asked_aside = Phase.TEST, True
-        state.final = FinalEvaluation.of(
+        state.final = FinalEvaluation.start(
             model.weights,
             state.samples,
             state.step,

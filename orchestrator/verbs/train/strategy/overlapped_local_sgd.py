@@ -89,7 +89,7 @@ class OverlappedTraining(SyncTraining):
             state.gradients.append(replace(sent.way, ref=completed.result.outputs["gradient"]))
             self._record_compression(completed)
         else:
-            state.blocks.lose(sent.blocks)
+            state.blocks.mark_unused(sent.blocks)
             self._blame(sent.blocks[0].first, completed)
         if not state.sending:
             state.gradients.sort(key=lambda gradient: gradient.work_id)

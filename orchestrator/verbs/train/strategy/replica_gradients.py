@@ -121,7 +121,7 @@ class ReplicaGradients(SyncTraining):
         state, exchange = self.state, self._exchange
         if not self._active:
             return super()._request_global_batch(shared, free)
-        if state.blocks.out or not self._may_compute or not (holders := self._membership.list_holders()):
+        if state.blocks.in_flight or not self._may_compute or not (holders := self._membership.list_holders()):
             return []
         state.batches.shared_by = len(holders)
         usual_s = min(exchange.gradient_s.values(), default=1.0)
@@ -139,10 +139,10 @@ class ReplicaGradients(SyncTraining):
         state, exchange = self.state, self._exchange
         if not self._active:
             return super()._request_gradient(worker)
-        if not state.blocks.out:
+        if not state.blocks.in_flight:
             exchange.round_started_s = exchange.now_s
         request = self._request_next_blocks(worker)
-        params = {**request.params, "chance": state.blocks.out[state.next_id][0].first}
+        params = {**request.params, "chance": state.blocks.in_flight[state.next_id][0].first}
         inner = exchange.inner.get(worker)
         worthwhile = exchange.gradient_bytes >= OVERLAP_BYTES and len(exchange.members.hosts) > 1
         overlap = worthwhile and last and worker not in state.suspects  # a suspect's failure must come before its count
@@ -170,12 +170,12 @@ class ReplicaGradients(SyncTraining):
             super()._handle_gradient_failure(completed, failure)
             return
         self._membership.drop_failed(worker, failure)
-        if self.settings.shared is None or completed.work.id not in state.blocks.out:
+        if self.settings.shared is None or completed.work.id not in state.blocks.in_flight:
             super()._handle_gradient_failure(completed, failure)
             return
-        self._blame(state.blocks.out[completed.work.id][0].first, completed)
+        self._blame(state.blocks.in_flight[completed.work.id][0].first, completed)
         exchange.lost.append(step_log.make_contribution(completed))  # recomputed, so that the step's batch is unchanged
-        if len(exchange.lost) == len(state.blocks.out):
+        if len(exchange.lost) == len(state.blocks.in_flight):
             self._abandon_round()
 
     def _handle_quorum(self, counted: Sequence[WorkResult]) -> None:
@@ -204,7 +204,7 @@ class ReplicaGradients(SyncTraining):
 
     def _abandon_round(self) -> None:
         """Restart a round that has no gradient left, releasing all its blocks."""
-        for work_id in list(self.state.blocks.out):
-            self.state.blocks.give_back(work_id)
+        for work_id in list(self.state.blocks.in_flight):
+            self.state.blocks.release(work_id)
         self.state.gradients, self._exchange.lost = [], []
         self._publish()

@@ -217,12 +217,12 @@ class SyncTraining:
 
     @property
     def _wanted(self) -> bool:
-        return self.state.blocks.wanted(below=self.state.last_block(self.settings.epochs))
+        return self.state.blocks.needs_more(below=self.state.last_block(self.settings.epochs))
 
     def _request_global_batch(self, shared: GlobalBatch, free: int) -> list[Work]:
         """Request all gradients of the global batch at once, as soon as a worker is free."""
         state = self.state
-        if state.blocks.out or not free:
+        if state.blocks.in_flight or not free:
             return []
         state.batches.shared_by = free
         return [self._request_gradient(ANY) for _ in range(shared.among(free))]
@@ -290,9 +290,9 @@ class SyncTraining:
 
     def _handle_gradient_failure(self, completed: WorkResult, failure: Failure) -> None:
         state = self.state
-        if completed.work.id not in state.blocks.out:
+        if completed.work.id not in state.blocks.in_flight:
             return  # its round is over, and the block was already released
-        self._blame(state.blocks.give_back(completed.work.id), completed)
+        self._blame(state.blocks.release(completed.work.id), completed)
         if failure.cause in RETRIED_CAUSES:
             state.asked.pop(completed.work.place.worker, None)
 
@@ -397,7 +397,7 @@ class SyncTraining:
             "learning_rate": metrics["learning_rate"],
             "gradient_norm": sqrt(metrics["norm2"]),
             **({"loss_scale": state.scale.scale} if scaled else {}),
-            **state.traffic.figures,
+            **state.traffic.metrics,
             **select_hook_metrics(metrics),
         }
 

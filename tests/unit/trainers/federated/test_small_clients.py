@@ -87,7 +87,7 @@ def test_a_federation_goes_on_without_the_clients_that_are_too_small() -> None:
     values = MemoryValues()
     settings = FederationSettings(
         seed=1,
-        rounds=Rounds(4, needed=5, asked=5),
+        rounds=Rounds(4, needed=5, sampled=5),
         population=5,
         partition={"kind": "iid", "clients": 5, "seed": 1},
         local={"epochs": 1, "batch_size": 4, "drop_last": False},
@@ -105,6 +105,6 @@ def test_a_federation_goes_on_without_the_clients_that_are_too_small() -> None:
         pool.submit(actions.submit)
         rows.extend(actions.rows)
     assert [row.metrics["counted"] for row in rows if "counted" in row.metrics] == [4.0] * 4
-    ((title, text),) = federation.left_out.rows()
+    ((title, text),) = federation.excluded.rows()
     assert (title, text[:9]) == ("left out", "client 4,")
     assert "once: client 4 cannot take part: the client has only one training sample" in text
