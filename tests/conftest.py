@@ -44,10 +44,9 @@ def _is_slow(test: str) -> bool:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import the slow files for `make test`, which would deselect all of their tests."""
-    is_quick = config.option.markexpr == "not slow and not soak"
-    return (
-        is_quick and collection_path.is_file() and _is_slow(os.path.relpath(collection_path, config.rootpath))
-    ) or None
+    if config.option.markexpr == "not slow and not soak" and collection_path.is_file():
+        return _is_slow(os.path.relpath(collection_path, config.rootpath)) or None
+    return None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
