@@ -160,7 +160,7 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
         description="optimizer of the trials, and its options. If search.space picks a different optimizer for a "
-        "trial, only lr is passed on to that optimizer",
+        "trial, only lr and the parameter groups are passed on to that optimizer",
     )
     learning_rate_schedule: Schedule | None = Field(
         default=None,
