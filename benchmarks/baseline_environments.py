@@ -9,7 +9,7 @@ from pathlib import Path
 FOLDER = Path(__file__).parent / ".envs"
 
 
-def programs_of(peer: str, *requirements: str) -> Path:
+def ensure_environment(peer: str, *requirements: str) -> Path:
     """Return the environment's bin folder. Cost: minutes and up to 2 GB on first use."""
     folder = FOLDER / peer
     if not (folder / ".complete").exists():

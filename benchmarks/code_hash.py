@@ -12,15 +12,15 @@ ROOT = Path(__file__).parent.parent
 
 
 @cache
-def code_behind(module: str) -> str:
-    """Return the SHA-256 of a module's `sources_behind`. Cost: 0.2 s, then cached."""
+def hash_module_code(module: str) -> str:
+    """Return the SHA-256 of a module's `collect_sources`. Cost: 0.2 s, then cached."""
     digest = sha256()
-    for name, source in sorted(sources_behind(module).items()):
+    for name, source in sorted(collect_sources(module).items()):
         digest.update(name.encode() + b"\0" + source)
     return digest.hexdigest()
 
 
-def sources_behind(module: str) -> Mapping[str, bytes]:
+def collect_sources(module: str) -> Mapping[str, bytes]:
     """Return the source of a module and of all its transitive imports in this repository, without importing them.
 
     A package is included only if something is imported from its `__init__`.
@@ -29,22 +29,22 @@ def sources_behind(module: str) -> Mapping[str, bytes]:
     wanted = [module]
     while wanted:
         name = wanted.pop()
-        file = _source(name)
+        file = _find_file(name)
         if name in found or file is None:
             continue
         found[name] = file.read_bytes()
-        wanted.extend(_imports(ast.parse(found[name])))
+        wanted.extend(_iter_imports(ast.parse(found[name])))
     return found
 
 
-def _source(name: str) -> Path | None:
+def _find_file(name: str) -> Path | None:
     """Return a module's file; None for other libraries, and for imported names that are not modules."""
     place = ROOT / name.replace(".", "/")
     files = (place.with_suffix(".py"), place / "__init__.py")
     return next((file for file in files if file.is_file()), None)
 
 
-def _imports(tree: ast.AST) -> Iterator[str]:
+def _iter_imports(tree: ast.AST) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)

@@ -21,7 +21,7 @@ FILE_WIDTH = 200  # line width when the output is not a terminal
 REFERENCE_LOOPS_PER_S = 2_330.0
 """`loops_per_s` on the idle reference machine (2 cores, AMD EPYC), for which Python targets are set."""
 
-PRODUCT = tuple(f"{room}/**/*.py" for room in ("cluster", "orchestrator", "protos", "trainers"))
+PRODUCT = tuple(f"{package}/**/*.py" for package in ("cluster", "orchestrator", "protos", "trainers"))
 
 Kind: TypeAlias = Literal["target", "research"]
 """The kind of a target. A research target may be missed."""
@@ -78,13 +78,13 @@ class Report:
                 table.add_column(column, justify="right")
             for row in self.rows:
                 if tuple(row) == columns:
-                    table.add_row(*(_shown(row[column]) for column in columns))
+                    table.add_row(*(_format(row[column]) for column in columns))
             console.print(table, "")
         for target in self.targets:
             sign = "<=" if target.better == "lower" else ">="
             verdict = "met" if target.met else "MISSED"
             console.print(
-                f"{verdict:>6}  {target.name}: {_shown(target.value)} (target {sign} {_shown(target.target)})"
+                f"{verdict:>6}  {target.name}: {_format(target.value)} (target {sign} {_format(target.target)})"
             )
 
 
@@ -124,7 +124,7 @@ def _without_nan(row: Mapping[str, Any]) -> dict[str, Any]:
     return {name: None if value != value else value for name, value in row.items()}
 
 
-def _shown(value: object) -> str:
+def _format(value: object) -> str:
     if isinstance(value, float):
         return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
     return f"{value:,}" if isinstance(value, int) else str(value)

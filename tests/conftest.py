@@ -109,9 +109,9 @@ def _draw_each_plot_once(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def ray_cluster() -> Iterator[str]:
     """The address of a cluster of one node with 8 CPU tokens and no GPU. Even when idle it takes CPU time."""
-    from tests.support.ray_cluster import ray_cluster_of
+    from tests.support.ray_cluster import start_ray_cluster
 
-    with ray_cluster_of(cpus=8) as cluster:
+    with start_ray_cluster(cpus=8) as cluster:
         yield cluster.address
 
 
@@ -119,10 +119,10 @@ def ray_cluster() -> Iterator[str]:
 def forked_writers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork MLflow writers from a warm process, since their imports take longer than most runs."""
     from ripieno.orchestrator.tracking import writer_connection
-    from tests.support.fork_server import warm
+    from tests.support.fork_server import get_fork_server
 
     def started(streams: tuple[int, int, int]) -> object:
-        return warm().fork(
+        return get_fork_server().fork(
             writer_connection.ENTRY, "", name="mlflow writer", path=sys.path, streams=streams, outlives=True
         )
 

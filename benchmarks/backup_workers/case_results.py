@@ -13,10 +13,10 @@ from statistics import fmean, median
 from tempfile import gettempdir
 from typing import Any
 
-from benchmarks.backup_workers.cases import MOVING, STATIONARY, Group, setting
-from benchmarks.backup_workers.latency_traces import World
+from benchmarks.backup_workers.cases import MOVING, STATIONARY, Group, make_setting
+from benchmarks.backup_workers.latency_traces import TracedJob
 from benchmarks.backup_workers.simulated_training import WORKERS, Run, train
-from benchmarks.code_hash import code_behind
+from benchmarks.code_hash import hash_module_code
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.pools.latency_models import Latency
 from ripieno.orchestrator.quorum import make_quorum
@@ -30,7 +30,7 @@ KEPT = Path(gettempdir()) / "ripieno-backup-workers"
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class CaseResult:
     """Times to the target per seed, in mean round trips of a normal worker: `static` by k, and `runs` by quorum."""
 
     group: Group
@@ -100,37 +100,43 @@ class Cell:
         return {"setting": self.group.name, "round trips": self.round_trips, **by_k}
 
 
-def measured(
-    group: Group, round_trips: str | World, ks: Sequence[int], seeds: Sequence[int], policies: Sequence[str] = POLICIES
-) -> Cell:
+def measure_case(
+    group: Group,
+    round_trips: str | TracedJob,
+    ks: Sequence[int],
+    seeds: Sequence[int],
+    policies: Sequence[str] = POLICIES,
+) -> CaseResult:
     """Measure a case, or load it if the code is unchanged. `round_trips` is a distribution's name or a trace."""
-    world = round_trips if isinstance(round_trips, World) else None
-    asked = [asdict(group), asdict(world) if world else round_trips, list(ks), list(seeds), list(policies)]
-    key = sha256(json.dumps([code_behind(train.__module__), code_behind(setting.__module__), asked]).encode())
+    job = round_trips if isinstance(round_trips, TracedJob) else None
+    settings = [asdict(group), asdict(job) if job else round_trips, list(ks), list(seeds), list(policies)]
+    key = sha256(
+        json.dumps([hash_module_code(train.__module__), hash_module_code(make_setting.__module__), settings]).encode()
+    )
     file = KEPT / f"{key.hexdigest()[:32]}.json"
     if not file.exists():
         KEPT.mkdir(exist_ok=True)
         file.write_text(json.dumps(_measure(group, round_trips, ks, seeds, policies)), encoding="utf-8")
     kept = json.loads(file.read_text(encoding="utf-8"))
-    return Cell(
+    return CaseResult(
         group,
-        world.name if world else str(round_trips),
-        world.spread if world else nan,
+        job.name if job else str(round_trips),
+        job.spread if job else nan,
         {int(k): times for k, times in kept["static"].items()},
         {policy: [Run(*run) for run in runs] for policy, runs in kept["runs"].items()},
     )
 
 
 def _measure(
-    group: Group, round_trips: str | World, ks: Sequence[int], seeds: Sequence[int], policies: Sequence[str]
+    group: Group, round_trips: str | TracedJob, ks: Sequence[int], seeds: Sequence[int], policies: Sequence[str]
 ) -> dict[str, Any]:
-    workers = round_trips.workers if isinstance(round_trips, World) else WORKERS
+    workers = round_trips.workers if isinstance(round_trips, TracedJob) else WORKERS
 
     def latency() -> Latency:
-        return round_trips.latency() if isinstance(round_trips, World) else {**STATIONARY, **MOVING}[round_trips]
+        return round_trips.latency() if isinstance(round_trips, TracedJob) else {**STATIONARY, **MOVING}[round_trips]
 
     def runs(quorum: Quorum) -> list[Run]:
-        return [train(setting(group.name), latency(), quorum, seed, workers) for seed in seeds]
+        return [train(make_setting(group.name), latency(), quorum, seed, workers) for seed in seeds]
 
     return {
         "static": {k: [run.took_s for run in runs(make_quorum("static", k=k))] for k in ks},

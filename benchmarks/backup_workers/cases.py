@@ -63,7 +63,7 @@ GROUPS = (
 
 
 @cache
-def setting(name: str) -> Setting:
+def make_setting(name: str) -> Setting:
     """Return the training setting of a group. The last argument of each is its target loss."""
     if name == "CNN":
         return Setting(Cnn(), 0.02, False, 0.65, momentum=0.9, check_every=4, limit_s=600.0)

@@ -27,7 +27,7 @@ DRAWN = 6
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class TracedJob:
     """Ten workers of a job. `spread` is the median over iterations of their coefficient of variation."""
 
     name: str
@@ -38,11 +38,11 @@ class World:
 
     def latency(self) -> Latency:
         """Create a latency model. Each run needs its own, because it counts each worker's mini-batches."""
-        return Replayed(times=self.times) if self.times else Spread(spreads=self.spreads)
+        return ReplayedLatency(times=self.times) if self.times else LogNormalLatency(spreads=self.spreads)
 
 
 @dataclass(frozen=True)
-class Replayed(Latency):
+class ReplayedLatency(Latency):
     """Replays each worker's recorded times in a loop, so that slow periods keep their length."""
 
     times: Mapping[int, Sequence[float]] = field(default_factory=dict)
@@ -57,7 +57,7 @@ class Replayed(Latency):
 
 
 @dataclass(frozen=True)
-class Spread(Latency):
+class LogNormalLatency(Latency):
     """Log-normal times with mean 1. A worker's n-th mini-batch has the spread of the job's n-th iteration."""
 
     spreads: Sequence[float] = ()
@@ -71,13 +71,13 @@ class Spread(Latency):
         return LogNormal(sqrt(log(1 + spread**2))).seconds(uniform)
 
 
-def worlds(folder: Path) -> Sequence[World]:
+def load_traces(folder: Path) -> Sequence[TracedJob]:
     """Load the traces. Raises OSError if a file is missing."""
-    jobs = [_job(folder / f"job_{number}_norm.csv", f"job {number}") for number in (1, 2, 3, 4)]
-    return [*jobs, *_mix(folder / SPREAD)]
+    jobs = [_load_job(folder / f"job_{number}_norm.csv", f"job {number}") for number in (1, 2, 3, 4)]
+    return [*jobs, *_load_mix(folder / SPREAD)]
 
 
-def _job(file: Path, name: str) -> World:
+def _load_job(file: Path, name: str) -> TracedJob:
     """Load one job, with times relative to its mean mini-batch time."""
     with file.open(newline="") as lines:
         rows = [(int(row["worker"]), int(row["time"]), float(row["batch_time_norm"])) for row in csv.DictReader(lines)]
@@ -88,15 +88,17 @@ def _job(file: Path, name: str) -> World:
         times.setdefault(worker, []).append(took / mean)
         iterations.setdefault(iteration, []).append(took / mean)
     spread = median(_variation(together) for together in iterations.values())
-    return World(name, len(times), spread, times=dict(enumerate(times.values())))
+    return TracedJob(name, len(times), spread, times=dict(enumerate(times.values())))
 
 
-def _mix(file: Path) -> Sequence[World]:
+def _load_mix(file: Path) -> Sequence[TracedJob]:
     with file.open(newline="") as lines:
         jobs = [[float(spread) for spread in row[1:] if spread] for row in list(csv.reader(lines))[1:]]
     jobs.sort(key=median)
     chosen = [jobs[(2 * number + 1) * len(jobs) // (2 * DRAWN)] for number in range(DRAWN)]
-    return [World(f"mix {number}", 10, median(spreads), spreads=spreads) for number, spreads in enumerate(chosen, 1)]
+    return [
+        TracedJob(f"mix {number}", 10, median(spreads), spreads=spreads) for number, spreads in enumerate(chosen, 1)
+    ]
 
 
 def _variation(values: Sequence[float]) -> float:

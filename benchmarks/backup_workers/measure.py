@@ -15,13 +15,13 @@ from typing import TypeAlias
 
 import torch
 
-from benchmarks.backup_workers.case_results import Cell, measured
+from benchmarks.backup_workers.case_results import CaseResult, measure_case
 from benchmarks.backup_workers.cases import GROUPS, MOVING, Group
 from benchmarks.backup_workers.latency_traces import QUICK_SEEDS as QUICK_TRACE_SEEDS
 from benchmarks.backup_workers.latency_traces import SEEDS as TRACE_SEEDS
 from benchmarks.backup_workers.latency_traces import SETTINGS as TRACED
-from benchmarks.backup_workers.latency_traces import SOURCE, UNEQUAL, World, worlds
-from benchmarks.backup_workers.real_processes import wall_clock
+from benchmarks.backup_workers.latency_traces import SOURCE, UNEQUAL, TracedJob, load_traces
+from benchmarks.backup_workers.real_processes import measure_wall_clock
 from benchmarks.backup_workers.simulated_training import WORKERS
 from benchmarks.harness import Report, Target
 
@@ -33,41 +33,41 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
     """Run the benchmark. Raises ValueError for an unknown part, and OSError if the traces are missing."""
     if traces is not None:
         report = Report("backup_workers", {"quick": quick, "traces": SOURCE, "settings": list(TRACED)})
-        traced(report, traces, quick=quick)
+        measure_traces(report, traces, quick=quick)
         return report
     if part and part not in PARTS:
         raise ValueError(f"{part!r} is not a part of backup_workers; allowed: {', '.join(PARTS)}")
     report = Report("backup_workers", {"quick": quick, "part": part, "workers": WORKERS})
     groups = [group for group in GROUPS if part in ("", "virtual", group.name)]
     if groups:
-        virtual(report, groups, quick=quick)
+        measure_simulated(report, groups, quick=quick)
     if part in ("", "processes"):
-        wall_clock(report, quick=quick)
+        measure_wall_clock(report, quick=quick)
     return report
 
 
-def virtual(report: Report, groups: Sequence[Group], *, quick: bool) -> None:
+def measure_simulated(report: Report, groups: Sequence[Group], *, quick: bool) -> None:
     """Measure in virtual time, on all cores. `quick` uses one seed, and only the middle and the largest static k."""
     tasks: list[Task] = []
     for group in groups:
         ks = (group.ks[len(group.ks) // 2], WORKERS) if quick else group.ks
         tasks += [(group, name, ks, QUICK_SEEDS if quick else SEEDS) for name in group.round_trips]
-    cells = _cells(tasks)
+    cells = _measure_cases(tasks)
     report.rows.extend(cell.row() for cell in cells)
     report.rows.extend(cell.static_row() for cell in cells)
-    report.targets.extend(_targets(cells))
+    report.targets.extend(_list_targets(cells))
 
 
-def traced(report: Report, folder: Path, *, quick: bool) -> None:
+def measure_traces(report: Report, folder: Path, *, quick: bool) -> None:
     """Measure every static k and every quorum on each recorded job and on their mix."""
     seeds = QUICK_TRACE_SEEDS if quick else TRACE_SEEDS
     groups = [group for group in GROUPS if group.name in TRACED]
     tasks: list[Task] = [
-        (group, world, (3, 10) if quick else range(1, world.workers + 1), seeds)
-        for world in worlds(folder)
+        (group, job, (3, 10) if quick else range(1, job.workers + 1), seeds)
+        for job in load_traces(folder)
         for group in groups
     ]
-    cells = _cells(tasks)
+    cells = _measure_cases(tasks)
     report.rows.extend(cell.row() for cell in cells)
     report.rows.extend(cell.static_row() for cell in cells)
     ratios = [cell.ratio for cell in cells]
@@ -79,15 +79,15 @@ def traced(report: Report, folder: Path, *, quick: bool) -> None:
     ]
 
 
-Task: TypeAlias = tuple[Group, str | World, Sequence[int], Sequence[int]]
+Task: TypeAlias = tuple[Group, str | TracedJob, Sequence[int], Sequence[int]]
 
 
-def _cells(tasks: Sequence[Task]) -> list[Cell]:
+def _measure_cases(tasks: Sequence[Task]) -> list[CaseResult]:
     with ProcessPoolExecutor(initializer=torch.set_num_threads, initargs=(1,), mp_context=get_context("spawn")) as pool:
-        return list(pool.map(measured, *zip(*tasks, strict=True)))
+        return list(pool.map(measure_case, *zip(*tasks, strict=True)))
 
 
-def _targets(cells: Sequence[Cell]) -> list[Target]:
+def _list_targets(cells: Sequence[CaseResult]) -> list[Target]:
     still = [cell for cell in cells if cell.round_trips not in MOVING and cell.group.name != "noise"]
     targets = []
     if still:

@@ -46,7 +46,7 @@ class Accelerated(Digits):
         return super().loss(model, batch)
 
 
-class Arrival:
+class TargetLossObserver:
     """An observer that stops a run at the target loss. `took_s` counts from the first step, and is None until then."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Arrival:
         self._first_s: float | None = None
         self._losses: list[tuple[float, float]] = []  # (loss, samples) per step
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         for row in actions.rows:
             if "waited_for" not in row.metrics or self.took_s is not None:
                 continue
@@ -76,7 +76,7 @@ class Arrival:
         """Do nothing: the engine loop polls the stop flag."""
 
 
-def wall_clock(report: Report, *, quick: bool) -> None:
+def measure_wall_clock(report: Report, *, quick: bool) -> None:
     """Add the wall-clock rows. `quick` uses one seed instead of five."""
     seeds = range(1 if quick else 5)
     for case, (inject, target) in CASES.items():
@@ -96,12 +96,12 @@ def wall_clock(report: Report, *, quick: bool) -> None:
         report.targets.append(Target(f"full / `dynamic`, wall-clock, {case}", median(ratios), target, "higher"))
 
 
-def _mean_k(arrivals: Sequence[Arrival]) -> Sequence[float]:
+def _mean_k(arrivals: Sequence[TargetLossObserver]) -> Sequence[float]:
     return [fmean(arrival.waited_for) for arrival in arrivals]
 
 
-def _run(quorum: Any, inject: Mapping[str, Any], seed: int) -> Arrival:
-    arrival = Arrival()
+def _run(quorum: Any, inject: Mapping[str, Any], seed: int) -> TargetLossObserver:
+    arrival = TargetLossObserver()
     with tempfile.TemporaryDirectory() as state:
         spec = Spec.model_validate(
             {

@@ -102,28 +102,28 @@ class Trainer:
             return self._stepped(work)
         if work.round < self._round:
             return {}, {}
-        chance = np.random.default_rng((self._seed, 1, work.id))
-        losses, (gradient,) = self._setting.objective.gradients(self._values[work.inputs["weights"]], 1, chance)
-        figures = {"loss": float(losses[0]), "norm2": float(gradient @ gradient), "samples": 1.0}
-        return self._put(work, gradient=gradient), figures
+        rng = np.random.default_rng((self._seed, 1, work.id))
+        losses, (gradient,) = self._setting.objective.gradients(self._values[work.inputs["weights"]], 1, rng)
+        metrics = {"loss": float(losses[0]), "norm2": float(gradient @ gradient), "samples": 1.0}
+        return self._put(work, gradient=gradient), metrics
 
     def _stepped(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         inputs = {name: self._values[ref] for name, ref in work.inputs.items()}
         weights = inputs["weights"]
         gradients = [value for name, value in inputs.items() if name.startswith("gradient.")]
         mean = np.mean(gradients, axis=0)
-        figures = {"norm2": float(mean @ mean)}
+        metrics = {"norm2": float(mean @ mean)}
         if "previous_mean" in inputs:
             change, step = mean - inputs["previous_mean"], weights - inputs["previous_weights"]
-            figures["change_norm2"] = float(change @ change)
-            figures["step_norm2"], figures["step_dot_gradient"] = float(step @ step), float(mean @ step)
+            metrics["change_norm2"] = float(change @ change)
+            metrics["step_norm2"], metrics["step_dot_gradient"] = float(step @ step), float(mean @ step)
         rate = self._setting.learning_rate * float(str(work.params["lr_factor"]))
-        figures["learning_rate"] = rate
-        figures["effective_learning_rate"] = rate / (1 - self._setting.momentum)
+        metrics["learning_rate"] = rate
+        metrics["effective_learning_rate"] = rate / (1 - self._setting.momentum)
         self._velocity = self._setting.momentum * self._velocity + mean
         self._values = {work.inputs["weights"]: weights}  # all other values belong to finished rounds
         self._publish(work, weights - rate * self._velocity)
-        return self._put(work, weights=self.weights, optimizer=np.zeros(0), mean=mean), figures
+        return self._put(work, weights=self.weights, optimizer=np.zeros(0), mean=mean), metrics
 
     def _publish(self, work: Work, weights: Array) -> None:
         self.weights, self._round = weights, work.round + 1

@@ -40,7 +40,7 @@ LOST = 0.5
 """Target for the accuracy lost, in points."""
 
 
-class Way(NamedTuple):
+class RunKind(NamedTuple):
     """A kind of run: its spec `section`, the overrides used with a codec (`otherwise`) and its `length` key."""
 
     verb: str
@@ -51,12 +51,12 @@ class Way(NamedTuple):
 
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
 TRAIN = {"workers": 4, "quorum": "full", "batch_size": 128, "optimizer": SGD, "epochs": 4}
-WAYS = {
-    "train": Way("train", TRAIN, {"top_k": {"optimizer": {"name": "sgd", "lr": 1.0}}}, "epochs"),
-    "train, 10 local steps": Way(
+RUN_KINDS = {
+    "train": RunKind("train", TRAIN, {"top_k": {"optimizer": {"name": "sgd", "lr": 1.0}}}, "epochs"),
+    "train, 10 local steps": RunKind(
         "train", {**TRAIN, "local_steps": 10, "outer_optimizer": {"name": "sgd", "lr": 1.0}}, {}, "epochs"
     ),
-    "federate": Way(
+    "federate": RunKind(
         "federate",
         {
             "workers": 1,
@@ -82,19 +82,19 @@ def measure(*, quick: bool) -> Report:
     seeds = range(QUICK_SEEDS if quick else SEEDS)
     report = Report("compression", {"quick": quick, "seeds": len(seeds), "numbers": NUMBERS})
     for name in CODECS:
-        _add(report, _cost(name))
+        _add(report, _measure_cost(name))
         report.targets.append(Target(f"{name}: of the bytes", report.rows[-1]["of the bytes"], SHARES[name], "lower"))
-    for way, settings in WAYS.items():
-        plain = [_accuracy(settings, "", seed, quick) for seed in seeds]
+    for run_kind, settings in RUN_KINDS.items():
+        plain = [_measure_accuracy(settings, "", seed, quick) for seed in seeds]
         for name in ("", *CODECS, *([REFUSED] if settings.otherwise else [])):
-            reached = [_accuracy(settings, name, seed, quick) for seed in seeds] if name else plain
+            reached = [_measure_accuracy(settings, name, seed, quick) for seed in seeds] if name else plain
             lost = [before - after for before, after in zip(plain, reached, strict=True)]
             half = STUDENT[len(seeds)] * stdev(lost) / sqrt(len(seeds))
-            figures = {"accuracy %": fmean(reached), "points lost": fmean(lost), "±": half}
-            _add(report, {"way": way, "compression": name or "none", **figures})
+            metrics = {"accuracy %": fmean(reached), "points lost": fmean(lost), "±": half}
+            _add(report, {"way": run_kind, "compression": name or "none", **metrics})
             if name in CODECS:
                 kind: Kind = "target" if name == "int8" else "research"
-                report.targets.append(Target(f"{way}, {name}: points lost", fmean(lost), LOST, "lower", kind))
+                report.targets.append(Target(f"{run_kind}, {name}: points lost", fmean(lost), LOST, "lower", kind))
     return report
 
 
@@ -103,14 +103,14 @@ def _add(report: Report, row: dict[str, Any]) -> None:
     print(row, file=sys.stderr, flush=True)
 
 
-def _cost(name: str) -> dict[str, Any]:
+def _measure_cost(name: str) -> dict[str, Any]:
     """Measure a codec's size and median CPU time on one core, for a gradient with a residual."""
     codec = make_codec({"name": name}).fitted(lambda: LAYERS)
     gradient, before = torch.randn(2, NUMBERS)
     codes = {key: torch.empty(like.shape, dtype=like.dtype) for key, like in describe_codes(codec, NUMBERS).items()}
     lost = torch.empty(NUMBERS)
-    encoded_s = median(_times(lambda: encode(codec, gradient, before, codes, lost)))
-    decoded_s = median(_times(lambda: decode(codec, codes, gradient)))
+    encoded_s = median(_time_calls(lambda: encode(codec, gradient, before, codes, lost)))
+    decoded_s = median(_time_calls(lambda: decode(codec, codes, gradient)))
     sent_bytes = sum(code.nbytes for code in codes.values())
     return {
         "codec": name,
@@ -121,33 +121,33 @@ def _cost(name: str) -> dict[str, Any]:
     }
 
 
-def _times(do: Callable[[], object]) -> Iterator[float]:
-    do()
+def _time_calls(function: Callable[[], object]) -> Iterator[float]:
+    function()
     for _ in range(TIMES):
         started_s = time.process_time()
-        do()
+        function()
         yield time.process_time() - started_s
 
 
-def _accuracy(way: Way, compression: str, seed: int, quick: bool) -> float:
+def _measure_accuracy(run_kind: RunKind, compression: str, seed: int, quick: bool) -> float:
     """Return the test accuracy in percent. `compression` is a codec, "" or REFUSED."""
     codec = compression.partition(",")[0] or None
-    section = {**way.section, **way.otherwise.get(compression, {}), "compression": codec}
-    section[way.length] //= 2 if quick else 1
+    section = {**run_kind.section, **run_kind.otherwise.get(compression, {}), "compression": codec}
+    section[run_kind.length] //= 2 if quick else 1
     with TemporaryDirectory(dir="/dev/shm") as folder:
         spec = Spec.model_validate(
             {
                 "task": "benchmarks.compression.task:Perceptron",
-                way.verb: section,
+                run_kind.verb: section,
                 "seed": seed,
                 "state": folder,
                 "tracking": {"enabled": False},
             }
         )
-        outcome = start(spec, open_pool=_here)
+        outcome = start(spec, open_pool=_open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     return 100 * outcome.metrics["test_accuracy"]
 
 
-def _here(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+def _open_inline_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
     return InlinePool(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(SharedValues(values)))

@@ -58,7 +58,7 @@ def main() -> None:
     log_to_stderr("warning")
     serve(
         Queue(folder / "runs", url),
-        lambda queue, beats: Controller(queue, FileEngines(folder, capacity), beats, capacity, Goodput()),
+        lambda queue, heartbeats: Controller(queue, FileEngines(folder, capacity), heartbeats, capacity, Goodput()),
         ServiceSettings(f"{host}:{PORT}", AdmissionRules(capacity)),
         lambda message: print(time.time(), message, flush=True),
     )

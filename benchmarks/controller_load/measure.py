@@ -19,7 +19,7 @@ import numpy as np
 from benchmarks.controller_load.controller_program import PORT
 from benchmarks.harness import Report, Target
 from benchmarks.testbed.namespace_hosts import Host, Hosts, find_missing_requirement
-from tests.support.postgresql import found
+from tests.support.postgresql import find_programs
 
 CLIENTS = 50
 PATIENCE_S = 1800.0
@@ -35,7 +35,7 @@ def measure(quick: bool) -> Report:
 def measure_load(clients: int, runs: int) -> Report:
     if missing := find_missing_requirement():
         sys.exit(missing)
-    if (programs := found()) is None:
+    if (programs := find_programs()) is None:
         sys.exit("This benchmark needs PostgreSQL: apt-get install postgresql")
     with Hosts(4) as hosts:
         database, leader, standby, laptop = hosts

@@ -64,7 +64,7 @@ def measure(*, quick: bool) -> Report:
                 "journal bytes an item": bytes_,
             }
         )
-    report.rows.extend(_records())
+    report.rows.extend(_measure_record_sizes())
     refresh = {workers: _refresh_ms(workers) for workers in REFRESH_WORKERS}
     report.rows.extend({"workers": workers, "`dynamic` refresh, ms": ms} for workers, ms in refresh.items())
     slowest = min(rates[workers] for workers in WORKERS[:-1]) / loops * REFERENCE_LOOPS_PER_S
@@ -86,9 +86,11 @@ def _items_per_s(workers: int, items: int) -> tuple[float, float]:
             latency = Latency(ShiftedExponential(0.7))
             pool = VirtualPool(workers, _noop, latency=latency, aggregators=0)
             journal = FileJournal(Path(folder), "benchmark", segment_bytes=1 << 30)
-            handle = partial(_journalled, core, journal)
+            handle = partial(_journal_and_handle, core, journal)
             started = time.perf_counter()
-            done = sum(type(event) is Result for wake, _ in run_event_loop(core, pool, handle) for event in wake.events)
+            done = sum(
+                type(event) is Result for batch, _ in run_event_loop(core, pool, handle) for event in batch.events
+            )
             elapsed_s = time.perf_counter() - started
             journal.close()
             bytes_ = sum(file.stat().st_size for file in Path(folder).iterdir()) / done
@@ -96,16 +98,16 @@ def _items_per_s(workers: int, items: int) -> tuple[float, float]:
     return best, bytes_
 
 
-def _journalled(core: Core, journal: FileJournal, wake: EventBatch) -> Actions:
-    journal.append(wake)
-    return core.handle(wake)
+def _journal_and_handle(core: Core, journal: FileJournal, batch: EventBatch) -> Actions:
+    journal.append(batch)
+    return core.handle(batch)
 
 
 def _noop(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
     return {}, {}
 
 
-def _records() -> Sequence[dict[str, Any]]:
+def _measure_record_sizes() -> Sequence[dict[str, Any]]:
     """Measure journal sizes for a no-op item, and for a step with eight gradient results and one aggregate."""
     noop = EventBatch(1234.567891, (Result(123_456, 1, "worker-12", {}, {}, 0.0123, 1234.567),))
     gradient = Result(
@@ -119,19 +121,19 @@ def _records() -> Sequence[dict[str, Any]]:
     )
     step = [EventBatch(1234.567891, (gradient,))] * 9
     rows = []
-    for name, wakes in (("no-op item", [noop]), ("8-worker step", step)):
-        size = sum(len(encode(wake)) for wake in wakes)
+    for name, batches in (("no-op item", [noop]), ("8-worker step", step)):
+        size = sum(len(encode(batch)) for batch in batches)
         started = time.perf_counter()
         for _ in range(20_000):
-            for wake in wakes:
-                encode(wake)
+            for batch in batches:
+                encode(batch)
         encode_us = (time.perf_counter() - started) / 20_000 * 1e6
         with tempfile.TemporaryDirectory() as folder:
             journal = FileJournal(Path(folder), "benchmark", segment_bytes=1 << 30)
             started = time.perf_counter()
             for _ in range(5_000):
-                for wake in wakes:
-                    journal.append(wake)
+                for batch in batches:
+                    journal.append(batch)
             append_us = (time.perf_counter() - started) / 5_000 * 1e6
             journal.close()
         rows.append({"record": name, "bytes": size, "encode, µs": encode_us, "append, µs": append_us})

@@ -25,13 +25,13 @@ def train(message: Any, context: Any) -> Any:
         optimizer.zero_grad()
         cross_entropy(model(images[batch]), labels[batch]).backward()
         optimizer.step()
-    told = MetricRecord({"num-examples": model_and_data.SAMPLES})
-    content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": told})
+    metrics = MetricRecord({"num-examples": model_and_data.SAMPLES})
+    content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics})
     return Message(content=content, reply_to=message)
 
 
 def main(grid: Any, context: Any) -> None:
-    part = model_and_data.a_round() / model_and_data.CLIENTS
+    part = model_and_data.clients_per_round() / model_and_data.CLIENTS
     strategy = FedAvg(fraction_train=part, fraction_evaluate=0.0, min_available_nodes=model_and_data.CLIENTS)
     aggregate = strategy.aggregate_train
 
@@ -39,9 +39,9 @@ def main(grid: Any, context: Any) -> None:
         replies = list(replies)
         if failed := [reply.error for reply in replies if reply.has_error()]:
             raise RuntimeError(f"{len(failed)} of {len(replies)} clients failed: {failed[0]}")
-        made = aggregate(number, replies)
+        result = aggregate(number, replies)
         print(f'{{"round": {number}}}', flush=True)
-        return made
+        return result
 
     strategy.aggregate_train = saying
     first = ArrayRecord(model_and_data.model(model_and_data.model_name()).state_dict())

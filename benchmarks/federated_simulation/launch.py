@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import yaml
 
-from benchmarks.baseline_environments import programs_of
+from benchmarks.baseline_environments import ensure_environment
 from benchmarks.federated_simulation import model_and_data
 
 HERE = Path(__file__).parent
@@ -26,14 +26,14 @@ TOGETHER = "ripieno, together"
 SYSTEMS = ("ripieno", TOGETHER, "plain loops", "pfl-research", "Flower")
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     """Clients per second over all rounds but the first two, and seconds from process start to exit."""
 
     clients_per_s: float
     whole_s: float
 
 
-class NeverDone(Exception):
+class SystemFailed(Exception):
     """A system failed. `tail` is the end of its output."""
 
     def __init__(self, tail: str) -> None:
@@ -44,7 +44,7 @@ class NeverDone(Exception):
         return f"the run failed: {self.tail}"
 
 
-def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Took:
+def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Timing:
     """Run one simulation in its own process. Raises NeverDone."""
     environment = {
         **{name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"},
@@ -55,27 +55,27 @@ def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Took:
         model_and_data.CORES: str(cores),
     }
     started_s = time.monotonic()
-    said_s = _said(_command(system, model, rounds, cores, folder), environment, folder)
+    said_s = _time_rounds(_build_command(system, model, rounds, cores, folder), environment, folder)
     whole_s = time.monotonic() - started_s
-    return Took((rounds - 2) * model_and_data.A_ROUND[model] / (said_s[rounds] - said_s[2]), whole_s)
+    return Timing((rounds - 2) * model_and_data.A_ROUND[model] / (said_s[rounds] - said_s[2]), whole_s)
 
 
-def _command(system: str, model: str, rounds: int, cores: int, folder: Path) -> Sequence[str]:
+def _build_command(system: str, model: str, rounds: int, cores: int, folder: Path) -> Sequence[str]:
     match system:
         case "ripieno" | "ripieno, together":
             together = -(-model_and_data.A_ROUND[model] // cores) if system == TOGETHER else 1
-            spec = _spec(model, rounds, cores, together, folder)
+            spec = _write_spec(model, rounds, cores, together, folder)
             return [sys.executable, "-m", "ripieno", "run", str(spec), "--json"]
         case "plain loops":
             return [sys.executable, str(HERE / "plain_loop.py")]
         case "pfl-research":
             torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={cores}"]
-            return [str(programs_of("pfl", *PFL) / "python"), *torchrun, str(HERE / "pfl_baseline.py")]
+            return [str(ensure_environment("pfl", *PFL) / "python"), *torchrun, str(HERE / "pfl_baseline.py")]
         case _:
-            return [str(programs_of("flower", *FLOWER) / "python"), str(HERE / "flower_baseline.py")]
+            return [str(ensure_environment("flower", *FLOWER) / "python"), str(HERE / "flower_baseline.py")]
 
 
-def _spec(model: str, rounds: int, cores: int, together: int, folder: Path) -> Path:
+def _write_spec(model: str, rounds: int, cores: int, together: int, folder: Path) -> Path:
     """Write the spec and the task into a project folder."""
     local = {
         "epochs": 1,
@@ -103,7 +103,7 @@ def _spec(model: str, rounds: int, cores: int, together: int, folder: Path) -> P
     return folder / "spec.yaml"
 
 
-def _said(command: Sequence[str], environment: Mapping[str, str], folder: Path) -> Mapping[int, float]:
+def _time_rounds(command: Sequence[str], environment: Mapping[str, str], folder: Path) -> Mapping[int, float]:
     """Run the command and return the end time of each round. Raises NeverDone."""
     said_s: dict[int, float] = {}
     log = folder / "log.txt"
@@ -113,14 +113,14 @@ def _said(command: Sequence[str], environment: Mapping[str, str], folder: Path) 
         )
         assert process.stdout is not None
         for line in process.stdout:
-            if line.startswith("{") and (number := _round_of(json.loads(line))):
+            if line.startswith("{") and (number := _parse_round(json.loads(line))):
                 said_s[number] = time.monotonic()
         if process.wait(WITHIN_S) or int(environment[model_and_data.ROUNDS]) not in said_s:
-            raise NeverDone(log.read_text(errors="replace")[-500:])
+            raise SystemFailed(log.read_text(errors="replace")[-500:])
     return said_s
 
 
-def _round_of(said: Mapping[str, object]) -> int:
+def _parse_round(line: Mapping[str, object]) -> int:
     """Return the round that an output line reports as finished; 0 for other lines."""
-    number = said.get("round") if said.get("event", "recorded") == "recorded" else None
+    number = line.get("round") if line.get("event", "recorded") == "recorded" else None
     return int(number) if isinstance(number, int | float) else 0

@@ -23,7 +23,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.federated_simulation import model_and_data
-from benchmarks.federated_simulation.launch import FLOWER, PFL, SYSTEMS, TOGETHER, NeverDone, Took, run
+from benchmarks.federated_simulation.launch import FLOWER, PFL, SYSTEMS, TOGETHER, SystemFailed, Timing, run
 from benchmarks.harness import Report, Target
 
 MODELS: Mapping[str, Mapping[str, int]] = {
@@ -48,7 +48,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
     report = Report("federated_simulation", {**settings, **peers})
     for model in [part] if part else MODELS:
         rounds = MODELS[model]["quick" if quick else "rounds"]
-        took = _measured(report, model, rounds, cores, repetitions)
+        took = _measure_systems(report, model, rounds, cores, repetitions)
         for peer, target in TARGETS[model]:
             name = f"{model}: clients/s / those of {peer}"
             report.targets.append(Target(name, _ratio(took[TOGETHER], took[peer], "clients_per_s"), target, "higher"))
@@ -57,17 +57,19 @@ def measure(*, quick: bool, part: str = "") -> Report:
     return report
 
 
-def _measured(report: Report, model: str, rounds: int, cores: int, repetitions: int) -> Mapping[str, Sequence[Took]]:
+def _measure_systems(
+    report: Report, model: str, rounds: int, cores: int, repetitions: int
+) -> Mapping[str, Sequence[Timing]]:
     """Measure every system and add its row."""
     order = [system for system in SYSTEMS for _ in range(repetitions)]
     random.Random(0).shuffle(order)
-    took: dict[str, list[Took]] = {system: [] for system in SYSTEMS}
+    took: dict[str, list[Timing]] = {system: [] for system in SYSTEMS}
     failed: dict[str, str] = {}
     for system in order:
         with tempfile.TemporaryDirectory(prefix="simulation-", ignore_cleanup_errors=True) as folder:
             try:
                 one = run(system, model, rounds, cores, Path(folder))
-            except NeverDone as error:
+            except SystemFailed as error:
                 failed[system] = str(error)
                 continue
         took[system].append(one)
@@ -92,7 +94,7 @@ def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
     return {name: median(some), f"{name}: from": min(some), f"{name}: to": max(some)}
 
 
-def _ratio(ours: Sequence[Took], theirs: Sequence[Took], what: str) -> float:
+def _ratio(ours: Sequence[Timing], theirs: Sequence[Timing], what: str) -> float:
     """Return the ratio of medians; NaN, which misses every target, if a system did not run."""
     both = [[getattr(one, what) for one in took] for took in (ours, theirs)]
     return median(both[0]) / median(both[1]) if all(both) else float("nan")

@@ -36,7 +36,7 @@ def cores() -> int:
     return int(os.environ[CORES])
 
 
-def a_round() -> int:
+def clients_per_round() -> int:
     return A_ROUND[model_name()]
 
 
@@ -63,11 +63,11 @@ def model(name: str) -> nn.Module:
 @cache
 def data(prefix: str = "train") -> tuple[Tensor, Tensor]:
     """Load float32 images [N, 1, 28, 28] in [0, 1] (7x7 for "small") and labels. Client i's start at 600·i."""
-    pixels = _numbers(f"{prefix}-images-idx3-ubyte.gz", 16).reshape(-1, 1, 28, 28)
-    labels = _numbers(f"{prefix}-labels-idx1-ubyte.gz", 8)
+    pixels = _read_idx(f"{prefix}-images-idx3-ubyte.gz", 16).reshape(-1, 1, 28, 28)
+    labels = _read_idx(f"{prefix}-labels-idx1-ubyte.gz", 8)
     images = torch.from_numpy(pixels.copy()).float().div_(255)
     return avg_pool2d(images, 4) if model_name() == "small" else images, torch.from_numpy(labels.copy()).long()
 
 
-def _numbers(name: str, header: int) -> np.ndarray:
+def _read_idx(name: str, header: int) -> np.ndarray:
     return np.frombuffer(gzip.decompress((FOLDER / name).read_bytes())[header:], dtype=np.uint8)

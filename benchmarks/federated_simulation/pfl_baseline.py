@@ -23,7 +23,7 @@ from torch.nn.functional import cross_entropy
 NEVER = 10**9
 
 
-class Said:
+class RoundPrinter:
     """A pfl callback that prints the end of each round."""
 
     def on_train_begin(self, *, model: Any) -> Any:
@@ -38,7 +38,7 @@ class Said:
         pass
 
 
-class Judged(nn.Module):
+class PflModel(nn.Module):
     """The model with the interface that pfl requires."""
 
     def __init__(self) -> None:
@@ -63,19 +63,19 @@ def main() -> None:
         return Dataset([images[order], labels[order]], user_id=str(number))
 
     data = FederatedDataset(client, get_user_sampler("minimize_reuse", list(range(model_and_data.CLIENTS))))
-    module = Judged()
+    module = PflModel()
     model = PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), lr=1.0))
     settings = NNAlgorithmParams(
         central_num_iterations=model_and_data.rounds(),
         evaluation_frequency=NEVER,
-        train_cohort_size=model_and_data.a_round(),
+        train_cohort_size=model_and_data.clients_per_round(),
         val_cohort_size=0,
     )
     training = NNTrainHyperParams(
         local_num_epochs=1, local_learning_rate=model_and_data.LEARNING_RATE, local_batch_size=model_and_data.BATCH
     )
     evaluation = NNEvalHyperParams(model_and_data.BATCH)
-    FederatedAveraging().run(settings, SimulatedBackend(data, data), model, training, evaluation, [Said()])
+    FederatedAveraging().run(settings, SimulatedBackend(data, data), model, training, evaluation, [RoundPrinter()])
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ def main(process: int) -> None:
     first = [parameter.detach().clone() for parameter in model.parameters()]
     for number in range(1, model_and_data.rounds() + 1):
         for client in torch.randperm(model_and_data.CLIENTS)[
-            process : model_and_data.a_round() : model_and_data.cores()
+            process : model_and_data.clients_per_round() : model_and_data.cores()
         ].tolist():
             with torch.no_grad():
                 for parameter, weights in zip(model.parameters(), first, strict=True):

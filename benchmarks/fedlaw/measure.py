@@ -32,7 +32,7 @@ from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.errors import ClientDiverged
 
 
-class Where(NamedTuple):
+class FederationSettings(NamedTuple):
     """A federation's settings, apart from its rule."""
 
     alpha: float
@@ -47,7 +47,7 @@ class Where(NamedTuple):
         return f"α = {self.alpha:g}, {self.taking_part} of {CLIENTS}, E = {self.epochs}"
 
 
-PLACES = [Where(*place) for place in product((0.1, 1.0, 10.0), (CLIENTS, 5), (1, 5))]
+PLACES = [FederationSettings(*place) for place in product((0.1, 1.0, 10.0), (CLIENTS, 5), (1, 5))]
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ METHODS: Mapping[str, Method] = {
     "fedlaw, learn: lambda": Method({"name": "fedlaw", "learn": "lambda"}),
     "fedlaw, learn: lambda, fine_tune": Method({"name": "fedlaw", "learn": "lambda", "fine_tune": True}),
 }
-LEARNT = [name for name in METHODS if name.startswith("fedlaw")]
+LEARNED = [name for name in METHODS if name.startswith("fedlaw")]
 WITHOUT_PROXY = [name for name, method in METHODS.items() if not RULES[method.rule["name"]].uses_proxy]
 
 
@@ -122,7 +122,7 @@ class Setting:
     """One federation."""
 
     method: str
-    where: Where
+    where: FederationSettings
     seed: int
     size: Size
 
@@ -171,20 +171,20 @@ def measure(*, quick: bool, part: str = "") -> Report:
     report = Report("fedlaw", {"quick": quick, "part": part, "seeds": size.seeds, "rounds": dict(size.rounds)})
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
         reached = list(processes.map(Setting.accuracy, settings))
-        found: dict[tuple[str, Where], float] = {}
+        found: dict[tuple[str, FederationSettings], float] = {}
         for at, (method, where) in enumerate(cells):
             of_seeds = [one for one in reached[at * size.seeds : (at + 1) * size.seeds] if not isnan(one)]
             found[method, where] = fmean(of_seeds or [0])
             report.rows.append({**_row(method, where, of_seeds), "seeds that diverged": size.seeds - len(of_seeds)})
-        report.targets.extend(() if part in METHODS else _targets(found))
+        report.targets.extend(() if part in METHODS else _list_targets(found))
     if part in ("", pfllib_reproduction.PART):
-        rows, target = pfllib_reproduction.compared(quick)
+        rows, target = pfllib_reproduction.compare(quick)
         report.rows.extend(rows)
         report.targets.append(target)
     return report
 
 
-def _row(method: str, where: Where, reached: Sequence[float]) -> dict[str, Any]:
+def _row(method: str, where: FederationSettings, reached: Sequence[float]) -> dict[str, Any]:
     return {
         "rule": method,
         "α": where.alpha,
@@ -195,7 +195,7 @@ def _row(method: str, where: Where, reached: Sequence[float]) -> dict[str, Any]:
     }
 
 
-def _targets(found: Mapping[tuple[str, Where], float]) -> list[Target]:
+def _list_targets(found: Mapping[tuple[str, FederationSettings], float]) -> list[Target]:
     """Return the targets, in accuracy points, for the federations that were measured."""
     places = list(dict.fromkeys(where for _, where in found))
     targets = []
@@ -210,7 +210,7 @@ def _targets(found: Mapping[tuple[str, Where], float]) -> list[Target]:
         targets.append(Target(name, of["fedawa"] - of["fedavg"], 0.0, "higher", "research"))
     if places:
         least = {
-            method: min(found[method, where] - found["fine_tuning", where] for where in places) for method in LEARNT
+            method: min(found[method, where] - found["fine_tuning", where] for where in places) for method in LEARNED
         }
         best = max(least, key=lambda method: least[method])
         targets.append(Target(f"{best} over fine_tuning, where it is worst", least[best], 0.0, "higher"))

@@ -58,10 +58,14 @@ class Cnn(Task):
         return Images(pixels[own], labels[own], 127.5, 127.5)
 
 
-def compared(quick: bool) -> tuple[list[dict[str, Any]], Target]:
+def compare(quick: bool) -> tuple[list[dict[str, Any]], Target]:
     """Return the best accuracy so far at each evaluation, and its distance from the published value."""
     make_deterministic(1)
-    best = list(accumulate([_trained(_federation(QUICK_IMAGES))] if quick else _continued(_federation(IMAGES)), max))
+    best = list(
+        accumulate(
+            [_train_to_evaluation(_federation(QUICK_IMAGES))] if quick else _resume_training(_federation(IMAGES)), max
+        )
+    )
     rows = [
         {"PFLlib's setting, rounds": TESTED_EVERY * number, "accuracy %": round(accuracy, 1), "published %": ACCURACY}
         for number, accuracy in enumerate(best, start=1)
@@ -70,7 +74,7 @@ def compared(quick: bool) -> tuple[list[dict[str, Any]], Target]:
     return rows, Target(name, abs(max(best, default=0.0) - ACCURACY), WITHIN, "lower")
 
 
-def _continued(federation: Federation) -> list[float]:
+def _resume_training(federation: Federation) -> list[float]:
     """Train on, and return the accuracies of this call and of earlier calls with the same code."""
     source_hash = hash_sources((*COMPUTE_SOURCES, "benchmarks/fedlaw/pfllib_reproduction.py"))
     file = baseline_environments.FOLDER / f"{PART}-{source_hash}"
@@ -83,7 +87,7 @@ def _continued(federation: Federation) -> list[float]:
     end = monotonic() + SECONDS
     with suppress(KeyboardInterrupt):
         while TESTED_EVERY * len(accuracies) < ROUNDS and monotonic() < end:
-            accuracies.append(_trained(federation))
+            accuracies.append(_train_to_evaluation(federation))
             state = {"accuracies": accuracies, "work_id": federation.work_id}
             beside = {name: torch.tensor(value, dtype=torch.float64) for name, value in state.items()}
             write_durably(file, encode({**federation.weights, **beside}))
@@ -104,7 +108,7 @@ def _federation(images: int) -> Federation:
     )
 
 
-def _trained(federation: Federation) -> float:
+def _train_to_evaluation(federation: Federation) -> float:
     """Train up to the next evaluation and return its accuracy in percent."""
     for _ in range(TESTED_EVERY):
         federation.round(range(CLIENTS))

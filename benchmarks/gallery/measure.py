@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from benchmarks.gallery.plain_loop import judged, trained
-from benchmarks.gallery.plots import PICTURES, sheet
+from benchmarks.gallery.plain_loop import evaluate, train
+from benchmarks.gallery.plots import PLOTS, draw_grid
 from benchmarks.harness import Report
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.interfaces import Pool
@@ -37,8 +37,8 @@ from ripieno.trainers import load_task
 
 SPECS = Path(__file__).parents[2] / "examples" / "gallery"
 RESULTS = Path(__file__).parents[1] / "results" / "gallery.json"
-PICTURE = Path(__file__).parents[2] / "docs" / "pages" / "gallery.png"
-JUDGED_BY = ("accuracy", "iou", "psnr", "r2", "pehe", "error", "steps", "caught", "ap", "success", "loss")
+PLOT_FILE = Path(__file__).parents[2] / "docs" / "pages" / "gallery.png"
+SCORE_METRICS = ("accuracy", "iou", "psnr", "r2", "pehe", "error", "steps", "caught", "ap", "success", "loss")
 """A task is scored by the first of these metrics that it reports."""
 
 
@@ -50,36 +50,36 @@ def measure(*, quick: bool, part: str = "") -> Report:
         before = json.loads(RESULTS.read_text(encoding="utf-8"))["rows"]
         report.rows = [row for row in before if row["task"] != part]
     for file in sorted(SPECS.glob(f"{part or '*'}.yaml"))[: 3 if quick else None]:
-        row, model = _row(file)
+        row, model = _run_task(file)
         report.rows.append(row)
         print(row, file=sys.stderr, flush=True)
-        if file.stem in PICTURES:
-            drawn[file.stem] = partial(PICTURES[file.stem], model)
+        if file.stem in PLOTS:
+            drawn[file.stem] = partial(PLOTS[file.stem], model)
     report.rows.sort(key=lambda row: str(row["task"]))
     if not quick and not part:
-        sheet(drawn, PICTURE)
+        draw_grid(drawn, PLOT_FILE)
     return report
 
 
-def _row(file: Path) -> tuple[dict[str, Any], nn.Module]:
+def _run_task(file: Path) -> tuple[dict[str, Any], nn.Module]:
     """Run one task and return its row and its trained model."""
     from ripieno import load
 
     begun_s = time.monotonic()
     with TemporaryDirectory(dir="/dev/shm") as folder:
         spec = check(file, [f"state={folder}", "tracking.enabled=false"])
-        outcome = run_chain(spec, do=_stage) if spec.then else start(spec, open_pool=_here)
+        outcome = run_chain(spec, do=_stage) if spec.then else start(spec, open_pool=_open_inline_pool)
         assert outcome.outcome == "done", outcome.reason
         assert outcome.model_file is not None
         model = load(outcome.model_file.parent.name, state=folder)
     took_s = time.monotonic() - begun_s
-    metric = next(name for name in JUDGED_BY if f"test_{name}" in outcome.metrics)
+    metric = next(name for name in SCORE_METRICS if f"test_{name}" in outcome.metrics)
     plain: nn.Module | None = None
     for stage in (spec, *(extract_stage(spec, number + 1) for number in range(len(spec.then)))):
         task = load_task(stage.task)
-        plain = trained(task, **_loop(stage), model=plain)
+        plain = train(task, **_get_loop_settings(stage), model=plain)
     assert plain is not None
-    plainly = judged(task, plain)
+    plainly = evaluate(task, plain)
     return {
         "task": file.stem,
         "verb": spec.verb,
@@ -91,7 +91,7 @@ def _row(file: Path) -> tuple[dict[str, Any], nn.Module]:
     }, model
 
 
-def _loop(spec: Spec) -> Mapping[str, Any]:
+def _get_loop_settings(spec: Spec) -> Mapping[str, Any]:
     """Return the settings of a plain loop with the spec's optimizer and training length."""
     whole: Any = spec.section
     section = {"federate": "local", "merge": "parents"}.get(spec.verb)
@@ -106,8 +106,8 @@ def _loop(spec: Spec) -> Mapping[str, Any]:
 
 
 def _stage(spec: Spec, run: str, parent: str) -> Outcome:
-    return start(spec, open_pool=_here, name=run, parent=parent)
+    return start(spec, open_pool=_open_inline_pool, name=run, parent=parent)
 
 
-def _here(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+def _open_inline_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
     return InlinePool(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(SharedValues(values)))

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from ripieno.trainers import Each, Split, Task, Total, Weighted
 
 
-def trained(task: Task, optimizer: Any, epochs: int, batch_size: int, model: nn.Module | None = None) -> nn.Module:
+def train(task: Task, optimizer: Any, epochs: int, batch_size: int, model: nn.Module | None = None) -> nn.Module:
     """Train `model`, or a new one. `optimizer` builds a torch optimizer from the parameters."""
     torch.manual_seed(0)
     model = model or task.model()
@@ -26,19 +26,19 @@ def trained(task: Task, optimizer: Any, epochs: int, batch_size: int, model: nn.
     return model.eval()
 
 
-def judged(task: Task, model: nn.Module) -> dict[str, float]:
+def evaluate(task: Task, model: nn.Module) -> dict[str, float]:
     """Evaluate on all test data in one batch."""
     data: Any = task.data(Split.TEST)
     with torch.no_grad():
         found = task.metrics(model, task.collate([data[number] for number in range(len(data))]))
-    figures = {name: _value(figure) for name, figure in found.items()}
-    figures |= task.summary(figures)
-    return {name: float(figure) for name, figure in figures.items() if isinstance(figure, float) or figure.dim() == 0}
+    metrics = {name: _value(metric) for name, metric in found.items()}
+    metrics |= task.summary(metrics)
+    return {name: float(metric) for name, metric in metrics.items() if isinstance(metric, float) or metric.dim() == 0}
 
 
-def _value(figure: Any) -> Any:
-    if isinstance(figure, Weighted):
-        return float(figure.mean)
-    if isinstance(figure, Each):
-        return figure.values
-    return figure.value if isinstance(figure, Total) else float(figure)
+def _value(metric: Any) -> Any:
+    if isinstance(metric, Weighted):
+        return float(metric.mean)
+    if isinstance(metric, Each):
+        return metric.values
+    return metric.value if isinstance(metric, Total) else float(metric)

@@ -20,7 +20,7 @@ Draw: TypeAlias = Callable[[Any, Axes], None]
 COLUMNS = 4
 
 
-def sheet(drawn: Mapping[str, Callable[[Axes], None]], file: Path) -> None:
+def draw_grid(drawn: Mapping[str, Callable[[Axes], None]], file: Path) -> None:
     """Draw all plots into one figure, titled by task."""
     rows = -(-len(drawn) // COLUMNS)
     figure = Figure(figsize=(3 * COLUMNS, 3 * rows), layout="constrained")
@@ -32,19 +32,19 @@ def sheet(drawn: Mapping[str, Callable[[Axes], None]], file: Path) -> None:
     figure.savefig(file, dpi=110)
 
 
-def _images(rows: list[Tensor], axes: Axes) -> None:
+def _draw_images(rows: list[Tensor], axes: Axes) -> None:
     """Draw rows of images [n, side, side]."""
     framed = [nn.functional.pad(row, (1, 1, 1, 1), value=float(row.min())) for row in rows]
     axes.imshow(torch.cat([torch.cat(list(row), dim=1) for row in framed]), cmap="gray_r")
     axes.axis("off")
 
 
-def _points(points: Tensor, axes: Axes) -> None:
+def _draw_points(points: Tensor, axes: Axes) -> None:
     axes.scatter(points[:, 0], points[:, 1], s=3)
     axes.set_aspect("equal")
 
 
-def _against(found: Tensor, right: Tensor, axes: Axes) -> None:
+def _draw_parity(found: Tensor, right: Tensor, axes: Axes) -> None:
     axes.scatter(right, found, s=3)
     axes.axline((0, 0), slope=1, color="grey")
     axes.set(xlabel="true", ylabel="predicted")
@@ -52,16 +52,16 @@ def _against(found: Tensor, right: Tensor, axes: Axes) -> None:
 
 def vae(model: Any, axes: Axes) -> None:
     """Draw digits decoded from random latent vectors."""
-    made = model.decoder(torch.randn(36, 8))[:, 0]
-    _images(list(made.split(6)), axes)
+    images = model.decoder(torch.randn(36, 8))[:, 0]
+    _draw_images(list(images.split(6)), axes)
 
 
 def diffusion(model: Any, axes: Axes) -> None:
-    _points(model.drawn(1500), axes)
+    _draw_points(model.drawn(1500), axes)
 
 
 def gan(model: Any, axes: Axes) -> None:
-    _points(model["generator"](torch.randn(1500, 8)), axes)
+    _draw_points(model["generator"](torch.randn(1500, 8)), axes)
 
 
 def physics(model: nn.Module, axes: Axes) -> None:
@@ -82,13 +82,13 @@ def image_field(model: nn.Module, axes: Axes) -> None:
 def segmentation(model: nn.Module, axes: Axes) -> None:
     """Draw inputs, predicted masks and true masks."""
     seen, discs = (part[:4] for part in import_module("segmentation").Discs().data(Split.TEST).tensors)
-    _images([seen[:, 0], model(seen)[:, 0].sigmoid(), discs[:, 0]], axes)
+    _draw_images([seen[:, 0], model(seen)[:, 0].sigmoid(), discs[:, 0]], axes)
 
 
 def denoising(model: nn.Module, axes: Axes) -> None:
     """Draw noisy inputs, reconstructions and clean images."""
     seen, clean = (part[:6] for part in import_module("denoising").Cleaner().data(Split.TEST).tensors)
-    _images([seen[:, 0], (seen - model(seen))[:, 0], clean[:, 0]], axes)
+    _draw_images([seen[:, 0], (seen - model(seen))[:, 0], clean[:, 0]], axes)
 
 
 def contrastive(model: nn.Module, axes: Axes) -> None:
@@ -111,19 +111,19 @@ def policy(model: nn.Module, axes: Axes) -> None:
 
 def treatment(model: nn.Module, axes: Axes) -> None:
     people, _, _, effect = import_module("treatment").Effect().data(Split.TEST).tensors
-    _against(model(people).diff(dim=1)[:, 0], effect, axes)
+    _draw_parity(model(people).diff(dim=1)[:, 0], effect, axes)
 
 
 def robot(model: nn.Module, axes: Axes) -> None:
     seen, torques = import_module("robot").Arm().data(Split.TEST).tensors
-    _against(model(seen)[:, 0], torques[:, 0], axes)
+    _draw_parity(model(seen)[:, 0], torques[:, 0], axes)
 
 
 def forecast(model: nn.Module, axes: Axes) -> None:
-    seen, asked = (part[100] for part in import_module("forecast").Power().data(Split.TEST).tensors)
+    seen, future = (part[100] for part in import_module("forecast").Power().data(Split.TEST).tensors)
     axes.plot(range(-len(seen), 0), seen, color="grey")
-    axes.plot(range(len(asked)), asked, color="grey", linestyle=":", label="true")
-    axes.plot(range(len(asked)), model(seen[None])[0], label="forecast")
+    axes.plot(range(len(future)), future, color="grey", linestyle=":", label="true")
+    axes.plot(range(len(future)), model(seen[None])[0], label="forecast")
     axes.set(xlabel="hours")
     axes.legend()
 
@@ -162,7 +162,7 @@ def graph(model: Any, axes: Axes) -> None:
     axes.scatter(points[:, 0], points[:, 1], c=people % import_module("graph").GROUPS, cmap="tab10", s=8)
 
 
-PICTURES: Mapping[str, Draw] = {
+PLOTS: Mapping[str, Draw] = {
     drawn.__name__: drawn
     for drawn in (
         contrastive,

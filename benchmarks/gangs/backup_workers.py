@@ -40,7 +40,7 @@ def measure(*, quick: bool) -> Report:
     random.Random(0).shuffle(order)
     took: dict[Any, list[float]] = {cell: [] for cell in cells}
     for cell in order:
-        took[cell].append(_reached_s(*cell))
+        took[cell].append(_measure_time_to_target(*cell))
         print(f"{' '.join(cell)}: {took[cell][-1]:.1f} s", file=sys.stderr, flush=True)
     for name, answer, _ in cells[::2]:
         waiting, ours = took[name, answer, FULL], took[name, answer, ""]
@@ -62,7 +62,7 @@ def measure(*, quick: bool) -> Report:
     return report
 
 
-def _reached_s(optimizer: str, answer: str, quorum: str) -> float:
+def _measure_time_to_target(optimizer: str, answer: str, quorum: str) -> float:
     """Return the seconds to the target loss; NaN if it is never reached."""
     with tempfile.TemporaryDirectory(prefix="gangs-", ignore_cleanup_errors=True) as folder:
         done = run(
@@ -86,24 +86,24 @@ def _reached_s(optimizer: str, answer: str, quorum: str) -> float:
                 "tracking": {"enabled": False},
             }
         )
-        return _until(Path(folder) / done.run)
+        return _wait_for_target(Path(folder) / done.run)
 
 
-def _until(folder: Path) -> float:
+def _wait_for_target(folder: Path) -> float:
     run = read_run(folder)
     core, began_s = build_core(run.spec), 0.0
     losses: dict[int, tuple[float, int]] = {}
     latest: deque[float] = deque(maxlen=SMOOTHED)
     for record in run.journal.records():
-        for told in core.handle(record).told if isinstance(record, EventBatch) else ():
-            metrics = told.result.metrics
-            if "loss" in metrics and told.work.kind in ("gradient", "local_steps"):
-                began_s = began_s or told.result.received_s
-                losses[told.work.id] = metrics["loss"], int(metrics.get("steps", 1))
-            elif told.work.kind == "aggregate":
-                for work_id in told.work.params["gradients"]:  # type: ignore[union-attr]
+        for completed in core.handle(record).told if isinstance(record, EventBatch) else ():
+            metrics = completed.result.metrics
+            if "loss" in metrics and completed.work.kind in ("gradient", "local_steps"):
+                began_s = began_s or completed.result.received_s
+                losses[completed.work.id] = metrics["loss"], int(metrics.get("steps", 1))
+            elif completed.work.kind == "aggregate":
+                for work_id in completed.work.params["gradients"]:  # type: ignore[union-attr]
                     loss, steps = losses[work_id]  # type: ignore[index]
                     latest.extend([loss] * steps)
                 if len(latest) == SMOOTHED and fmean(latest) <= TARGET_LOSS:
-                    return told.result.received_s - began_s
+                    return completed.result.received_s - began_s
     return float("nan")

@@ -30,23 +30,23 @@ LAUNCHERS: Mapping[str, Sequence[str]] = {
 }
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     """Seconds to the end of the first LOCAL_STEPS, minus those steps' own time, and the median step time."""
 
     start_up_s: float
     step_s: float
 
 
-def launched(launcher: str, engine: str, model: Mapping[str, int]) -> Took:
+def time_plain_loop(launcher: str, engine: str, model: Mapping[str, int]) -> Timing:
     """Time the plain loop under one of LAUNCHERS."""
     return _plain([*LAUNCHERS[launcher], "benchmarks.gangs.plain_loop"], engine, model)
 
 
-def ray_train(engine: str, model: Mapping[str, int]) -> Took:
+def ray_train(engine: str, model: Mapping[str, int]) -> Timing:
     return _plain(["-m", "benchmarks.gangs.ray_train_baseline"], engine, model)
 
 
-def _plain(command: Sequence[str], engine: str, model: Mapping[str, int]) -> Took:
+def _plain(command: Sequence[str], engine: str, model: Mapping[str, int]) -> Timing:
     with tempfile.TemporaryDirectory(prefix="gangs-") as folder:
         file = Path(folder) / "took.json"
         whole = [sys.executable, *command, engine, str(STEPS), json.dumps(model), str(file)]
@@ -58,10 +58,10 @@ def _plain(command: Sequence[str], engine: str, model: Mapping[str, int]) -> Too
         else:
             raise RuntimeError(done.stderr[-2000:])
         first_s, step_s = json.loads(file.read_text())
-    return Took(first_s - started_s - LOCAL_STEPS * step_s, step_s)
+    return Timing(first_s - started_s - LOCAL_STEPS * step_s, step_s)
 
 
-def ripieno(engine: str, model: Mapping[str, int]) -> Took:
+def ripieno(engine: str, model: Mapping[str, int]) -> Timing:
     """Time Ripieno. Its steps include moving weights and optimizer state every LOCAL_STEPS."""
     samples = len(Bytes().data(Split.TRAIN))
     with tempfile.TemporaryDirectory(prefix="gangs-", ignore_cleanup_errors=True) as folder:
@@ -93,13 +93,13 @@ def ripieno(engine: str, model: Mapping[str, int]) -> Took:
         assert process.returncode == 0
         (run,) = (path.parent for path in Path(folder).glob("*/journal"))
         step_s = _step_s(run)
-    return Took(first_s - started_s - LOCAL_STEPS * step_s, step_s)
+    return Timing(first_s - started_s - LOCAL_STEPS * step_s, step_s)
 
 
 def _step_s(run: Path) -> float:
     _, journal, _, _ = read_run(run)
-    wakes = [record for record in journal.records() if isinstance(record, EventBatch)]
-    results = [event for wake in wakes for event in wake.events if isinstance(event, Result)]
+    batches = [record for record in journal.records() if isinstance(record, EventBatch)]
+    results = [event for batch in batches for event in batch.events if isinstance(event, Result)]
     answers = [result for result in results if "inner" in result.outputs]
     return median(answer.computed_s for answer in answers[1:]) / LOCAL_STEPS
 

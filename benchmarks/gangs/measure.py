@@ -16,7 +16,7 @@ from statistics import median
 from typing import Any, Literal
 
 from benchmarks.gangs import backup_workers
-from benchmarks.gangs.launch import Took, launched, ray_train, ripieno
+from benchmarks.gangs.launch import Timing, ray_train, ripieno, time_plain_loop
 from benchmarks.gangs.settings import BATCH, LOCAL_STEPS, PROCESSES
 from benchmarks.harness import Report, Target
 from examples.gpt.task import Bytes
@@ -24,10 +24,10 @@ from examples.gpt.task import Bytes
 ENGINES = ("ddp", "fsdp", "deepspeed")
 SMALL = {"width": 128, "layers": 4, "heads": 4}
 OURS, PLAIN, RAY_TRAIN = "ripieno", "torchrun", "Ray Train"
-SYSTEMS: Mapping[tuple[str, str], Callable[[str, Mapping[str, int]], Took]] = {
+SYSTEMS: Mapping[tuple[str, str], Callable[[str, Mapping[str, int]], Timing]] = {
     **{(engine, OURS): ripieno for engine in ENGINES},
-    **{(engine, PLAIN): partial(launched, PLAIN) for engine in ENGINES},
-    ("deepspeed", "deepspeed"): partial(launched, "deepspeed"),
+    **{(engine, PLAIN): partial(time_plain_loop, PLAIN) for engine in ENGINES},
+    ("deepspeed", "deepspeed"): partial(time_plain_loop, "deepspeed"),
     ("ddp", RAY_TRAIN): ray_train,
 }
 
@@ -42,7 +42,7 @@ def measure(*, quick: bool, part: Literal["", "ddp", "fsdp", "deepspeed", "quoru
     settings = {"quick": quick, "repetitions": repetitions, "local_steps": LOCAL_STEPS, "processes": PROCESSES}
     systems = {cell: start for cell, start in SYSTEMS.items() if part in ("", cell[0])}
     report = Report("gangs", settings)
-    took: dict[tuple[str, str], list[Took]] = {cell: [] for cell in systems}
+    took: dict[tuple[str, str], list[Timing]] = {cell: [] for cell in systems}
     for repetition in range(repetitions):
         for cell in random.Random(repetition).sample(list(systems), len(systems)):
             took[cell].append(systems[cell](cell[0], model))
@@ -63,8 +63,8 @@ def measure(*, quick: bool, part: Literal["", "ddp", "fsdp", "deepspeed", "quoru
     return report
 
 
-def _spread(name: str, figures: list[float]) -> dict[str, float]:
-    return {name: median(figures), f"{name}: from": min(figures), f"{name}: to": max(figures)}
+def _spread(name: str, values: list[float]) -> dict[str, float]:
+    return {name: median(values), f"{name}: from": min(values), f"{name}: to": max(values)}
 
 
 def _targets(rows: list[dict[str, Any]]) -> Iterator[Target]:

@@ -17,7 +17,7 @@ class Kill(NamedTuple):
     victim: float
 
 
-def schedule(every_s: float, window_s: float, seed: int) -> tuple[Kill, ...]:
+def schedule_kills(every_s: float, window_s: float, seed: int) -> tuple[Kill, ...]:
     """Schedule one kill per `every_s`, at a random time in the middle half of the period."""
     draw = Random(f"{every_s:g} {seed}")
     return tuple(
@@ -25,7 +25,7 @@ def schedule(every_s: float, window_s: float, seed: int) -> tuple[Kill, ...]:
     )
 
 
-class Kept(NamedTuple):
+class AppliedGradients(NamedTuple):
     """The number of gradients in the weights from `at_s` on. It falls, with `loss` None, when work is lost."""
 
     at_s: float
@@ -44,7 +44,7 @@ class History:
         killed: Kills that hit a live worker.
     """
 
-    kept: Sequence[Kept]
+    kept: Sequence[AppliedGradients]
     computed: int
     window_s: float
     killed: int

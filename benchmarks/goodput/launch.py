@@ -11,10 +11,10 @@ from typing import NamedTuple
 import yaml
 
 from benchmarks.goodput import model_and_data
-from benchmarks.goodput.gradient_accounting import History, Kept, Kill
-from benchmarks.goodput.ray_train_environment import python_of_peer
+from benchmarks.goodput.gradient_accounting import AppliedGradients, History, Kill
+from benchmarks.goodput.ray_train_environment import ensure_ray_train_python
 from benchmarks.goodput.task import FOLDER
-from benchmarks.goodput.worker_kills import disturbed
+from benchmarks.goodput.worker_kills import run_with_kills
 from ripieno.orchestrator.core.records import EventBatch, Result
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.verbs.core_factory import build_core
@@ -29,7 +29,7 @@ class Measured(NamedTuple):
     history: History
 
 
-def ours(folder: Path, kills: Sequence[Kill], window_s: float) -> Measured:
+def run_ripieno(folder: Path, kills: Sequence[Kill], window_s: float) -> Measured:
     """Run `ripieno run`, waiting for all present workers, with journal and snapshots on and MLflow off."""
     spec = {
         "task": "benchmarks.goodput.task:Problem",
@@ -46,30 +46,30 @@ def ours(folder: Path, kills: Sequence[Kill], window_s: float) -> Measured:
     }
     (folder / "spec.yaml").write_text(yaml.safe_dump(spec))
     command = [sys.executable, "-m", "ripieno", "run", str(folder / "spec.yaml"), "--name", "goodput"]
-    start_s, hits = disturbed(command, _environment(folder), folder, kills, window_s)
-    return Measured(start_s, _of_journal(folder / "runs" / "goodput", window_s, len(hits)))
+    start_s, hits = run_with_kills(command, _environment(folder), folder, kills, window_s)
+    return Measured(start_s, _read_journal(folder / "runs" / "goodput", window_s, len(hits)))
 
 
-def _of_journal(folder: Path, window_s: float, killed: int) -> History:
+def _read_journal(folder: Path, window_s: float, killed: int) -> History:
     run = read_run(folder)
     core = build_core(run.spec)
     losses: dict[int, float] = {}
     arrived: list[float] = []
-    kept: list[Kept] = []
+    kept: list[AppliedGradients] = []
     gradients = 0
     for record in run.journal.records():
         if not isinstance(record, EventBatch):
             continue
         arrived += [event.received_s for event in record.events if isinstance(event, Result) and _computed(event)]
-        for told in core.handle(record).told:
-            if told.result.failure is not None:
+        for completed in core.handle(record).told:
+            if completed.result.failure is not None:
                 continue
-            if told.work.kind == "gradient":
-                losses[told.work.id] = told.result.metrics["loss"]
-            elif told.work.kind == "aggregate":
-                used = [losses[work_id] for work_id in told.work.params["gradients"]]  # type: ignore[union-attr, index]
+            if completed.work.kind == "gradient":
+                losses[completed.work.id] = completed.result.metrics["loss"]
+            elif completed.work.kind == "aggregate":
+                used = [losses[work_id] for work_id in completed.work.params["gradients"]]  # type: ignore[union-attr, index]
                 gradients += len(used)
-                kept.append(Kept(told.result.received_s, gradients, sum(used) / len(used)))
+                kept.append(AppliedGradients(completed.result.received_s, gradients, sum(used) / len(used)))
     first_s = min(arrived)
     within = [entry._replace(at_s=entry.at_s - first_s) for entry in kept if entry.at_s - first_s <= window_s]
     return History(within, sum(at_s - first_s <= window_s for at_s in arrived), window_s, killed)
@@ -79,15 +79,15 @@ def _computed(result: Result) -> bool:
     return result.failure is None and "gradient" in result.outputs
 
 
-def peer(folder: Path, kills: Sequence[Kill], window_s: float, checkpoint_every_s: float) -> Measured:
+def run_ray_train(folder: Path, kills: Sequence[Kill], window_s: float, checkpoint_every_s: float) -> Measured:
     """Run Ray Train's TorchTrainer with unlimited restarts from its last checkpoint."""
     program = Path(__file__).with_name("ray_train_baseline.py")
-    command = [str(python_of_peer()), str(program), str(folder), str(checkpoint_every_s)]
-    start_s, hits = disturbed(command, _environment(folder), folder, kills, window_s)
-    return Measured(start_s, _of_logs(folder, window_s, hits))
+    command = [str(ensure_ray_train_python()), str(program), str(folder), str(checkpoint_every_s)]
+    start_s, hits = run_with_kills(command, _environment(folder), folder, kills, window_s)
+    return Measured(start_s, _read_logs(folder, window_s, hits))
 
 
-def _of_logs(folder: Path, window_s: float, hits: Sequence[float]) -> History:
+def _read_logs(folder: Path, window_s: float, hits: Sequence[float]) -> History:
     ranks = [list(_lines(file)) for file in sorted(folder.glob("rank-*.log"))]
     steps = [at for rank in ranks for at, what, _ in rank if what not in ("start", "checkpoint")]
     first = min(steps)
@@ -96,13 +96,13 @@ def _of_logs(folder: Path, window_s: float, hits: Sequence[float]) -> History:
     for at, what, value in events:
         match what:
             case "killed":
-                kept.append(Kept(at - first, checkpoint * model_and_data.WORKERS, None))
+                kept.append(AppliedGradients(at - first, checkpoint * model_and_data.WORKERS, None))
             case "checkpoint":
                 checkpoint = int(value)
             case "start":
-                kept.append(Kept(at - first, int(value) * model_and_data.WORKERS, None))
+                kept.append(AppliedGradients(at - first, int(value) * model_and_data.WORKERS, None))
             case step:
-                kept.append(Kept(at - first, int(step) * model_and_data.WORKERS, float(value)))
+                kept.append(AppliedGradients(at - first, int(step) * model_and_data.WORKERS, float(value)))
     within = [entry for entry in kept if entry.at_s <= window_s]
     return History(within, sum(at - first <= window_s for at in steps), window_s, len(hits))
 

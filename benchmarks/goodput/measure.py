@@ -29,10 +29,10 @@ from typing import Any, NamedTuple
 import torch
 
 from benchmarks.goodput import model_and_data
-from benchmarks.goodput.gradient_accounting import SMOOTHED, History, schedule
-from benchmarks.goodput.launch import Measured, ours, peer
-from benchmarks.goodput.ray_train_environment import REQUIREMENTS, python_of_peer
-from benchmarks.goodput.worker_kills import NeverComputed
+from benchmarks.goodput.gradient_accounting import SMOOTHED, History, schedule_kills
+from benchmarks.goodput.launch import Measured, run_ray_train, run_ripieno
+from benchmarks.goodput.ray_train_environment import REQUIREMENTS, ensure_ray_train_python
+from benchmarks.goodput.worker_kills import NoFirstGradient
 from benchmarks.harness import Report, Target
 from examples.fashion_mnist.task import FashionMnist
 from ripieno.trainers import Split
@@ -59,7 +59,7 @@ FULL = Plan({UNDISTURBED: 30, 15: 45, 30: 60, 60: 60}, 3, CHECKPOINTS_S)
 QUICK = Plan({UNDISTURBED: 10, 15: 30}, 1, CHECKPOINTS_S[1:2])
 
 
-class Cell(NamedTuple):
+class RunSettings(NamedTuple):
     """One run. `seed` determines the kills; `checkpoint_s` is Ray Train's interval, or 0 for Ripieno."""
 
     system: str
@@ -68,7 +68,7 @@ class Cell(NamedTuple):
     checkpoint_s: float
 
 
-Measurements = dict[Cell, Measured | NeverComputed]
+Measurements = dict[RunSettings, Measured | NoFirstGradient]
 
 
 def measure(*, quick: bool) -> Report:
@@ -81,20 +81,20 @@ def measure(*, quick: bool) -> Report:
     }
     settings["peer"] = " ".join(REQUIREMENTS)
     report = Report("goodput", {**settings, "windows_s": {f"{key:g}": value for key, value in plan.windows_s.items()}})
-    _say("creating the environment for Ray Train (first run only)")
-    python_of_peer()
+    _log("creating the environment for Ray Train (first run only)")
+    ensure_ray_train_python()
     with _data() as data:
         done: Measurements = {}
-        densest = [Cell(PEER, DENSEST, 0, checkpoint_s) for checkpoint_s in plan.checkpoints_s]
-        own = [Cell(OURS, DENSEST, seed, 0) for seed in range(plan.repetitions)]
-        others = [Cell(OURS, every_s, 0, 0) for every_s in plan.windows_s if every_s != DENSEST]
+        densest = [RunSettings(PEER, DENSEST, 0, checkpoint_s) for checkpoint_s in plan.checkpoints_s]
+        own = [RunSettings(OURS, DENSEST, seed, 0) for seed in range(plan.repetitions)]
+        others = [RunSettings(OURS, every_s, 0, 0) for every_s in plan.windows_s if every_s != DENSEST]
         _run_all([*densest, *own, *others], plan, data, done)
-        best_s = max(plan.checkpoints_s, key=lambda each: _useful_per_s(done[Cell(PEER, DENSEST, 0, each)]))
-        again = [Cell(PEER, DENSEST, seed, best_s) for seed in range(1, plan.repetitions)]
-        others = [Cell(PEER, every_s, 0, best_s) for every_s in plan.windows_s if every_s != DENSEST]
+        best_s = max(plan.checkpoints_s, key=lambda each: _useful_per_s(done[RunSettings(PEER, DENSEST, 0, each)]))
+        again = [RunSettings(PEER, DENSEST, seed, best_s) for seed in range(1, plan.repetitions)]
+        others = [RunSettings(PEER, every_s, 0, best_s) for every_s in plan.windows_s if every_s != DENSEST]
         _run_all([*again, *others], plan, data, done)
     undisturbed = {
-        system: _useful_per_s(done[Cell(system, UNDISTURBED, 0, checkpoint_s)])
+        system: _useful_per_s(done[RunSettings(system, UNDISTURBED, 0, checkpoint_s)])
         for system, checkpoint_s in ((OURS, 0.0), (PEER, best_s))
     }
     for every_s in (UNDISTURBED, *EVERY_S):
@@ -148,32 +148,32 @@ def _median_reached(reached: Sequence[float]) -> float | str:
     return middle if middle < float("inf") else "not reached" if reached else "-"
 
 
-def _useful_per_s(measured: Measured | NeverComputed) -> float:
+def _useful_per_s(measured: Measured | NoFirstGradient) -> float:
     return measured.history.useful_per_s if isinstance(measured, Measured) else 0.0
 
 
-def _run_all(cells: list[Cell], plan: Plan, data: Path, done: Measurements) -> None:
+def _run_all(cells: list[RunSettings], plan: Plan, data: Path, done: Measurements) -> None:
     """Run the cells in shuffled order, each in its own folder."""
     random.Random(len(cells)).shuffle(cells)
     for cell in cells:
         started_s = time.monotonic()
         window_s = plan.windows_s[cell.every_s]
-        kills = schedule(cell.every_s, window_s, cell.seed) if cell.every_s else ()
+        kills = schedule_kills(cell.every_s, window_s, cell.seed) if cell.every_s else ()
         with tempfile.TemporaryDirectory(prefix="goodput-", ignore_cleanup_errors=True) as name:
             folder = Path(name)
             for file in (model_and_data.PIXELS, model_and_data.LABELS):
                 (folder / file).symlink_to(data / file)
             try:
                 if cell.system == OURS:
-                    done[cell] = ours(folder, kills, window_s)
+                    done[cell] = run_ripieno(folder, kills, window_s)
                 else:
-                    done[cell] = peer(folder, kills, window_s, cell.checkpoint_s)
-            except NeverComputed as error:
+                    done[cell] = run_ray_train(folder, kills, window_s, cell.checkpoint_s)
+            except NoFirstGradient as error:
                 done[cell] = error
-        _say(f"{cell} took {time.monotonic() - started_s:.0f} s: {_came_to(done[cell])}")
+        _log(f"{cell} took {time.monotonic() - started_s:.0f} s: {_summarize(done[cell])}")
 
 
-def _came_to(measured: Measured | NeverComputed) -> str:
+def _summarize(measured: Measured | NoFirstGradient) -> str:
     if not isinstance(measured, Measured):
         return str(measured)
     history = measured.history
@@ -198,5 +198,5 @@ def _data() -> Iterator[Path]:
         shutil.rmtree(folder)
 
 
-def _say(what: str) -> None:
+def _log(what: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {what}", file=sys.stderr, flush=True)

@@ -36,7 +36,7 @@ def load(folder: Path) -> tuple[Tensor, Tensor]:
     return pixels, labels
 
 
-def normalised(pixels: Tensor) -> Tensor:
+def normalize(pixels: Tensor) -> Tensor:
     """Convert pixels to normalized float32 [B, 1, 28, 28]."""
     return pixels.unsqueeze(1).float().sub_(72.88).div_(90.0)
 

@@ -18,7 +18,7 @@ os.environ["RAY_TRAIN_HEALTH_CHECK_INTERVAL_S"] = "0.5"
 
 import ray
 import torch
-from model_and_data import BATCH, LEARNING_RATE, WORKERS, announce, load, model, normalised
+from model_and_data import BATCH, LEARNING_RATE, WORKERS, announce, load, model, normalize
 from ray import train
 from ray.train import Checkpoint, CheckpointConfig, FailureConfig, RunConfig, ScalingConfig
 from ray.train.torch import TorchTrainer, prepare_model
@@ -56,7 +56,7 @@ def loop(settings: dict[str, Any]) -> None:
             first = (step % blocks * WORKERS + rank) * BATCH
             indices = permutation[first : first + BATCH]
             optimizer.zero_grad()
-            loss = torch.nn.functional.cross_entropy(net(normalised(pixels[indices])), labels[indices])
+            loss = torch.nn.functional.cross_entropy(net(normalize(pixels[indices])), labels[indices])
             loss.backward()
             optimizer.step()
             step += 1

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.baseline_environments import programs_of
+from benchmarks.baseline_environments import ensure_environment
 
 REQUIREMENTS = ("ray[train]==2.60.0", "torch==2.13.0")
 
 
-def python_of_peer() -> Path:
-    """Return the environment's interpreter; see `programs_of`."""
-    return programs_of("ray-train", *REQUIREMENTS) / "python"
+def ensure_ray_train_python() -> Path:
+    """Return the environment's interpreter; see `ensure_environment`."""
+    return ensure_environment("ray-train", *REQUIREMENTS) / "python"

@@ -19,7 +19,7 @@ STOP_S = 15.0
 LOG = "log.txt"
 
 
-class NeverComputed(Exception):
+class NoFirstGradient(Exception):
     """A system did not reach its first gradient. `tail` is the end of its output."""
 
     def __init__(self, tail: str) -> None:
@@ -30,7 +30,7 @@ class NeverComputed(Exception):
         return f"no worker computed anything within {START_S:g} s: {self.tail}"
 
 
-def disturbed(
+def run_with_kills(
     command: Sequence[str], environment: Mapping[str, str], folder: Path, kills: Sequence[Kill], window_s: float
 ) -> tuple[float, Sequence[float]]:
     """Run the command for `window_s` after its first gradient, then end all its processes.
@@ -40,7 +40,7 @@ def disturbed(
     Returns:
         The seconds until the first gradient, and the time.time() of each kill that hit a live worker.
     Raises:
-        NeverComputed: No worker started computing.
+        NoFirstGradient: No worker started computing.
     """
     started_s = time.monotonic()
     with (folder / LOG).open("w") as log:
@@ -48,7 +48,7 @@ def disturbed(
             command, env=dict(environment), stdout=log, stderr=subprocess.STDOUT, start_new_session=True
         )
         try:
-            first_s = _first_gradient(process, folder, started_s + START_S)
+            first_s = _wait_for_first_gradient(process, folder, started_s + START_S)
             hits = [at for kill in kills if (at := _kill(kill, first_s, folder)) is not None]
             time.sleep(max(0.0, first_s + window_s - time.monotonic()))
         finally:
@@ -56,17 +56,17 @@ def disturbed(
     return first_s - started_s, hits
 
 
-def _first_gradient(process: subprocess.Popen[bytes], folder: Path, last_s: float) -> float:
-    while not _alive(folder):
+def _wait_for_first_gradient(process: subprocess.Popen[bytes], folder: Path, last_s: float) -> float:
+    while not _list_workers(folder):
         if process.poll() is not None or time.monotonic() > last_s:
-            raise NeverComputed((folder / LOG).read_text(errors="replace")[-500:])
+            raise NoFirstGradient((folder / LOG).read_text(errors="replace")[-500:])
         time.sleep(0.02)
     return time.monotonic()
 
 
 def _kill(kill: Kill, first_s: float, folder: Path) -> float | None:
     time.sleep(max(0.0, first_s + kill.at_s - time.monotonic()))
-    alive = _alive(folder)
+    alive = _list_workers(folder)
     if not alive:
         return None
     with suppress(ProcessLookupError):
@@ -74,15 +74,15 @@ def _kill(kill: Kill, first_s: float, folder: Path) -> float | None:
     return time.time()
 
 
-def _alive(folder: Path) -> list[int]:
+def _list_workers(folder: Path) -> list[int]:
     """List the live workers, oldest first."""
     with suppress(FileNotFoundError):
         files = sorted((folder / "pids").iterdir(), key=lambda file: file.stat().st_mtime)
-        return [int(file.name) for file in files if _running(int(file.name))]
+        return [int(file.name) for file in files if _is_running(int(file.name))]
     return []
 
 
-def _running(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     with suppress(psutil.NoSuchProcess):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     return False

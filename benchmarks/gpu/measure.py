@@ -45,7 +45,7 @@ def measure(*, quick: bool) -> Report:
         _compare(report, address, every._replace(delay_s=(SLOWDOWN - 1) * alone_s), "one straggler", target=1.3)
     device = find_accelerator() or torch.device("cpu")
     for name, size in list(SIZES.items())[: 1 if quick else None]:
-        report.rows.append({"numbers": name, **_through_the_host(size, device)})
+        report.rows.append({"numbers": name, **_time_host_round_trip(size, device)})
     return report
 
 
@@ -87,22 +87,22 @@ def _run_ripieno(job: Job) -> dict[str, float]:
     return dict(outcome.speed)
 
 
-def _through_the_host(size: int, device: torch.device) -> dict[str, float]:
+def _time_host_round_trip(size: int, device: torch.device) -> dict[str, float]:
     """Time a copy of `size` floats from the device to shared memory and back, in ms.
 
     The copy is made once whole, and once in chunks that are pipelined through pinned memory.
     """
-    there, back = torch.ones(size, device=device), torch.empty(size, device=device)
+    on_device, back = torch.ones(size, device=device), torch.empty(size, device=device)
     shared = torch.empty(size).share_memory_()
     pinned = [torch.empty(min(PIECE, size), pin_memory=device.type == "cuda") for _ in range(2)]
 
     def in_one_go() -> None:
-        shared.copy_(there)
+        shared.copy_(on_device)
         back.copy_(shared)
 
     def overlapped() -> None:
         arriving: list[tuple[Tensor, Tensor, Any]] = []
-        for number, (source, target) in enumerate(zip(there.split(PIECE), shared.split(PIECE), strict=True)):
+        for number, (source, target) in enumerate(zip(on_device.split(PIECE), shared.split(PIECE), strict=True)):
             piece = pinned[number % 2][: len(source)].copy_(source, non_blocking=True)
             arriving.append((piece, target, torch.cuda.current_stream().record_event() if source.is_cuda else None))
             if number:
@@ -110,7 +110,7 @@ def _through_the_host(size: int, device: torch.device) -> dict[str, float]:
         _copy_on(*arriving.pop())
         back.copy_(shared, non_blocking=True)
 
-    return {"in one go, ms": _took_ms(in_one_go, device), "overlapped, ms": _took_ms(overlapped, device)}
+    return {"in one go, ms": _time_ms(in_one_go, device), "overlapped, ms": _time_ms(overlapped, device)}
 
 
 def _copy_on(piece: Tensor, target: Tensor, arrived: Any) -> None:
@@ -119,7 +119,7 @@ def _copy_on(piece: Tensor, target: Tensor, arrived: Any) -> None:
     target.copy_(piece)
 
 
-def _took_ms(copy: Callable[[], None], device: torch.device) -> float:
+def _time_ms(copy: Callable[[], None], device: torch.device) -> float:
     """Return the median of ten timings."""
     took = []
     for _ in range(10):

@@ -46,18 +46,20 @@ FAILURES = {"none": inf, "1 h": 3600.0, "10 min": 600.0}
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class Disturbances:
     """Seeded disturbances. `slow` and `away` hold each worker's intervals of being slow and absent."""
 
     slow: Sequence[Sequence[tuple[float, float]]]
     away: Sequence[Sequence[tuple[float, float]]]
 
     @classmethod
-    def drawn(cls, seed: int, failure_s: float) -> World:
+    def draw(cls, seed: int, failure_s: float) -> Disturbances:
         random = Random(seed)
         apart_s = SLOW_S * (1 - SLOW_SHARE) / SLOW_SHARE
-        slow = [_episodes(random, apart_s, SLOW_S) for _ in range(WORKERS)]
-        return cls(slow, [_episodes(random, failure_s, BACK_S) if failure_s < inf else () for _ in range(WORKERS)])
+        slow = [_draw_intervals(random, apart_s, SLOW_S) for _ in range(WORKERS)]
+        return cls(
+            slow, [_draw_intervals(random, failure_s, BACK_S) if failure_s < inf else () for _ in range(WORKERS)]
+        )
 
     def latency(self, step_s: float) -> Latency:
         """Build the latency model, given the seconds per result."""
@@ -71,8 +73,10 @@ class World:
         return Latency(Constant(step_s), changes=sorted(changes, key=lambda change: change.at_s), by_kind=at_once)
 
     def faults(self) -> Faults:
-        there = [(f"worker-{worker}", episode) for worker, away in enumerate(self.away) for episode in away]
-        return Faults(leaves=[(a, worker) for worker, (a, _) in there], joins=[(b, worker) for worker, (_, b) in there])
+        absences = [(f"worker-{worker}", episode) for worker, away in enumerate(self.away) for episode in away]
+        return Faults(
+            leaves=[(a, worker) for worker, (a, _) in absences], joins=[(b, worker) for worker, (_, b) in absences]
+        )
 
     def possible(self, until_s: float) -> float:
         """Count the steps that the workers complete by `until_s` if they never wait."""
@@ -117,11 +121,11 @@ def measure(*, quick: bool) -> Report:
                 }
             )
             print(report.rows[-1], file=sys.stderr, flush=True)
-        _judge(report, failures, found)
+        _add_targets(report, failures, found)
     return report
 
 
-def _judge(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
+def _add_targets(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
     bell, full, each = (found[name] for name in ("bell", "full", "full, each step"))
     possible = fmean(row.of_possible for row in bell)
     report.targets.append(
@@ -140,18 +144,18 @@ def _judge(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
 
 
 def _row(more: dict[str, Any], failure_s: float, seed: int) -> Row:
-    world, spec = World.drawn(seed, failure_s), _spec(more, seed)
+    disturbances, spec = Disturbances.draw(seed, failure_s), _spec(more, seed)
     assert spec.train is not None
     played = run_virtually(
         spec,
         TaskLearner(LocalTask(spec), WORKERS),
-        latency=world.latency(spec.train.local_steps),
-        faults=world.faults(),
+        latency=disturbances.latency(spec.train.local_steps),
+        faults=disturbances.faults(),
     )
     assert played.finished, played.failed
     steps = played.samples / BATCH
     losses = [point.loss for point in played.points[-LAST * STEPS // spec.train.local_steps :]]
-    return Row(steps / (WORKERS * played.now_s), steps / world.possible(played.now_s), fmean(losses), played)
+    return Row(steps / (WORKERS * played.now_s), steps / disturbances.possible(played.now_s), fmean(losses), played)
 
 
 def _spec(more: dict[str, Any], seed: int) -> Spec:
@@ -190,7 +194,7 @@ def _error(rows: Sequence[Row]) -> float:
     return stdev(row.loss for row in rows) / sqrt(len(rows))
 
 
-def _episodes(random: Random, apart_s: float, last_s: float) -> Sequence[tuple[float, float]]:
+def _draw_intervals(random: Random, apart_s: float, last_s: float) -> Sequence[tuple[float, float]]:
     found, at_s = [], random.expovariate(1 / apart_s)
     while at_s < END_S:
         found.append((at_s, at_s + last_s))

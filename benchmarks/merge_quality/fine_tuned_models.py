@@ -20,8 +20,8 @@ from benchmarks.method_accuracy.merging import (
     Data,
     Network,
     Weights,
+    get_state,
     load,
-    state_of,
     train,
 )
 from ripieno.trainers import Context, Split, Task, run_kind
@@ -32,7 +32,7 @@ LOOKED_AT = 2_000
 """Training images per task that a merge may use, for layer inputs, Fisher information and BatchNorm statistics."""
 
 
-def convolutional(seed: int) -> nn.Sequential:
+def build_cnn(seed: int) -> nn.Sequential:
     """Build two convolutions with BatchNorm, followed by two linear layers."""
     torch.manual_seed(seed)
     side = 28 if FOLDER.is_dir() else 8
@@ -51,7 +51,7 @@ def convolutional(seed: int) -> nn.Sequential:
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class FineTunes:
     """The fine-tuned weights and the training, validation and test data of each task."""
 
     network: Network
@@ -64,7 +64,7 @@ class World:
 
     def merged(self, tasks: Sequence[int], recipe: str, options: Mapping[str, Any]) -> Weights:
         """Merge these tasks' models with the worker operation that a run would use."""
-        context = Context(task_of(self.network, [self.training[number] for number in tasks]), self.seed)
+        context = Context(make_task(self.network, [self.training[number] for number in tasks]), self.seed)
         layout = Layout.from_module(self.network(0))
         models = {"base": self.base, **{f"source.{place}": self.tuned[task] for place, task in enumerate(tasks)}}
         inputs = {name: layout.flatten_state(weights) for name, weights in models.items()}
@@ -73,10 +73,10 @@ class World:
         return layout.to_state_dict(outputs["weights"])
 
 
-def world(network: Network, seed: int) -> World:
+def fine_tune_all(network: Network, seed: int) -> FineTunes:
     data, test = load(Split.TRAIN).first(BASE_SAMPLES), load(Split.TEST)
     validation = load(Split.VALIDATION).first(VALIDATION)
-    base = train(state_of(network(seed)), data, epochs=BASE_EPOCHS, lr=1e-3, seed=seed, network=network)
+    base = train(get_state(network(seed)), data, epochs=BASE_EPOCHS, lr=1e-3, seed=seed, network=network)
     training = [task(data, 100 * seed + number) for number, task in enumerate(TASKS)]
     tuned = [
         train(base, own, **FINE_TUNES["A"], seed=seed + 10 + number, frozen_head=True, network=network)
@@ -84,21 +84,21 @@ def world(network: Network, seed: int) -> World:
     ]
     tests = [task(test, 1000 + number) for number, task in enumerate(TASKS)]
     validations = [task(validation, 2000 + number) for number, task in enumerate(TASKS)]
-    return World(network, seed, base, tuned, training, validations, tests)
+    return FineTunes(network, seed, base, tuned, training, validations, tests)
 
 
-def apart(network: Network, seed: int) -> World:
+def train_unrelated(network: Network, seed: int) -> FineTunes:
     """Train two models of one task from different initializations."""
     data, validation, test = load(Split.TRAIN).first(BASE_SAMPLES), load(Split.VALIDATION), load(Split.TEST)
-    starts = [state_of(network(100 * seed + number)) for number in range(2)]
+    starts = [get_state(network(100 * seed + number)) for number in range(2)]
     models = [
         train(start, data, epochs=BASE_EPOCHS, lr=1e-3, seed=seed + number, network=network)
         for number, start in enumerate(starts)
     ]
-    return World(network, seed, starts[0], models, [data] * 2, [validation.first(VALIDATION)] * 2, [test] * 2)
+    return FineTunes(network, seed, starts[0], models, [data] * 2, [validation.first(VALIDATION)] * 2, [test] * 2)
 
 
-class Owned(Dataset[tuple[Tensor, Tensor]]):
+class MultiTaskImages(Dataset[tuple[Tensor, Tensor]]):
     """Images of several tasks. `clients` gives each image's task."""
 
     def __init__(self, parts: Sequence[Data]) -> None:
@@ -116,7 +116,7 @@ class Owned(Dataset[tuple[Tensor, Tensor]]):
         return self._images[indices], self._labels[indices]
 
 
-def task_of(network: Network, parts: Sequence[Data]) -> Task:
+def make_task(network: Network, parts: Sequence[Data]) -> Task:
     """Combine the training data of several tasks into one Task."""
-    images = Owned([part.first(LOOKED_AT) for part in parts])
+    images = MultiTaskImages([part.first(LOOKED_AT) for part in parts])
     return Task.from_functions(model=lambda: network(0), data=lambda split: images)()

@@ -13,7 +13,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from benchmarks.harness import Report, Target
-from benchmarks.merge_quality.fine_tuned_models import World, apart, convolutional, world
+from benchmarks.merge_quality.fine_tuned_models import FineTunes, build_cnn, fine_tune_all, train_unrelated
 from benchmarks.method_accuracy.merging import FINE_TUNES, TASKS, Data, Network, Weights, accuracy, model
 from ripieno.trainers import make_deterministic
 
@@ -81,37 +81,41 @@ def measure(*, quick: bool) -> Report:
 def _merges(seed: int) -> Iterator[Mapping[str, Any]]:
     """Yield one row per method and set of tasks. The six pairs are averaged."""
     whole = tuple(range(len(TASKS)))
-    perceptrons, convolutions = world(model, seed), world(convolutional, seed)
-    yield from _merged(perceptrons, "four", [whole], METHODS)
-    yield from _merged(perceptrons, "two", list(combinations(whole, 2)), METHODS)
-    yield from _merged(convolutions, "four, convolutions", [whole], METHODS)
-    yield from _merged(apart(model, seed), "trained apart", [(0, 1)], APART)
-    yield from _merged(apart(convolutional, seed), "trained apart, convolutions", [(0, 1)], APART)
+    perceptrons, convolutions = fine_tune_all(model, seed), fine_tune_all(build_cnn, seed)
+    yield from _merge_sets(perceptrons, "four", [whole], METHODS)
+    yield from _merge_sets(perceptrons, "two", list(combinations(whole, 2)), METHODS)
+    yield from _merge_sets(convolutions, "four, convolutions", [whole], METHODS)
+    yield from _merge_sets(train_unrelated(model, seed), "trained apart", [(0, 1)], APART)
+    yield from _merge_sets(train_unrelated(build_cnn, seed), "trained apart, convolutions", [(0, 1)], APART)
 
 
-def _merged(
-    world: World, name: str, sets: Sequence[Sequence[int]], methods: Mapping[str, Any]
+def _merge_sets(
+    fine_tune_all: FineTunes, name: str, sets: Sequence[Sequence[int]], methods: Mapping[str, Any]
 ) -> Iterator[Mapping[str, Any]]:
     validated, tested = (
-        [(part, accuracy(tuned, part, world.network)) for tuned, part in zip(world.tuned, parts, strict=True)]
-        for parts in (world.validation, world.test)
+        [
+            (part, accuracy(tuned, part, fine_tune_all.network))
+            for tuned, part in zip(fine_tune_all.tuned, parts, strict=True)
+        ]
+        for parts in (fine_tune_all.validation, fine_tune_all.test)
     )
     for method, (options, grid) in methods.items():
         found: list[tuple[float, float, float]] = []
         for tasks in sets:
             tried = [{**options, "alpha": alpha} for alpha in grid] or [options]
-            candidates = [world.merged(tasks, method, one) for one in tried]
+            candidates = [fine_tune_all.merged(tasks, method, one) for one in tried]
             values = [
-                _reached(world.network, candidate, [validated[task] for task in tasks])[1] for candidate in candidates
+                _compute_accuracies(fine_tune_all.network, candidate, [validated[task] for task in tasks])[1]
+                for candidate in candidates
             ]
             best = values.index(max(values))
-            reached = _reached(world.network, candidates[best], [tested[task] for task in tasks])
+            reached = _compute_accuracies(fine_tune_all.network, candidates[best], [tested[task] for task in tasks])
             found.append((float(tried[best].get("alpha", 1)), *reached))
         alpha, exact, share = (fmean(one[place] for one in found) for place in range(3))
         yield {"tasks": name, "method": method, "alpha": alpha, "accuracy": exact, "share": share}
 
 
-def _reached(network: Network, weights: Weights, parts: Sequence[tuple[Data, float]]) -> tuple[float, float]:
+def _compute_accuracies(network: Network, weights: Weights, parts: Sequence[tuple[Data, float]]) -> tuple[float, float]:
     """Return the mean accuracy and the mean accuracy relative to the fine-tunes, whose accuracies are in `parts`."""
     reached = [(accuracy(weights, part, network), own) for part, own in parts]
     return fmean(mine for mine, _ in reached), fmean(mine / own for mine, own in reached)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from benchmarks.baseline_environments import programs_of
+from benchmarks.baseline_environments import ensure_environment
 from benchmarks.merge_speed.random_checkpoints import BASE, ONE, OTHER
 
 ROOT = Path(__file__).parents[2]
@@ -44,7 +44,7 @@ CASES = (
 )
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     """Process time, and `private_bytes`: the peak memory that is not backed by a file."""
 
     wall_s: float
@@ -56,7 +56,7 @@ class Failed(Exception):
     """A program failed. `tail` is the end of its output."""
 
 
-def ours(case: Case, models: Path, out: Path) -> Took:
+def run_ripieno(case: Case, models: Path, out: Path) -> Timing:
     command = [sys.executable, "-m", "ripieno.merging", case.method, "--out", str(out)]
     for name, value in case.options.items():
         command += ["--option", f"{name}={value}"]
@@ -65,7 +65,7 @@ def ours(case: Case, models: Path, out: Path) -> Took:
     return _run([*command, str(models / ONE), str(models / OTHER)], out.with_suffix(".log"))
 
 
-def peer(case: Case, models: Path, out: Path) -> Took:
+def run_mergekit(case: Case, models: Path, out: Path) -> Timing:
     """Run mergekit."""
     spec: dict[str, Any] = {
         "merge_method": case.peer,
@@ -77,17 +77,17 @@ def peer(case: Case, models: Path, out: Path) -> Took:
         spec["base_model"] = str(models / (BASE if case.with_base else ONE))
     file = out.with_suffix(".yaml")
     file.write_text(yaml.safe_dump(spec))
-    program = programs_of("mergekit", *REQUIREMENTS) / "mergekit-yaml"
+    program = ensure_environment("mergekit", *REQUIREMENTS) / "mergekit-yaml"
     options = ["--no-copy-tokenizer", "--quiet", "--random-seed", "1"]
     return _run([str(program), str(file), str(out), *options], out.with_suffix(".log"))
 
 
-def copied(models: Path, out: Path) -> Took:
+def run_copy(models: Path, out: Path) -> Timing:
     """Copy one model with `cp`."""
     return _run(["cp", "-r", str(models / BASE), str(out)], out.with_suffix(".log"))
 
 
-def _run(command: Sequence[str], log: Path) -> Took:
+def _run(command: Sequence[str], log: Path) -> Timing:
     kept = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     ours_only = {"PYTHONPATH": f"{ROOT}"} if command[0] == sys.executable else {}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -100,7 +100,7 @@ def _run(command: Sequence[str], log: Path) -> Took:
     wall_s, after = time.perf_counter() - started_s, resource.getrusage(resource.RUSAGE_CHILDREN)
     if process.returncode:
         raise Failed(log.read_text(errors="replace")[-500:])
-    return Took(wall_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, private)
+    return Timing(wall_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, private)
 
 
 def _private_bytes(pid: int) -> int:

@@ -11,8 +11,8 @@ from typing import Any
 
 from benchmarks.harness import Report, Target
 from benchmarks.merge_speed import launch, random_checkpoints
-from benchmarks.merge_speed.launch import CASES, Case, Took
-from benchmarks.merge_speed.reference_merges import EXACT, further
+from benchmarks.merge_speed.launch import CASES, Case, Timing
+from benchmarks.merge_speed.reference_merges import EXACT, find_inexact
 from ripieno.trainers.merging import open_source
 
 GB = 1e9
@@ -53,33 +53,35 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
                 Target(f"{case.method}: of mergekit's private memory", row["of its memory"], 0.5, "lower"),
             ]
         if size > SMALL_BYTES:
-            report.targets.extend(_beside_small(folder, size, repetitions, report.rows))
-        copied = _fastest(launch.copied(folder, _emptied(folder / "copy")) for _ in range(repetitions))
+            report.targets.extend(_compare_with_small(folder, size, repetitions, report.rows))
+        copied = _fastest(launch.run_copy(folder, _clear(folder / "copy")) for _ in range(repetitions))
     ours, cp = 3 * size / GB / report.rows[0]["ours, s"], 2 * size / GB / copied.wall_s
     report.rows.append({"uniform reads and writes, GB/s": ours, "cp does": cp})
     report.targets.append(Target("uniform: reads and writes, of what cp does", ours / cp, 0.5, "higher"))
     return report
 
 
-def _beside_small(folder: Path, size: float, repetitions: int, rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
+def _compare_with_small(
+    folder: Path, size: float, repetitions: int, rows: Sequence[Mapping[str, Any]]
+) -> Iterator[Target]:
     """Compare the time per GB of a large model with that of a small one."""
     small = folder / "small"
     small.mkdir()
     random_checkpoints.write(small, SMALL_BYTES)
     os.sync()
     for case, row in zip(CASES, rows, strict=True):
-        took = _fastest(launch.ours(case, small, _emptied(folder / "merged")) for _ in range(repetitions))
+        took = _fastest(launch.run_ripieno(case, small, _clear(folder / "merged")) for _ in range(repetitions))
         ratio = row["ours, s"] / size * SMALL_BYTES / took.wall_s
         yield Target(f"{case.method}: a GB of a large model beside one of a small one", ratio, 1.1, "lower")
 
 
 def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
-    took: list[list[Took]] = [[], []]
+    took: list[list[Timing]] = [[], []]
     off: list[list[float]] = [[], []]
     for _ in range(repetitions):
-        for number, merge in enumerate((launch.ours, launch.peer)):
+        for number, merge in enumerate((launch.run_ripieno, launch.run_mergekit)):
             took[number].append(merge(case, folder, folder / "merged"))
-            off[number] = [_off(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
+            off[number] = [_measure_inexact_share(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
             shutil.rmtree(folder / "merged")  # otherwise its dirty pages would slow down the next case
         if took[1][-1].wall_s > ONCE_S:
             break
@@ -102,8 +104,8 @@ def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
     }
 
 
-def _off(case: Case, folder: Path, merged: Path, steps: float) -> float:
-    """Measure the share of inexact elements (see `further`); NaN for a randomized method."""
+def _measure_inexact_share(case: Case, folder: Path, merged: Path, steps: float) -> float:
+    """Measure the share of inexact elements (see `find_inexact`); NaN for a randomized method."""
     if case.method not in EXACT:
         return float("nan")
     sources = [
@@ -113,15 +115,15 @@ def _off(case: Case, folder: Path, merged: Path, steps: float) -> float:
     result, off, count = open_source("merged", merged), 0, 0
     for name in LOOKED_AT:
         exact = EXACT[case.method](*(source.tensor(name).double() for source in sources))
-        off += int(further(result.tensor(name), exact, steps).sum())
+        off += int(find_inexact(result.tensor(name), exact, steps).sum())
         count += exact.numel()
     return 100 * off / count
 
 
-def _fastest(times: Iterable[Took]) -> Took:
+def _fastest(times: Iterable[Timing]) -> Timing:
     return min(times, key=lambda took: took.wall_s)
 
 
-def _emptied(folder: Path) -> Path:
+def _clear(folder: Path) -> Path:
     shutil.rmtree(folder, ignore_errors=True)
     return folder

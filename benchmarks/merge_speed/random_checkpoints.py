@@ -37,14 +37,14 @@ def _write_model(folder: Path, number: int, layers: int) -> None:
     for place, shard in enumerate(shards, start=1):
         file = f"model-{place:05}-of-{len(shards):05}.safetensors"
         save_file(
-            {name: _numbers(name, shape, number) for name, shape in shard.items()}, folder / file, {"format": "pt"}
+            {name: _make_tensor(name, shape, number) for name, shape in shard.items()}, folder / file, {"format": "pt"}
         )
         places.update(dict.fromkeys(shard, file))
     (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": places}))
     (folder / "config.json").write_text(json.dumps(_configuration(layers)))
 
 
-def _numbers(name: str, shape: tuple[int, ...], number: int) -> Tensor:
+def _make_tensor(name: str, shape: tuple[int, ...], number: int) -> Tensor:
     """Return the base's tensor, plus the delta of fine-tune `number`."""
     seed = sum(name.encode()) * 1000
     numbers = 0.02 * torch.randn(shape, generator=torch.Generator().manual_seed(seed))

@@ -50,7 +50,7 @@ EXACT: Mapping[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {
 """Reference implementations by method, with the options of `launch.CASES`."""
 
 
-def further(merged: Tensor, exact: Tensor, steps: float) -> Tensor:
+def find_inexact(merged: Tensor, exact: Tensor, steps: float) -> Tensor:
     """Mark the elements that are `steps` bfloat16 steps further from the exact value than the nearest bfloat16.
 
     Distances are compared, so either of two equally near values is correct.

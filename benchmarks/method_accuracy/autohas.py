@@ -20,11 +20,11 @@ from benchmarks.method_accuracy.hyperparameter_grid import (
     TRAINING,
     Cell,
     DigitCells,
-    cell_of,
+    cell_to_config,
     cells,
-    config_of,
+    config_to_cell,
     grid_cost,
-    truth,
+    load_accuracies,
 )
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.interfaces import Quorum, Strategy
@@ -51,7 +51,7 @@ TOP, CONFIRMING = 2, 2  # configurations retrained, and seeds for each; a third 
 UPDATES: Mapping[Weights, int] = {"fresh": 22, "young": 19, "kept": 19}
 """Updates that fit in a fifth of the grid's cost. Each costs 85 steps, or 89 with shared weights."""
 
-COURSE = TrialPlan(TRAINING, "accuracy", every=EPOCHS)
+PLAN = TrialPlan(TRAINING, "accuracy", every=EPOCHS)
 FIRST_RUNGS = (4, 12, 37)  # steps
 
 
@@ -68,13 +68,13 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     """Return one row per method. Costs include evaluation and are relative to training the whole grid once."""
     torch.set_num_threads(1)
     seeds = range(QUICK_SEEDS if quick else SEEDS)
-    table = truth()
+    table = load_accuracies()
     searches = {name: [search(seed) for seed in seeds] for name, search in _methods(quick)}
-    made = [_row(name, found, table) for name, found in searches.items()]
-    ours = made[0]
-    halving = next(row for row in made if row["search"] == f"successive halving from {FIRST_RUNGS[1]} steps")
+    method_rows = [_row(name, found, table) for name, found in searches.items()]
+    ours = method_rows[0]
+    halving = next(row for row in method_rows if row["search"] == f"successive halving from {FIRST_RUNGS[1]} steps")
     least = 0.9 * len(seeds)
-    return made, [
+    return method_rows, [
         Target(f"AutoHAS's picks among the true three best, of {len(seeds)}", ours["in top 3"], least, "higher"),
         Target("AutoHAS's cost / the grid's", ours["cost"], 0.2, "lower"),
         Target(f"successive halving's picks among them, of {len(seeds)}", halving["in top 3"], least, "higher"),
@@ -106,30 +106,30 @@ def _row(name: str, searches: list[Search], table: Mapping[Cell, float]) -> dict
 def autohas(weights: Weights, seed: int) -> Search:
     """Run one search with default settings, except for the updates and retraining runs. Cost: 2 s."""
     decisions = discretize(SPACE, 1)
-    final = FinalSelectionSettings(COURSE, TOP, CONFIRMING, EPOCHS, keep=1)
+    final = FinalSelectionSettings(PLAN, TOP, CONFIRMING, EPOCHS, keep=1)
     settings = AutohasSettings(decisions, seed, final, updates=UPDATES[weights], weights=weights)
     strategy = Autohas(settings)
     cost = _run(strategy, Full(), seed)
     likely = find_most_likely(strategy.policy, 1)[0].cell
     best = strategy.finale.confirmation.ranking()[0]
-    return Search(cell_of(best.config), cell_of(build_config(decisions, likely)), cost)
+    return Search(config_to_cell(best.config), config_to_cell(build_config(decisions, likely)), cost)
 
 
 @dataclass(frozen=True, slots=True)
-class Everything(Scope):
+class GridScope(Scope):
     """A scope in which trial n is grid point n."""
 
     def config(self, trial: int, attempt: int = 0) -> Config:
-        return config_of(cells()[trial])
+        return cell_to_config(cells()[trial])
 
 
 def _halving(first: int, seed: int) -> Search:
-    scope = Everything(SPACE, seed, len(cells()), EPOCHS)
+    scope = GridScope(SPACE, seed, len(cells()), EPOCHS)
     searcher = SuccessiveHalving(scope, eta=3.0, first=first / STEPS_AN_EPOCH)
-    settings = SearchSettings(COURSE, len(cells()), EPOCHS, top=0, seeds=0, keep=1)
+    settings = SearchSettings(PLAN, len(cells()), EPOCHS, top=0, seeds=0, keep=1)
     trials = Trials(settings, searcher)
     cost = _run(trials, First(), seed)
-    return Search(cell_of(trials.chosen.config), None, cost)
+    return Search(config_to_cell(trials.chosen.config), None, cost)
 
 
 def _run(strategy: Strategy, quorum: Quorum, seed: int) -> float:
@@ -137,17 +137,17 @@ def _run(strategy: Strategy, quorum: Quorum, seed: int) -> float:
     values = MemoryValues()
     core = Core(strategy, quorum, seed=seed)
     pool = InlinePool(WORKERS, make_executor(values, Context(DigitCells(), seed)))
-    return sum(_steps(told) for _, actions in run_event_loop(core, pool) for told in actions.told)
+    return sum(_count_steps(completed) for _, actions in run_event_loop(core, pool) for completed in actions.told)
 
 
-def _steps(told: WorkResult) -> float:
+def _count_steps(completed: WorkResult) -> float:
     """Return a work item's cost. The final test is not counted."""
-    params, metrics = told.work.params, told.result.metrics
-    if told.work.kind == "candidate":
+    params, metrics = completed.work.params, completed.result.metrics
+    if completed.work.kind == "candidate":
         return metrics["steps"] + float(str(params["count"])) / EVALUATED
-    if told.work.kind == "share":
+    if completed.work.kind == "share":
         return metrics["steps"]
-    if told.work.kind == "trial":
+    if completed.work.kind == "trial":
         epochs = float(str(params["end"])) - float(str(params["start"]))
         return epochs * STEPS_AN_EPOCH + SAMPLES[Split.VALIDATION] / EVALUATED
     return 0.0

@@ -55,7 +55,7 @@ def accuracy(rule: str, attack: str, seed: int, rounds: int = ROUNDS) -> float:
         for client in range(CLIENTS):
             work, context = first + client, hostile if client < HOSTILE else honest
             outputs, metrics = run_kind(
-                "local_update", {"weights": weights}, _asked(client, seed), context.for_work(work)
+                "local_update", {"weights": weights}, _make_params(client, seed), context.for_work(work)
             )
             update = outputs["update"]
             if client < HOSTILE:
@@ -71,7 +71,7 @@ def accuracy(rule: str, attack: str, seed: int, rounds: int = ROUNDS) -> float:
     return 100 * run_kind("evaluate", {"weights": weights}, part, honest)[1]["accuracy"]
 
 
-def _asked(client: int, seed: int) -> dict[str, Any]:
+def _make_params(client: int, seed: int) -> dict[str, Any]:
     partition = {"kind": "dirichlet", "clients": CLIENTS, "seed": seed, "alpha": 1.0, "minimum": 10}
     return {
         "client": str(client),

@@ -52,11 +52,11 @@ class Population:
     batch_size: int
     rounds: int
 
-    def noise(self, of: str, epsilon: float) -> float:
+    def noise(self, level: str, epsilon: float) -> float:
         """Return the noise multiplier that keeps all rounds within `epsilon`."""
         if isinf(epsilon):
             return 0.0
-        if of == "clients":
+        if level == "clients":
             return find_noise_multiplier(self.part, self.rounds, epsilon, DELTA)
         steps = self.rounds * self.images // self.batch_size
         return find_noise_multiplier(self.batch_size / self.images, steps, epsilon, DELTA)
@@ -68,35 +68,35 @@ OF: Mapping[str, Population] = {
 }
 
 
-def accuracy(of: str, epsilon: float, seed: int, rounds: int) -> float:
+def accuracy(level: str, epsilon: float, seed: int, rounds: int) -> float:
     """Return the test accuracy in percent after `rounds` rounds."""
     make_deterministic(1)
-    population = OF[of]
-    privacy = {"clip_norm": 1.0, "noise_multiplier": population.noise(of, epsilon)}
-    context, chance = Context(Linear(population.clients * population.images), seed), Random(seed)
+    population = OF[level]
+    privacy = {"clip_norm": 1.0, "noise_multiplier": population.noise(level, epsilon)}
+    context, rng = Context(Linear(population.clients * population.images), seed), Random(seed)
     weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
     work = 0
     for _ in range(rounds):
         inputs, updates = {"weights": weights}, []
         for client in range(population.clients):
-            if chance.random() >= population.part:
+            if rng.random() >= population.part:
                 continue
             work += 1
-            params = {**_asked(population, client, seed), **({"privacy": privacy} if of == "samples" else {})}
+            params = {**_make_params(population, client, seed), **({"privacy": privacy} if level == "samples" else {})}
             outputs, metrics = run_kind("local_update", {"weights": weights}, params, context.for_work(work))
             inputs[f"update.{work}"] = outputs["update"]
             updates.append({"id": work, "client": str(client), "samples": metrics["samples"]})
         work += 1
         combine: dict[str, Any] = {"updates": updates, "rule": {"name": "fedavg"}, "population": population.clients}
         combine |= {"model": {}, "proxy": {"split": "validation", "samples": 1}}
-        if of == "clients":
+        if level == "clients":
             combine["privacy"] = {**privacy, "expected": population.clients * population.part}
         weights = run_kind("combine", inputs, combine, context.for_work(work))[0]["weights"]
     part: dict[str, Any] = {"split": "test", "start": 0, "count": context.samples(Split.TEST), "model": {}}
     return 100 * run_kind("evaluate", {"weights": weights}, part, context)[1]["accuracy"]
 
 
-def _asked(population: Population, client: int, seed: int) -> dict[str, Any]:
+def _make_params(population: Population, client: int, seed: int) -> dict[str, Any]:
     partition = {"kind": "iid", "clients": population.clients, "seed": seed}
     return {
         "client": str(client),
@@ -111,15 +111,17 @@ def _asked(population: Population, client: int, seed: int) -> dict[str, Any]:
 def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     """Return one row per privacy level and ε. `quick` uses one seed and a tenth of the rounds, with unchanged noise."""
     seeds = 1 if quick else SEEDS
-    cells = [(of, epsilon) for of in OF for epsilon in EPSILONS]
+    cells = [(level, epsilon) for level in OF for epsilon in EPSILONS]
     found: list[dict[str, Any]] = []
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
-        rounds = {of: population.rounds // (10 if quick else 1) for of, population in OF.items()}
-        begun = [[processes.submit(accuracy, *cell, seed, rounds[cell[0]]) for seed in range(seeds)] for cell in cells]
-        for (of, epsilon), ends in zip(cells, begun, strict=True):
+        rounds = {level: population.rounds // (10 if quick else 1) for level, population in OF.items()}
+        futures = [
+            [processes.submit(accuracy, *cell, seed, rounds[cell[0]]) for seed in range(seeds)] for cell in cells
+        ]
+        for (level, epsilon), ends in zip(cells, futures, strict=True):
             reached = [end.result() for end in ends]
             spread = {"sd": round(stdev(reached), 1)} if seeds > 1 else {}
-            noise = {"epsilon": "∞" if isinf(epsilon) else epsilon, "noise_multiplier": OF[of].noise(of, epsilon)}
-            found.append({"privacy of": of, **noise, "accuracy %": round(fmean(reached), 1), **spread})
+            noise = {"epsilon": "∞" if isinf(epsilon) else epsilon, "noise_multiplier": OF[level].noise(level, epsilon)}
+            found.append({"privacy of": level, **noise, "accuracy %": round(fmean(reached), 1), **spread})
     return found, []

@@ -17,7 +17,7 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.harness import Target
 from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LAST, LR, QUICK_ROUNDS, ROUNDS, SHEET, Perceptron
-from benchmarks.method_accuracy.reference_values import agreement
+from benchmarks.method_accuracy.reference_values import make_agreement_target
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.data.client_partition import Dirichlet, partition
 
@@ -25,12 +25,12 @@ ALPHA, MINIMUM, BATCH = 0.1, 10, 64
 SEEDS, QUICK_SEEDS = 5, 2
 
 
-def given(seed: int, data: Any) -> Sequence[Tensor]:
+def partition_once(seed: int, data: Any) -> Sequence[Tensor]:
     """Partition the data as `federate` does."""
     return partition(Dirichlet(CLIENTS, seed, ALPHA, MINIMUM), data)
 
 
-def redrawn(seed: int, data: Any) -> Sequence[Tensor]:
+def partition_with_redraws(seed: int, data: Any) -> Sequence[Tensor]:
     """Redraw the partition until every client has enough samples."""
     draws = (partition(Dirichlet(CLIENTS, 1_000 * seed + number, ALPHA), data) for number in count())
     return next(parts for parts in draws if min(map(len, parts)) >= MINIMUM)
@@ -38,7 +38,7 @@ def redrawn(seed: int, data: Any) -> Sequence[Tensor]:
 
 def accuracy(parts: Sequence[Tensor], seed: int, rounds: int) -> float:
     """Return the test accuracy in percent, averaged over the last rounds. Cost: 5 s."""
-    train, test = (_whole(split) for split in (Split.TRAIN, Split.TEST))
+    train, test = (_load_split(split) for split in (Split.TRAIN, Split.TEST))
     torch.manual_seed(seed)
     model, reached = Perceptron().model(), []
     for number in range(rounds):
@@ -60,7 +60,7 @@ def accuracy(parts: Sequence[Tensor], seed: int, rounds: int) -> float:
     return 100 * fmean(reached)
 
 
-def _whole(split: Split) -> tuple[Tensor, Tensor]:
+def _load_split(split: Split) -> tuple[Tensor, Tensor]:
     data = Perceptron().data(split)
     images, labels = zip(*(data[index] for index in range(len(data))), strict=True)
     return torch.stack(images), torch.tensor(labels)
@@ -71,11 +71,11 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     make_deterministic(1)
     data, seeds = Perceptron().data(Split.TRAIN), range(QUICK_SEEDS if quick else SEEDS)
     found, targets = [], []
-    for name, parts_of in (("given samples", given), ("the partition is drawn anew", redrawn)):
+    for name, parts_of in (("given samples", partition_once), ("the partition is drawn anew", partition_with_redraws)):
         reached = [accuracy(parts_of(seed, data), seed, QUICK_ROUNDS if quick else ROUNDS) for seed in seeds]
-        figures = {"accuracy %": round(fmean(reached), 1), "sd": round(stdev(reached), 1)}
+        metrics = {"accuracy %": round(fmean(reached), 1), "sd": round(stdev(reached), 1)}
         by_seed = ", ".join(f"{value:.1f}" for value in reached)
-        found.append({"clients below ten samples": name, "α": ALPHA, **figures, "by seed": by_seed})
+        found.append({"clients below ten samples": name, "α": ALPHA, **metrics, "by seed": by_seed})
         if not quick:
-            targets.append(agreement(f"FedAvg, {name}", reached, *SHEET["FedAvg", ALPHA], "research"))
+            targets.append(make_agreement_target(f"FedAvg, {name}", reached, *SHEET["FedAvg", ALPHA], "research"))
     return found, targets

@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from benchmarks.harness import Target
-from benchmarks.method_accuracy.reference_values import agreement
+from benchmarks.method_accuracy.reference_values import make_agreement_target
 from ripieno.trainers import Context, Split, Task, Tensors, make_deterministic, run_kind
 from ripieno.trainers.data import Images, digits, fashion_mnist
 
@@ -134,7 +134,10 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     targets = _gains({cell: fmean(values) for cell, values in found.items()})
     return [_row(cell, rounds, values) for cell, values in found.items()], targets if quick else [
         *targets,
-        *(agreement(f"{cell[0]}, α = {cell[1]:g}", values, *SHEET[cell], "research") for cell, values in found.items()),
+        *(
+            make_agreement_target(f"{cell[0]}, α = {cell[1]:g}", values, *SHEET[cell], "research")
+            for cell, values in found.items()
+        ),
     ]
 
 

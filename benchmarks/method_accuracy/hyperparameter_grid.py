@@ -68,11 +68,11 @@ class DigitCells(Task):
         return {**parts, Split.TRAIN: TensorDataset(pixels[left], labels[left])}
 
 
-def cell_of(config: Config) -> Cell:
+def config_to_cell(config: Config) -> Cell:
     return int(str(config["model.width"])), str(config["model.activation"]), float(str(config["optimizer.lr"]))
 
 
-def config_of(cell: Cell) -> Config:
+def cell_to_config(cell: Cell) -> Config:
     width, activation, rate = cell
     return {"model.width": width, "model.activation": activation, "optimizer.lr": rate}
 
@@ -86,7 +86,7 @@ def grid_cost() -> float:
     return len(cells()) * (STEPS + SAMPLES[Split.VALIDATION] / EVALUATED)
 
 
-def truth() -> dict[Cell, float]:
+def load_accuracies() -> dict[Cell, float]:
     """Return each configuration's mean validation accuracy over ten runs, cached in FILE. Cost: 2 minutes uncached."""
     described = {"steps": STEPS, "seeds": SEEDS, "batch": BATCH, "torch": torch.__version__.partition("+")[0]}
     if FILE.exists():
@@ -103,7 +103,7 @@ def truth() -> dict[Cell, float]:
 
 
 def _accuracy(cell: Cell, number: int, context: Context) -> float:
-    return trained_accuracy(TRAINING, config_of(cell), number, EPOCHS, context)
+    return trained_accuracy(TRAINING, cell_to_config(cell), number, EPOCHS, context)
 
 
 def trained_accuracy(training: TrialSettings, config: Config, number: int, epochs: float, context: Context) -> float:

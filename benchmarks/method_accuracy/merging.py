@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy
 
 from benchmarks.harness import Target
-from benchmarks.method_accuracy.reference_values import agreement
+from benchmarks.method_accuracy.reference_values import make_agreement_target
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.data import Images, digits, fashion_mnist
 from ripieno.trainers.merging import InMemory, Kept, Plan, merge, method_of
@@ -53,7 +53,7 @@ def model(seed: int) -> nn.Sequential:
     )
 
 
-def state_of(module: nn.Module) -> Weights:
+def get_state(module: nn.Module) -> Weights:
     return {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
 
 
@@ -79,7 +79,7 @@ def train(
             optimizer.zero_grad()
             cross_entropy(module(data.images[indices]), data.labels[indices]).backward()
             optimizer.step()
-    return state_of(module)
+    return get_state(module)
 
 
 def accuracy(weights: Weights, data: Data, network: Network = model) -> float:
@@ -89,7 +89,7 @@ def accuracy(weights: Weights, data: Data, network: Network = model) -> float:
         return float((module(data.images).argmax(1) == data.labels).double().mean())
 
 
-def merged(name: str, base: Weights, sources: Sequence[Weights], **options: Any) -> Weights:
+def merge_models(name: str, base: Weights, sources: Sequence[Weights], **options: Any) -> Weights:
     """Merge with Ripieno's streaming implementation."""
     method = method_of(name)
     kept = Kept()
@@ -152,7 +152,7 @@ def four_tasks(seed: int) -> Iterator[tuple[str, str, float, float]]:
     """Yield (setting, method, best α, normalized test accuracy), with α chosen on 2,000 validation images."""
     train_data, test = load(Split.TRAIN).first(BASE_SAMPLES), load(Split.TEST)
     validation = load(Split.VALIDATION).first(VALIDATION)
-    base = train(state_of(model(seed)), train_data, epochs=BASE_EPOCHS, lr=1e-3, seed=seed)
+    base = train(get_state(model(seed)), train_data, epochs=BASE_EPOCHS, lr=1e-3, seed=seed)
     tests = [task(test, 1000 + number) for number, task in enumerate(TASKS)]
     validations = [task(validation, 2000 + number) for number, task in enumerate(TASKS)]
     for setting, training in FINE_TUNES.items():
@@ -161,13 +161,15 @@ def four_tasks(seed: int) -> Iterator[tuple[str, str, float, float]]:
             for number, task in enumerate(TASKS)
         ]
         for label, (name, options, grid) in METHODS.items():
-            candidates = {alpha: merged(name, base, tuned, alpha=alpha, **options) for alpha in grid}
-            on_validation = normalised(tuned, candidates, validations)
+            candidates = {alpha: merge_models(name, base, tuned, alpha=alpha, **options) for alpha in grid}
+            on_validation = compute_normalized_accuracy(tuned, candidates, validations)
             best = max(grid, key=lambda alpha: on_validation[alpha])  # the lambda is used within this iteration
-            yield setting, label, best, normalised(tuned, {best: candidates[best]}, tests)[best]
+            yield setting, label, best, compute_normalized_accuracy(tuned, {best: candidates[best]}, tests)[best]
 
 
-def normalised(own: Sequence[Weights], models: Mapping[float, Weights], parts: Sequence[Data]) -> Mapping[float, float]:
+def compute_normalized_accuracy(
+    own: Sequence[Weights], models: Mapping[float, Weights], parts: Sequence[Data]
+) -> Mapping[float, float]:
     """Return each model's accuracy relative to each task's own fine-tune, averaged over tasks."""
     reached = [accuracy(weights, part) for weights, part in zip(own, parts, strict=True)]
     return {
@@ -241,15 +243,17 @@ def one_task(seed: int, quick: bool) -> Mapping[str, tuple[float, float]]:
     """Return each method's accuracy on clean and on corrupted data."""
     everything, test = load(Split.TRAIN), load(Split.TEST)
     half = BASE_SAMPLES if quick else 2 * BASE_SAMPLES
-    base = train(state_of(model(seed)), corrupted(everything.first(half), seed), epochs=BASE_EPOCHS, lr=1e-3, seed=seed)
+    base = train(
+        get_state(model(seed)), corrupted(everything.first(half), seed), epochs=BASE_EPOCHS, lr=1e-3, seed=seed
+    )
     clean = Data(everything.images[-BASE_SAMPLES:], everything.labels[-BASE_SAMPLES:])
     tuned = [train(base, clean, epochs=6, lr=1e-3, seed=seed + 10 + number) for number in range(4)]
     models = {
         "one fine-tune": tuned[0],
-        "mean of 2": merged("uniform", base, tuned[:2]),
-        "stock of 2": merged("model_stock", base, tuned[:2]),
-        "mean of 4": merged("uniform", base, tuned),
-        "stock of 4": merged("model_stock", base, tuned),
+        "mean of 2": merge_models("uniform", base, tuned[:2]),
+        "stock of 2": merge_models("model_stock", base, tuned[:2]),
+        "mean of 4": merge_models("uniform", base, tuned),
+        "stock of 4": merge_models("model_stock", base, tuned),
         "base": base,
     }
     worse = [corrupt(test, 5000 + number) for number, corrupt in enumerate(CORRUPTIONS)]
@@ -282,7 +286,7 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
             }
         )
         if deviation is not None and not quick:
-            targets.append(agreement(f"{label}, {setting}", values, sheet, deviation))
+            targets.append(make_agreement_target(f"{label}, {setting}", values, sheet, deviation))
     for setting in FINE_TUNES:
         lead = means[setting, "Iso-C"] - means[setting, "task arithmetic"]
         targets.append(Target(f"Iso-C over task arithmetic, {setting}: lead", lead, 0.0, "higher"))

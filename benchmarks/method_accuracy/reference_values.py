@@ -11,7 +11,9 @@ from benchmarks.harness import Kind, Target
 SEEDS = 3  # behind each reference value
 
 
-def agreement(what: str, reached: Sequence[float], mean: float, deviation: float, kind: Kind = "target") -> Target:
+def make_agreement_target(
+    what: str, reached: Sequence[float], mean: float, deviation: float, kind: Kind = "target"
+) -> Target:
     """Require the per-seed values `reached` to be within two standard errors of the reference `mean` ± `deviation`."""
     error = hypot(deviation / sqrt(SEEDS), stdev(reached) / sqrt(len(reached)))
     name = f"{what}: from the sheet's mean, in standard errors of the difference"

@@ -17,10 +17,10 @@ from benchmarks.method_accuracy.merging import (
     Data,
     Weights,
     accuracy,
+    get_state,
     load,
     model,
     noisy,
-    state_of,
     train,
 )
 from ripieno.trainers import Split, make_deterministic
@@ -42,7 +42,7 @@ SHEET: Mapping[str, tuple[float, float]] = {
 def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     """Return the rows with their reference values, which do not apply to the fallback dataset, digits."""
     make_deterministic(1)
-    found = [dict(_measured(seed)) for seed in range(QUICK_SEEDS if quick else SEEDS)]
+    found = [dict(_measure(seed)) for seed in range(QUICK_SEEDS if quick else SEEDS)]
     means = {name: tuple(fmean(run[name][column] for run in found) for column in (0, 1)) for name in SHEET}
     table = [
         {"model": name, "clean": clean, "noisy": worse, "in the sheet, clean": SHEET[name][0], "noisy ": SHEET[name][1]}
@@ -56,11 +56,11 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     return table, targets
 
 
-def _measured(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
+def _measure(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
     everything, test = load(Split.TRAIN), load(Split.TEST)
     images = everything.first(BASE_SAMPLES)
     others = Data(everything.images[-BASE_SAMPLES:], everything.labels[-BASE_SAMPLES:])
-    start = state_of(model(seed))
+    start = get_state(model(seed))
     clean = train(start, images, epochs=BASE_EPOCHS, lr=1e-3, seed=seed)
     robust = train(clean, noisy(images, seed, NOISE), epochs=3, lr=1e-3, seed=seed + 10)
     other = train(start, others, epochs=BASE_EPOCHS, lr=1e-3, seed=seed + 20)
@@ -70,16 +70,16 @@ def _measured(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
         models = {
             "the model": clean,
             "trained on with noise": robust,
-            "patched": _patched(clean, patch, 1.0),
-            "patched by half": _patched(clean, patch, 0.5),
+            "patched": _apply_patch(clean, patch, 1.0),
+            "patched by half": _apply_patch(clean, patch, 0.5),
             "another model": other,
-            "another one, patched": _patched(other, patch, 1.0),
+            "another one, patched": _apply_patch(other, patch, 1.0),
         }
     for name, weights in models.items():
         yield name, (accuracy(weights, test), accuracy(weights, noisy(test, 5000, NOISE)))
 
 
-def _patched(weights: Weights, patch: Path, alpha: float) -> Weights:
+def _apply_patch(weights: Weights, patch: Path, alpha: float) -> Weights:
     method, kept, base = method_of("task_arithmetic"), Kept(), InMemory("model", weights)
     merge(Plan(method, method.options({"alpha": alpha}), (open_source("patch", patch, base),), base), kept)
     return kept.tensors

@@ -30,8 +30,8 @@ class StepLog:
     def __init__(self, file: TextIO) -> None:
         self._file, self._workers = file, set[str]()
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        for event in wake.events:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self._workers.add(event.worker)
             elif isinstance(event, Left):

@@ -17,7 +17,7 @@ STEP, SAMPLES, LINK, ENGINE, MEMORY = "step, s", "samples/s", "busiest link, MB"
 SLOW_SAMPLES, FREEZE, KILL = "samples/s, straggler", "after SIGSTOP, s", "after SIGKILL, s"
 ERROR = "error"
 
-Figures: TypeAlias = dict[str, float | str]
+Metrics: TypeAlias = dict[str, float | str]
 """Values by column. A string explains why a number is missing."""
 
 
@@ -31,9 +31,9 @@ class Lengths(NamedTuple):
 
 def run_trial(
     start: Callable[[], AbstractContextManager[Training]], job: Job, phases: Collection[str], lengths: Lengths
-) -> Figures:
+) -> Metrics:
     """Measure the given phases: "step", "straggler", "faults". After a failure, return the values so far."""
-    found: Figures = {}
+    found: Metrics = {}
     try:
         with start() as training:
             training.wait_for_workers(job.workers)
@@ -57,7 +57,7 @@ def run_trial(
     return found
 
 
-def _measure_equal_workers(training: Training, lengths: Lengths) -> Figures:
+def _measure_equal_workers(training: Training, lengths: Lengths) -> Metrics:
     steps = training.record_steps(lengths.window)
     return {
         STEP: step_metrics.compute_step_s(steps),
@@ -68,7 +68,7 @@ def _measure_equal_workers(training: Training, lengths: Lengths) -> Figures:
     }
 
 
-def _measure_straggler(training: Training, lengths: Lengths) -> Figures:
+def _measure_straggler(training: Training, lengths: Lengths) -> Metrics:
     victim = training.choose_victim()
     slow_down(victim, SLOWDOWN)
     training.record_steps(lengths.adaptation)

@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.baseline_environments import programs_of
+from benchmarks.baseline_environments import ensure_environment
 from benchmarks.multi_node.model_and_data import BATCH_SIZE, LEARNING_RATE
 from benchmarks.multi_node.task import SAMPLES
 from benchmarks.multi_node.training_monitor import Training, slow_down
@@ -76,7 +76,9 @@ class Cluster:
         Raises:
             CalledProcessError: torchft could not be installed.
         """
-        python = programs_of("torchft", *TORCHFT_REQUIREMENTS) / "python" if system == TORCHFT else sys.executable
+        python = (
+            ensure_environment("torchft", *TORCHFT_REQUIREMENTS) / "python" if system == TORCHFT else sys.executable
+        )
         with self._prepare(job) as folder:
             settings = {"system": system, "ranks": job.workers, "first": self.hosts[1].address}
             settings |= {"parameters": job.parameters, "compute_s": job.compute_s, "steps": str(folder / "steps")}

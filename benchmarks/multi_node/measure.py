@@ -45,8 +45,8 @@ from benchmarks.multi_node.fault_scenario import (
     SLOW_SAMPLES,
     SLOWDOWN,
     STEP,
-    Figures,
     Lengths,
+    Metrics,
     run_trial,
 )
 from benchmarks.multi_node.launch import ALONE, DDP, OVERLAPPED, TORCHFT, Cluster, Job
@@ -115,8 +115,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
 
 
 def _choose_phases(parts: Collection[str]) -> list[str]:
-    asked = {*parts, *(("step", "straggler") if "simulate" in parts else ())}
-    return [phase for phase in PHASES if phase in asked] or list(PHASES if "peers" in parts else ())
+    selected = {*parts, *(("step", "straggler") if "simulate" in parts else ())}
+    return [phase for phase in PHASES if phase in selected] or list(PHASES if "peers" in parts else ())
 
 
 def _compare(
@@ -131,7 +131,7 @@ def _compare(
         systems += [System(ALONE, None, ["step"], once=True)]
     phases = _choose_phases(parts)
     systems = [system for system in systems if set(system.phases) & set(phases)]
-    trials: dict[str, list[Figures]] = {system.name: [] for system in systems}
+    trials: dict[str, list[Metrics]] = {system.name: [] for system in systems}
     shuffled = random.Random(0)
     for repetition in range(repetitions):
         for name, overrides, own_phases, once in shuffled.sample(systems, len(systems)):
@@ -145,7 +145,7 @@ def _compare(
     return {name: _summarize(name, found, phases) for name, found in trials.items()}
 
 
-def _summarize(name: str, trials: Sequence[Figures], phases: Sequence[str]) -> dict[str, Any]:
+def _summarize(name: str, trials: Sequence[Metrics], phases: Sequence[str]) -> dict[str, Any]:
     """Return the medians. If a trial has an error text instead of a value, that text is reported."""
     row: dict[str, Any] = {"system": name, "trials": len(trials)}
     for column in (column for phase in phases for column in COLUMNS[phase]):

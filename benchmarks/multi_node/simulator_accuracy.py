@@ -56,8 +56,8 @@ def check_agreement(report: Report, job: Job, bits_per_s: float, alone_s: float,
                 _simulate(replace(job, gradients=400), case.exchange, assumptions).row(case.quorum).samples_per_s
             )
         error = abs(predicted / case.samples_per_s - 1)
-        figures = {"measured samples/s": case.samples_per_s, "simulated samples/s": predicted}
-        report.rows.append({"case": case.name, **figures, "relative error": error})
+        metrics = {"measured samples/s": case.samples_per_s, "simulated samples/s": predicted}
+        report.rows.append({"case": case.name, **metrics, "relative error": error})
         report.targets.append(Target(f"relative error of simulate: {case.name}", error, 0.15, "lower"))
 
 

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.harness import Report
-from benchmarks.overlap.slow_links import HOST, BehindLinks
+from benchmarks.overlap.slow_links import HOST, SlowLinkLauncher
 from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.pools.latency_models import Latency
 from ripieno.orchestrator.pools.simulated_pool import Faults
@@ -35,8 +35,8 @@ WORKERS = 4
 class Steps(list[float]):
     """An observer that records the time of each outer step."""
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        self.extend(wake.now_s for row in actions.rows if "waited_for" in row.metrics)
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        self.extend(batch.now_s for row in actions.rows if "waited_for" in row.metrics)
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
@@ -63,7 +63,10 @@ def _rounds_s(mbit_per_s: float, epochs: int, overlap: bool) -> Sequence[float]:
     train = {"workers": 2, "batch_size": 8, "local_steps": 10, "optimizer": INNER["sgd"], "quorum": "full"}
     with TemporaryDirectory() as state:
         spec = _spec("overlap.task:Paced", {**train, "epochs": epochs, "overlap": overlap}, state=state)
-        open_pool, steps = partial(open_remote_pool, launcher=BehindLinks(mbit_per_s * 1e6 / 8), host=HOST), Steps()
+        open_pool, steps = (
+            partial(open_remote_pool, launcher=SlowLinkLauncher(mbit_per_s * 1e6 / 8), host=HOST),
+            Steps(),
+        )
         outcome = start(spec, open_pool=open_pool, observers=[steps])
     assert outcome.outcome == "done", outcome.reason
     return [after - before for before, after in pairwise(steps[:-1])]

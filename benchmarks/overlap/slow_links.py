@@ -18,7 +18,7 @@ HOST = "127.0.0.1"
 PIECE_BYTES = 1 << 16
 
 
-class BehindLinks(LocalProcesses):
+class SlowLinkLauncher(LocalProcesses):
     """Workers limited to `bytes_per_s` in each direction. The aggregator is on the engine's host."""
 
     def __init__(self, bytes_per_s: float) -> None:
@@ -26,9 +26,9 @@ class BehindLinks(LocalProcesses):
         self._bytes_per_s = bytes_per_s
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
-        super().set_members([self._distant(member) for member in members], watcher)
+        super().set_members([self._make_remote(member) for member in members], watcher)
 
-    def _distant(self, member: Member) -> Member:
+    def _make_remote(self, member: Member) -> Member:
         settings = WorkerSettings.from_json(member.argument)
         if settings.role != WORKER:
             return member
@@ -41,10 +41,10 @@ class BehindLinks(LocalProcesses):
 
     def _link(self, listener: socket.socket, port: int) -> None:
         with listener, listener.accept()[0] as worker, socket.create_connection((HOST, port)) as engine:
-            Thread(target=self._carry, args=(worker, engine), daemon=True).start()
-            self._carry(engine, worker)
+            Thread(target=self._forward, args=(worker, engine), daemon=True).start()
+            self._forward(engine, worker)
 
-    def _carry(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
             while piece := source.recv(PIECE_BYTES):

@@ -9,7 +9,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.queue import Entry, Queue
 from ripieno.orchestrator.controller.reconciliation import Controller
 from ripieno.orchestrator.scheduling import Goodput
-from tests.support.virtual_engines import Virtual
+from tests.support.virtual_engines import VirtualEngines
 
 
 def _started(size: int, folder: Path) -> Run:
@@ -17,7 +17,7 @@ def _started(size: int, folder: Path) -> Run:
     queue = Queue(folder)
     for number in range(size):
         queue.add(Entry(run=str(number), spec={}, cwd="", folder="", kind="GPU", submitted_s=0.0))
-    controller = Controller(queue, Virtual(), Heartbeats(), {"GPU": 1}, Goodput())
+    controller = Controller(queue, VirtualEngines(), Heartbeats(), {"GPU": 1}, Goodput())
 
     def run() -> int:
         controller.reconcile(1.0)

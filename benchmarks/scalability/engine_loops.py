@@ -32,7 +32,7 @@ from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 
 WORKERS = 8
-ASKED = 20  # clients per round
+SAMPLED = 20  # clients per round
 
 OUTPUTS: Mapping[str, Iterable[str]] = {
     "init": ("weights", "optimizer"),
@@ -50,7 +50,7 @@ OUTPUTS: Mapping[str, Iterable[str]] = {
 def execute(work: Work, train_samples: int) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
     """Return a well-formed result for any work item, without computing anything."""
     good = hash_to_uniform(7, work.id)
-    figures = {
+    metrics = {
         "samples": 10.0,
         "loss": good,
         "accuracy": good,
@@ -68,8 +68,8 @@ def execute(work: Work, train_samples: int) -> tuple[Mapping[str, Ref], Mapping[
     }
     if work.kind == "combine":
         updates: Any = work.params["updates"]
-        figures |= {f"lambda.{one['client']}": 0.1 for one in updates}
-    return {name: Ref(f"{work.id}.{name}") for name in OUTPUTS[work.kind]}, figures
+        metrics |= {f"lambda.{one['client']}": 0.1 for one in updates}
+    return {name: Ref(f"{work.id}.{name}") for name in OUTPUTS[work.kind]}, metrics
 
 
 class NoValues:
@@ -88,7 +88,7 @@ class NoSnapshots:
         raise AssertionError("no snapshot is due")
 
 
-def played(
+def prepare_run(
     make: Callable[[], tuple[Strategy, Quorum]], items: int, workers: int = WORKERS, train_samples: int = 0
 ) -> Run:
     def run() -> int:
@@ -103,7 +103,7 @@ def played(
     return run
 
 
-def _never(wake: EventBatch) -> bool:
+def _never(batch: EventBatch) -> bool:
     return False
 
 
@@ -112,7 +112,7 @@ def _training(quorum: str, rounds: int, workers: int) -> Run:
     settings = SyncTrainingSettings(
         batch_size=10, epochs=1.0, optimizer={"name": "sgd", "lr": 0.1}, workers=workers, evaluate_every={"rounds": 10}
     )
-    return played(lambda: (SyncTraining(settings), make_quorum(quorum)), rounds * workers, workers, samples)
+    return prepare_run(lambda: (SyncTraining(settings), make_quorum(quorum)), rounds * workers, workers, samples)
 
 
 def _rounds(quorum: str, size: int, folder: Path) -> Run:
@@ -136,16 +136,16 @@ def _federation(rule: str, population: int, rounds: int, asked: int) -> Run:
         control="scaffold" if rule == "scaffold" else "",
     )
     if rule == "fedbuff":
-        return played(lambda: (BufferedFederation(settings), First()), rounds * asked)
-    return played(lambda: (Federation(settings), Full()), rounds * asked)
+        return prepare_run(lambda: (BufferedFederation(settings), First()), rounds * asked)
+    return prepare_run(lambda: (Federation(settings), Full()), rounds * asked)
 
 
 def _population(rule: str, size: int, folder: Path) -> Run:
     """Prepare a fixed number of rounds with few clients each; for SCAFFOLD, enough to reach most clients."""
-    return _federation(rule, size, max(50, 2 * size // ASKED) if rule == "scaffold" else 50, ASKED)
+    return _federation(rule, size, max(50, 2 * size // SAMPLED) if rule == "scaffold" else 50, SAMPLED)
 
 
-def _clients_of_a_round(rule: str, size: int, folder: Path) -> Run:
+def _clients_per_round(rule: str, size: int, folder: Path) -> Run:
     return _federation(rule, 4 * size, 3, size)
 
 
@@ -154,10 +154,10 @@ def _federated_rounds(size: int, folder: Path) -> Run:
 
 
 def _trials(searcher: str, trials: int, workers: int) -> Run:
-    course = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "accuracy", "max")
-    settings = SearchSettings(course, trials=trials, epochs=9.0, top=3, seeds=2, keep=8)
+    plan = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "accuracy", "max")
+    settings = SearchSettings(plan, trials=trials, epochs=9.0, top=3, seeds=2, keep=8)
     space = Space((Parameter("optimizer.lr", Float(0.01, 10.0, log=True)),))
-    return played(
+    return prepare_run(
         lambda: (Trials(settings, SEARCHERS[searcher](Scope(space, 3, trials, 9.0))), First()), trials, workers
     )
 
@@ -173,12 +173,12 @@ def _search_workers(size: int, folder: Path) -> Run:
 def _merge(recipe: str, size: int, folder: Path) -> Run:
     wanted = [MethodChoice(recipe)]
     settings = MergingSettings(wanted, [(f"model {number}", {}) for number in range(size)])
-    return played(lambda: (Merging(settings), Full()), size)
+    return prepare_run(lambda: (Merging(settings), Full()), size)
 
 
 def _candidates(size: int, folder: Path) -> Run:
     wanted = [MethodChoice("task_arithmetic", {"alpha": number / size}) for number in range(size)]
-    return played(lambda: (Merging(MergingSettings(wanted, [("a", {}), ("b", {})], with_base=True)), Full()), size)
+    return prepare_run(lambda: (Merging(MergingSettings(wanted, [("a", {}), ("b", {})], with_base=True)), Full()), size)
 
 
 TPE = "TPE reads the whole history for each suggestion"
@@ -191,7 +191,7 @@ ENGINE = (
     *(Loop(f"workers of train, {quorum}", partial(_workers, quorum)) for quorum in ("full", "dynamic")),
     Loop("rounds of federate", _federated_rounds),
     *(Loop(f"clients in all, {rule}", partial(_population, rule)) for rule in ("fedavg", "fedbuff", "scaffold")),
-    *(Loop(f"clients of a round, {rule}", partial(_clients_of_a_round, rule)) for rule in ("fedavg", "fedbuff")),
+    *(Loop(f"clients of a round, {rule}", partial(_clients_per_round, rule)) for rule in ("fedavg", "fedbuff")),
     *(Loop(f"trials, {searcher}", partial(_search, searcher), WHY.get(searcher, "")) for searcher in SEARCHERS),
     Loop("workers of search", _search_workers),
     Loop("sources of merge, uniform", partial(_merge, "uniform")),

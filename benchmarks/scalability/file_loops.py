@@ -31,16 +31,16 @@ def _runs(size: int, folder: Path) -> Run:
     return run_
 
 
-def _wake(number: int) -> EventBatch:
+def _make_batch(number: int) -> EventBatch:
     result = Result(number, 1, "worker-7", {"gradient": Ref(f"{number}.gradient")}, {"loss": 0.4}, 0.01, float(number))
     return EventBatch(float(number), (result,))
 
 
-def _appended(size: int, folder: Path) -> Run:
+def _appends(size: int, folder: Path) -> Run:
     def run() -> int:
         journal = FileJournal(folder, "growth", segment_bytes=1 << 18)
         for number in range(size):
-            journal.append(_wake(number))
+            journal.append(_make_batch(number))
         journal.close()
         return size
 
@@ -48,13 +48,13 @@ def _appended(size: int, folder: Path) -> Run:
 
 
 def _read(size: int, folder: Path) -> Run:
-    _appended(size, folder)()
+    _appends(size, folder)()
     return lambda: sum(1 for _ in JournalReader(folder, "growth").records())
 
 
 def _tails(size: int, folder: Path) -> Run:
     """Prepare to read the last hundred records, as on resume and at the end of a run."""
-    _appended(size, folder)()
+    _appends(size, folder)()
     return lambda: sum(1 for _ in JournalReader(folder, "growth").records(size - 100))
 
 
@@ -115,7 +115,7 @@ def _trials(size: int, folder: Path) -> Run:
 
 FILES = (
     Loop("runs in a folder, listed", _runs),
-    Loop("wakes, journalled", _appended),
+    Loop("wakes, journalled", _appends),
     Loop("wakes, read", _read),
     Loop("wakes before the last hundred", _tails, "at most one segment of 8 MB is skipped"),
     Loop("rounds of a federation, as tables and pictures", _rounds),

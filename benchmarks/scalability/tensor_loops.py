@@ -56,8 +56,8 @@ def _sources(method: str, size: int, folder: Path) -> Run:
     models = [base + 0.01 * torch.rand(64, 64, generator=random) for _ in range(size)]
 
     def run() -> int:
-        made = method_of(method)
-        made(base, models, made.options({}))
+        merge_method = method_of(method)
+        merge_method(base, models, merge_method.options({}))
         return size
 
     return run
@@ -66,8 +66,8 @@ def _sources(method: str, size: int, folder: Path) -> Run:
 def _clients(description: type[Iid] | type[Dirichlet], size: int, folder: Path) -> Run:
     labels = torch.arange(size * 20) % 10
     data = torch.utils.data.TensorDataset(torch.zeros(size * 20, 1), labels)
-    asked: Partition = Iid(size, 7, 5) if description is Iid else Dirichlet(size, 7, 0.1, 5)
-    return lambda: len(partition(asked, data))
+    settings: Partition = Iid(size, 7, 5) if description is Iid else Dirichlet(size, 7, 0.1, 5)
+    return lambda: len(partition(settings, data))
 
 
 CUT = "with more sources, fewer elements of each fit into 32 MiB, so each is read in more chunks"

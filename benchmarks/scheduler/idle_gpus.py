@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from benchmarks.harness import Report, Target
-from benchmarks.start_up.running_cluster import warm_cluster
+from benchmarks.start_up.running_cluster import start_cluster
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.records import Submitted
 from ripieno.orchestrator.client.run_status import Status
@@ -38,7 +38,7 @@ class Accelerated(Digits):
         return super().loss(model, batch)
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     """Seconds from submission: to the first run's end (`whole`), and to the second's start (`waited`) and end
     (`beside`).
     """
@@ -50,12 +50,12 @@ class Took(NamedTuple):
 
 def measure(report: Report, *, quick: bool) -> None:
     """Add one row per entry of WORKERS."""
-    took: dict[str, list[Took]] = {name: [] for name in WORKERS}
-    with warm_cluster(CPUS) as cluster:
+    took: dict[str, list[Timing]] = {name: [] for name in WORKERS}
+    with start_cluster(CPUS) as cluster:
         client = Client(cluster.state)
         for repetition in range(1 if quick else REPETITIONS):
             for name, workers in WORKERS.items():
-                took[name].append(_took(client, workers, f"{repetition}-{name.replace(' ', '-')}"))
+                took[name].append(_time_runs(client, workers, f"{repetition}-{name.replace(' ', '-')}"))
     for name, each in took.items():
         row: dict[str, Any] = {"a run with": name}
         for what, values in zip(("run, s", "the other waits, s", "the other, s"), zip(*each, strict=True), strict=True):
@@ -69,22 +69,22 @@ def measure(report: Report, *, quick: bool) -> None:
     ]
 
 
-def _took(client: Client, workers: Any, name: str) -> Took:
+def _time_runs(client: Client, workers: Any, name: str) -> Timing:
     run = client.submit(_spec(workers, EPOCHS), name=name)
     most = workers if isinstance(workers, int) else workers["max"]
-    _until(client, run, lambda stands: stands.done > 0 and stands.workers == most)
+    _wait_until(client, run, lambda status: status.done > 0 and status.workers == most)
     beside = client.submit(_spec(2, EPOCHS_BESIDE), name=f"{name}-beside")
-    started = _until(client, beside, lambda stands: stands.status is not Status.WAITING)
+    started = _wait_until(client, beside, lambda status: status.status is not Status.WAITING)
     ends = [client.wait(one) for one in (beside, run)]
     assert all(end.status is Status.DONE for end in ends), ends
     other, whole = (end.since_s - end.submitted_s for end in ends)
-    return Took(whole, started.waited_s, other)
+    return Timing(whole, started.waited_s, other)
 
 
-def _until(client: Client, run: str, so: Callable[[Submitted], bool]) -> Submitted:
-    while not so(stands := client.run(run)):
+def _wait_until(client: Client, run: str, condition: Callable[[Submitted], bool]) -> Submitted:
+    while not condition(status := client.run(run)):
         time.sleep(LOOK_EVERY_S)
-    return stands
+    return status
 
 
 def _spec(workers: Any, epochs: float) -> Mapping[str, Any]:

@@ -16,7 +16,7 @@ from msgspec import structs
 
 from benchmarks.harness import Report, Target
 from benchmarks.scheduler import idle_gpus, philly_trace
-from benchmarks.scheduler.simulated_cluster import FOLDERS, WORKLOADS, World
+from benchmarks.scheduler.simulated_cluster import FOLDERS, WORKLOADS, Simulator
 from ripieno.orchestrator.scheduling import Backfill, Fifo, Goodput, Job, Las, Policy, State
 
 DRAWN = 10
@@ -56,25 +56,25 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
                 "--traces FOLDER is missing: simulator/ of github.com/petuum/adaptdl, branch osdi21-artifact"
             )
         if part in ("", "workloads"):
-            _workloads(report, traces, quick)
+            _measure_workloads(report, traces, quick)
         if part in ("", "drawn"):
-            _drawn(report, traces, quick)
+            _measure_sampled_workloads(report, traces, quick)
         if part in ("", "philly") or part.startswith("philly "):
             philly_trace.measure(report, traces, quick, part.partition(" ")[2])
     if part in ("", "idle"):
         idle_gpus.measure(report, quick=quick)
     if part in ("", "speed"):
-        _speed(report, quick)
+        _measure_speed(report, quick)
     return report
 
 
-def _workloads(report: Report, traces: Path, quick: bool) -> None:
-    world, numbers = World(traces), range(1, 2 if quick else WORKLOADS + 1)
+def _measure_workloads(report: Report, traces: Path, quick: bool) -> None:
+    simulator, numbers = Simulator(traces), range(1, 2 if quick else WORKLOADS + 1)
     for load in (0.5, 1.0) if quick else FOLDERS:
-        published = {name: _published(traces, name, load) for name in ("pollux", "tiresias")}
+        published = {name: _load_published(traces, name, load) for name in ("pollux", "tiresias")}
         for name, (policy, elastic) in POLICIES.items():
             ended = {
-                number: world.ended(world.workload(load, number), policy, partial(_is_elastic, elastic))
+                number: simulator.simulate(simulator.workload(load, number), policy, partial(_is_elastic, elastic))
                 for number in numbers
             }
             means = {number: mean(job.completion_s for job in jobs) for number, jobs in ended.items()}
@@ -102,14 +102,17 @@ def _workloads(report: Report, traces: Path, quick: bool) -> None:
                 report.targets.append(Target(f"load {load}: {name}, s", mean(means.values()), most, "lower"))
 
 
-def _drawn(report: Report, traces: Path, quick: bool) -> None:
+def _measure_sampled_workloads(report: Report, traces: Path, quick: bool) -> None:
     """Compare with `las`, which has no tuned constants, on new workloads that nothing was tuned on."""
-    world, seeds = World(traces), range(2 if quick else DRAWN)
+    simulator, seeds = Simulator(traces), range(2 if quick else DRAWN)
     for load in (1.0, 2.0):
         means: dict[str, list[float]] = {}
         for name in ("las", "goodput", "goodput, nobody says how long it takes"):
             policy, elastic = POLICIES[name]
-            ended = (world.ended(world.drawn(load, seed), policy, partial(_is_elastic, elastic)) for seed in seeds)
+            ended = (
+                simulator.simulate(simulator.sample_workload(load, seed), policy, partial(_is_elastic, elastic))
+                for seed in seeds
+            )
             means[name] = [mean(job.completion_s for job in jobs) for jobs in ended]
             ratios = [ours / las for ours, las in zip(means[name], means["las"], strict=True)]
             report.rows.append(
@@ -130,14 +133,14 @@ def _is_elastic(part: float, number: int) -> bool:
     return number % 10 >= 10 * (1 - part)
 
 
-def _published(traces: Path, policy: str, load: float) -> dict[int, dict[str, int]]:
+def _load_published(traces: Path, policy: str, load: float) -> dict[int, dict[str, int]]:
     """Return each job's published completion time in seconds, by workload number."""
     file = traces / "results-jobload" / f"{policy}-{load}" / "summary.json"
     found = json.loads(file.read_text(encoding="utf-8"))["jcts"]
     return {int(name.removeprefix("workload-")): jobs for name, jobs in found.items()}
 
 
-def _speed(report: Report, quick: bool) -> None:
+def _measure_speed(report: Report, quick: bool) -> None:
     """Time consecutive decisions on a full cluster, with 2 % of the jobs replaced each time."""
     gc.freeze()  # as a controller does
     for jobs, users in ((1_000, 1),) if quick else ((1_000, 1), (10_000, 1), (10_000, 100)):

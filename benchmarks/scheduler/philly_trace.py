@@ -29,8 +29,8 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
     if quick:
         arrivals, nodes = arrivals[::QUICK], NODES // QUICK
     for part in [float(load)] if load else LOADS[1:2] if quick else LOADS:
-        squeezed = _squeezed(arrivals, part, nodes * GPUS)
-        most_gpu_s = _most_gpu_s(squeezed, nodes * GPUS)
+        squeezed = _compress_arrivals(arrivals, part, nodes * GPUS)
+        most_gpu_s = _bound_gpu_s(squeezed, nodes * GPUS)
         shares = dict.fromkeys({arrival.user for arrival in arrivals}, 1.0)
         for name, policy in POLICIES.items():
             started_s = time.process_time()
@@ -38,13 +38,13 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
             used = played.used * nodes * GPUS * squeezed[-1].arrived_s / most_gpu_s
             took_s = time.process_time() - started_s
             report.rows.append(
-                {"load": part, "policy": name, **_figures(played), "of what could be": used, "CPU, s": took_s}
+                {"load": part, "policy": name, **_summarize(played), "of what could be": used, "CPU, s": took_s}
             )
             name = f"Philly, load {part}: {name}, GPUs used of what could be"
             report.targets.append(Target(name, used, LEAST_USED, "higher"))
 
 
-def _squeezed(arrivals: Sequence[Arrival], load: float, gpus: int) -> Sequence[Arrival]:
+def _compress_arrivals(arrivals: Sequence[Arrival], load: float, gpus: int) -> Sequence[Arrival]:
     """Compress the arrival times so that the work that fits before the last arrival is `load` of the capacity."""
     lasts_s, wide = (np.array([getattr(arrival, name) for arrival in arrivals]) for name in ("lasts_s", "gpus"))
     when = np.array([arrival.arrived_s for arrival in arrivals]) / arrivals[-1].arrived_s
@@ -58,8 +58,8 @@ def _squeezed(arrivals: Sequence[Arrival], load: float, gpus: int) -> Sequence[A
     return [arrival._replace(arrived_s=float(part * window_s)) for arrival, part in zip(arrivals, when, strict=True)]
 
 
-def _figures(played: TraceResult) -> Mapping[str, float]:
-    took, waited = (np.array([getattr(went, name) for went in played.outcomes]) for name in ("took_s", "waited_s"))
+def _summarize(played: TraceResult) -> Mapping[str, float]:
+    took, waited = (np.array([getattr(job, name) for job in played.outcomes]) for name in ("took_s", "waited_s"))
     return {
         "mean completion, s": float(took.mean()),
         "p99 completion, s": float(np.percentile(took, 99)),
@@ -67,11 +67,11 @@ def _figures(played: TraceResult) -> Mapping[str, float]:
         "p99 wait, s": float(np.percentile(waited, 99)),
         "GPUs used": played.used,
         "fairness": played.fairness,
-        "stopped": sum(went.stopped for went in played.outcomes),
+        "stopped": sum(job.stopped for job in played.outcomes),
     }
 
 
-def _most_gpu_s(arrivals: Sequence[Arrival], gpus: int) -> float:
+def _bound_gpu_s(arrivals: Sequence[Arrival], gpus: int) -> float:
     """Bound the GPU-seconds usable before the last arrival, by a clairvoyant schedule with free preemption.
 
     The job with the longest remaining time goes first, which leaves as many jobs as possible for the end.

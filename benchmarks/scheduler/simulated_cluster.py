@@ -7,8 +7,8 @@ from functools import cache
 from pathlib import Path
 from random import Random
 
-from benchmarks.scheduler.simulated_job import GPUS_PER_NODE, Training
-from benchmarks.scheduler.workload_performance import Application, rows
+from benchmarks.scheduler.simulated_job import GPUS_PER_NODE, SimulatedJob
+from benchmarks.scheduler.workload_performance import Application, read_rows
 from ripieno.orchestrator.scheduling import Policy, State
 
 NODES = 16
@@ -18,7 +18,7 @@ FOLDERS = {0.5: "workloads-0.5", 1.0: "workloads", 1.5: "workloads-1.5", 2.0: "w
 """Folders of the published workloads, by load."""
 
 
-class World:
+class Simulator:
     """The workloads in `traces`, the folder simulator/ of Pollux's repository."""
 
     def __init__(self, traces: Path) -> None:
@@ -28,27 +28,27 @@ class World:
 
     def workload(self, load: float, number: int) -> Sequence[Mapping[str, str]]:
         """Return the jobs of workload `number` (1 to 8), in arrival order."""
-        return rows(self._traces / FOLDERS[load] / f"workload-{number}.csv")
+        return read_rows(self._traces / FOLDERS[load] / f"workload-{number}.csv")
 
-    def drawn(self, load: float, seed: int) -> Sequence[Mapping[str, str]]:
+    def sample_workload(self, load: float, seed: int) -> Sequence[Mapping[str, str]]:
         """Sample a new workload of this load, drawing job types and arrival times from all published ones."""
-        random, there = Random(seed), [self.workload(load, number) for number in range(1, WORKLOADS + 1)]
-        jobs = [job for workload in there for job in workload]
-        count = len(jobs) // len(there)
+        random, workloads = Random(seed), [self.workload(load, number) for number in range(1, WORKLOADS + 1)]
+        jobs = [job for workload in workloads for job in workload]
+        count = len(jobs) // len(workloads)
         times = sorted(int(job["time"]) for job in random.choices(jobs, k=count))
         kinds = enumerate(zip(random.choices(jobs, k=count), times, strict=True))
         return [{**job, "name": f"{job['application']}-{number}", "time": str(time)} for number, (job, time) in kinds]
 
-    def ended(
+    def simulate(
         self, workload: Sequence[Mapping[str, str]], policy: Policy, elastic: Callable[[int], bool]
-    ) -> Sequence[Training]:
+    ) -> Sequence[SimulatedJob]:
         """Simulate a workload to its end and return its jobs. `elastic` selects the elastic ones by number."""
         jobs = [
-            Training(number, row, self.application(row["application"]), elastic=elastic(number))
+            SimulatedJob(number, row, self.application(row["application"]), elastic=elastic(number))
             for number, row in enumerate(workload)
         ]
-        alone_s = {job.id: self._alone(row) for job, row in zip(jobs, workload, strict=True)}
-        now_s, arrived, here = 0, 0, list[Training]()
+        alone_s = {job.id: self._compute_solo_s(row) for job, row in zip(jobs, workload, strict=True)}
+        now_s, arrived, here = 0, 0, list[SimulatedJob]()
         while here or arrived < len(jobs):
             for job in here:
                 job.run(CYCLE_S, now_s)
@@ -57,17 +57,17 @@ class World:
             while arrived < len(jobs) and jobs[arrived].arrived_s <= now_s:
                 here.append(jobs[arrived])
                 arrived += 1
-            placed = policy.place(State(now_s, NODES, GPUS_PER_NODE, [job.told(alone_s[job.id]) for job in here]))
+            placed = policy.place(State(now_s, NODES, GPUS_PER_NODE, [job.to_job(alone_s[job.id]) for job in here]))
             for job in here:
                 if (held := placed.get(job.id, {})) != job.held:
                     job.move(held, now_s)
         return jobs
 
-    def _alone(self, row: Mapping[str, str]) -> int:
+    def _compute_solo_s(self, row: Mapping[str, str]) -> int:
         """Return a job's duration alone on the workload's GPU count, which its user may declare."""
         key = row["application"], row["num_replicas"], row["batch_size"]
         if key not in self._alone_s:
-            job = Training(0, {**row, "time": "0"}, self.application(row["application"]), elastic=False)
+            job = SimulatedJob(0, {**row, "time": "0"}, self.application(row["application"]), elastic=False)
             whole, rest = divmod(job.size, GPUS_PER_NODE)
             job.move(dict(enumerate([GPUS_PER_NODE] * whole + [rest] * bool(rest))), 0)
             job.run(1e9, 0)

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.scheduler.throughput_model import Estimate, fitted
+from benchmarks.scheduler.throughput_model import Estimate, fit_estimate
 from benchmarks.scheduler.workload_performance import Application, Batches, Noise
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Job
 
@@ -20,7 +20,7 @@ ALWAYS_ONE = {"ncf": 32_768}  # batch size of workloads that can use only one GP
 GPUS_PER_NODE = 4
 
 
-class Training:
+class SimulatedJob:
     """A job. If `elastic`, it takes any of SIZES and adapts its batch; otherwise both are fixed by the workload."""
 
     def __init__(self, number: int, row: Mapping[str, str], application: Application, *, elastic: bool) -> None:
@@ -37,7 +37,7 @@ class Training:
         self.long_s: float | None = None
         self.held_gpu_s = self.served_gpu_s = 0.0  # in whole intervals, as the published policy counts; and exactly
         self._waits_s = self.longest_wait_s = 0.0
-        self._atomic = self._further = self._most = 0
+        self._atomic = self._accumulations = self._most = 0
         self._measured: dict[tuple[int, int, int], tuple[float, float]] = {}
         self._estimate: Estimate | None = None
         self._noise = Noise(0.0, 0.0)
@@ -53,7 +53,7 @@ class Training:
     def placement(self) -> tuple[int, ...]:
         return tuple(self.held.values())
 
-    def told(self, alone_s: float) -> Job:
+    def to_job(self, alone_s: float) -> Job:
         """Return the job as a policy sees it. `alone_s` is its duration on the workload's GPU count."""
         end = self.application.progress[-1]
         sizes, speeds = self._elastic_offers() if self.elastic else ((self.size,), (end / alone_s,))
@@ -98,20 +98,20 @@ class Training:
     def _rate(self) -> float:
         """Return the progress per second. An elastic job also records a measurement."""
         application, placement = self.application, self.placement
-        batch = sum(placement) * self._atomic * (self._further + 1)
+        batch = sum(placement) * self._atomic * (self._accumulations + 1)
         step_s, exchange_s = application.step_times(placement, self._atomic)
         noise = application.noise(batch, self.epoch)
         if self.elastic:
             self._noise = noise
             self._measure(len(placement), sum(placement), step_s, exchange_s)
-        return noise.gain(batch, application.initial) / (step_s + (step_s - exchange_s) * self._further)
+        return noise.gain(batch, application.initial) / (step_s + (step_s - exchange_s) * self._accumulations)
 
     def _measure(self, nodes: int, gpus: int, step_s: float, exchange_s: float) -> None:
         key = nodes, gpus, self._atomic
         if key in self._measured:
             return
-        alike = {samples for on, count, samples in self._measured if (on, count) == (nodes, gpus)}
-        new = not alike or len({samples for *_, samples in self._measured}) == 1
+        batch_sizes = {samples for on, count, samples in self._measured if (on, count) == (nodes, gpus)}
+        new = not batch_sizes or len({samples for *_, samples in self._measured}) == 1
         self._measured[key] = step_s, exchange_s
         self._most = max(self._most, gpus)
         if self._estimate is not None and not new:
@@ -123,50 +123,50 @@ class Training:
                 return
         seen = frozenset(self._measured)  # shared by all jobs of this application
         if seen not in self.application.estimates:
-            self.application.estimates[seen] = fitted(self._measured)
+            self.application.estimates[seen] = fit_estimate(self._measured)
         self._estimate = self.application.estimates[seen]
 
     def _choose_batch(self) -> None:
         application, gpus = self.application, sum(self.placement)
         if self.batch is not None or self._estimate is None:
             batch = self.batch or max(application.initial, application.least * gpus)
-            self._atomic, self._further = application.split(batch, gpus)
+            self._atomic, self._accumulations = application.split(batch, gpus)
         else:
-            ways = application.batches(gpus)
-            assert ways is not None, "the job offered this GPU count"
-            best = int(np.argmax(self._speeds(ways, gpus, len(self.placement) > 1)))
-            self._atomic, self._further = int(ways.atomic[best]), int(ways.further[best])
-        self._atomic = min(self._atomic, int(application.largest / (gpus * (self._further + 1))))
+            batch_options = application.batches(gpus)
+            assert batch_options is not None, "the job offered this GPU count"
+            best = int(np.argmax(self._speeds(batch_options, gpus, len(self.placement) > 1)))
+            self._atomic, self._accumulations = int(batch_options.atomic[best]), int(batch_options.accumulations[best])
+        self._atomic = min(self._atomic, int(application.largest / (gpus * (self._accumulations + 1))))
 
     def _elastic_offers(self) -> tuple[tuple[int, ...], tuple[float, ...]]:
-        """Return `_offered`, recomputed only when its inputs have changed."""
+        """Return `_compute_offers`, recomputed only when its inputs have changed."""
         known = self._noise, self._most, id(self._estimate)
         if self._offers[0] != known:
-            self._offers = known, self._offered()
+            self._offers = known, self._compute_offers()
         return self._offers[1]
 
-    def _offered(self) -> tuple[tuple[int, ...], tuple[float, ...]]:
+    def _compute_offers(self) -> tuple[tuple[int, ...], tuple[float, ...]]:
         """Return the job's sizes and its estimated progress per second at each."""
         if self._estimate is None:
             return SIZES, ()
         if self.batch is not None:
-            return (1,), (float(self._speeds(self._as_it_is(), 1, False)[0]),)
+            return (1,), (float(self._speeds(self._make_rigid_offer(), 1, False)[0]),)
         found = [
-            (size, float(self._speeds(ways, size, size > GPUS_PER_NODE).max()))
+            (size, float(self._speeds(batch_options, size, size > GPUS_PER_NODE).max()))
             for size in SIZES
-            if size <= GROWTH * self._most and (ways := self.application.batches(size)) is not None
+            if size <= GROWTH * self._most and (batch_options := self.application.batches(size)) is not None
         ]
         sizes, speeds = zip(*found, strict=True)
         return sizes, speeds
 
-    def _as_it_is(self) -> Batches:
+    def _make_rigid_offer(self) -> Batches:
         assert self.batch is not None
-        atomic, further = self.application.split(self.batch, 1)
-        return Batches(*(np.array([float(value)]) for value in (atomic, further, atomic * (further + 1))))
+        atomic, accumulations = self.application.split(self.batch, 1)
+        return Batches(*(np.array([float(value)]) for value in (atomic, accumulations, atomic * (accumulations + 1))))
 
-    def _speeds(self, ways: Batches, gpus: int, across: bool) -> Any:
+    def _speeds(self, batch_options: Batches, gpus: int, across: bool) -> Any:
         assert self._estimate is not None
-        passes, last = self._estimate.step_times(np.array(gpus), np.array(across), ways.atomic)
+        passes, last = self._estimate.step_times(np.array(gpus), np.array(across), batch_options.atomic)
         norm2, variance = self._noise
-        gains = (variance + norm2) / (variance * self.application.initial / ways.total + norm2)
-        return gains / (ways.further * passes + last)
+        gains = (variance + norm2) / (variance * self.application.initial / batch_options.total + norm2)
+        return gains / (batch_options.accumulations * passes + last)

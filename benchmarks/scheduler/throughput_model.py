@@ -40,10 +40,10 @@ class Estimate(NamedTuple):
         return passes, (passes**self.overlap + exchange**self.overlap) ** (1 / self.overlap)
 
 
-def fitted(measured: Measured) -> Estimate:
+def fit_estimate(measured: Measured) -> Estimate:
     """Fit log times by least squares (Levenberg-Marquardt), with a prior toward no overlap and cheap extra GPUs."""
     fit = _Fit(measured)
-    logs = fit.beginning()
+    logs = fit.initial_guess()
     damping, errors, slopes = 1e-2, *fit.errors(logs)
     cost = errors @ errors
     for _ in range(ROUNDS):
@@ -60,25 +60,30 @@ def fitted(measured: Measured) -> Estimate:
         elif (damping := 6 * damping) > 1e5:
             break
     seconds = np.exp(logs[:6])
-    if not fit.far.any():
+    if not fit.across_nodes.any():
         seconds[2:4] = np.maximum(seconds[2:4], SLOWER * seconds[4:])
     return Estimate(seconds, float(logs[6]))
 
 
 class _Fit:
-    """A fit in which only the `free` parameters vary. `far` and `near` mark inter- and intra-node rows."""
+    """A fit in which only the `free` parameters vary. `across_nodes` and `within_node` are row masks."""
 
     def __init__(self, measured: Measured) -> None:
         nodes, self.gpus, self.samples = np.array(list(measured), dtype=float).T
         step, exchange = np.array(list(measured.values())).T
         self.compute, self.step = np.log(step - exchange), np.log(step)
-        self.far, self.near = nodes > 1, (nodes == 1) & (self.gpus > 1)
+        self.across_nodes, self.within_node = nodes > 1, (nodes == 1) & (self.gpus > 1)
         several = self.gpus > 2
         free = [len(set(self.samples)) > 1, True]
-        free += [self.far.any(), (self.far & several).any(), self.near.any(), (self.near & several).any()]
+        free += [
+            self.across_nodes.any(),
+            (self.across_nodes & several).any(),
+            self.within_node.any(),
+            (self.within_node & several).any(),
+        ]
         self.free = np.flatnonzero([*free, free[2] or free[4]])
 
-    def beginning(self) -> Floats:
+    def initial_guess(self) -> Floats:
         mean = float(np.exp(self.compute).mean())
         logs = np.array(
             [log(mean / 2), log(mean / 2 / self.samples.mean()), *[log(mean / 10), log(mean / 1000)] * 2, 1.2]
@@ -92,9 +97,9 @@ class _Fit:
         seconds, overlap = np.exp(logs[:6]), logs[6]
         count, more = len(self.gpus), np.maximum(self.gpus - 2, UNSEEN)
         passes = seconds[0] + seconds[1] * self.samples
-        first = np.where(self.far, seconds[2], np.where(self.near, seconds[4], UNSEEN))
-        further = np.where(self.far, seconds[3], np.where(self.near, seconds[5], UNSEEN)) * more
-        exchange = first + further
+        first = np.where(self.across_nodes, seconds[2], np.where(self.within_node, seconds[4], UNSEEN))
+        per_gpu = np.where(self.across_nodes, seconds[3], np.where(self.within_node, seconds[5], UNSEEN)) * more
+        exchange = first + per_gpu
         of_passes, of_exchange = np.log(passes), np.log(exchange)
         total = np.logaddexp(overlap * of_passes, overlap * of_exchange)
         drawn = sqrt(count) * np.array(
@@ -104,9 +109,9 @@ class _Fit:
         slopes[:count, 0], slopes[:count, 1] = seconds[0] / passes, seconds[1] * self.samples / passes
         part = np.exp(overlap * of_passes - total)
         slopes[count:-3, :2] = slopes[:count, :2] * part[:, None]
-        for at, here in ((2, self.far), (4, self.near)):
+        for at, here in ((2, self.across_nodes), (4, self.within_node)):
             slopes[count:-3, at], slopes[count:-3, at + 1] = (
-                (1 - part) * here * seconds_ / exchange for seconds_ in (first, further)
+                (1 - part) * here * seconds_ / exchange for seconds_ in (first, per_gpu)
             )
         slopes[count:-3, 6] = -total / overlap**2 + (part * of_passes + (1 - part) * of_exchange) / overlap
         slopes[-3, 6] = 1e-2 * overlap

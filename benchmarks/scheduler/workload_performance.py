@@ -35,11 +35,11 @@ class Batches(NamedTuple):
     """Batch configurations, each float64 [candidates]: micro-batch size, accumulation steps and total size."""
 
     atomic: NDArray[np.float64]
-    further: NDArray[np.float64]
+    accumulations: NDArray[np.float64]
     total: NDArray[np.float64]
 
 
-def rows(file: Path) -> list[dict[str, str]]:
+def read_rows(file: Path) -> list[dict[str, str]]:
     with file.open(encoding="utf-8") as table:
         return list(csv.DictReader(table))
 
@@ -57,7 +57,7 @@ class Application:
     def __init__(self, folder: Path) -> None:
         self.name, self.epochs = folder.name, EPOCHS[folder.name]
         self._folder = folder
-        epochs = {int(file.stem.split("-")[-1]): rows(file) for file in folder.glob("validation-*.csv")}
+        epochs = {int(file.stem.split("-")[-1]): read_rows(file) for file in folder.glob("validation-*.csv")}
         self._noise = {
             batch: [Noise(float(row["grad_sqr"]), float(row["grad_var"])) for row in epochs[batch]]
             for batch in sorted(epochs)
@@ -65,7 +65,7 @@ class Application:
         self.initial, self.largest = min(epochs), max(epochs)
         ends = [min(float(table[epoch]["progress"]) for table in epochs.values()) for epoch in range(self.epochs)]
         self.progress = [0.0, *ends]
-        self._placements = rows(folder / "placements.csv")
+        self._placements = read_rows(folder / "placements.csv")
         measured = [int(row["local_bsz"]) for row in self._placements]
         self.least, self.most = min(measured), 8 if self.name == "yolov3" else max(measured)
         self._times: dict[tuple[tuple[int, ...], int], tuple[float, float]] = {}
@@ -82,7 +82,7 @@ class Application:
                 sizes, *columns = table
                 step, sync = (float(np.interp(atomic, sizes, column)) for column in columns)
             else:
-                step, sync = map(float, self._beyond([min(len(placement), 16), sum(placement), atomic])[0])
+                step, sync = map(float, self._interpolator([min(len(placement), 16), sum(placement), atomic])[0])
             self._times[key] = step, sync
         return self._times[key]
 
@@ -91,34 +91,36 @@ class Application:
         below, above = max(b for b in self._noise if b <= batch), min(b for b in self._noise if b >= batch)
         part = 0.0 if below == above else (batch - below) / (above - below)
         low, high = self._noise[below][epoch], self._noise[above][epoch]
-        return Noise(*(part * there + (1 - part) * here for here, there in zip(low, high, strict=True)))
+        return Noise(*(part * upper + (1 - part) * here for here, upper in zip(low, high, strict=True)))
 
     def batches(self, gpus: int) -> Batches | None:
         """Return the batch configurations worth trying; None if the workload cannot use this many GPUs."""
         if gpus not in self._batches:
-            self._batches[gpus] = self._tried(gpus)
+            self._batches[gpus] = self._list_batches(gpus)
         return self._batches[gpus]
 
-    def _tried(self, gpus: int) -> Batches | None:
+    def _list_batches(self, gpus: int) -> Batches | None:
         fewest = max(self.initial, self.least * gpus)
         if fewest > self.largest:
             return None
         each = np.exp(np.linspace(log(fewest), log(self.largest), CANDIDATES)) / gpus
-        further = np.ceil(each / self.most - FEW) - 1
+        accumulations = np.ceil(each / self.most - FEW) - 1
         if gpus == 1:  # a single pass shows no variance
-            further = np.where(each > self.initial + FEW, np.maximum(further, 1), further)
-        atomic = np.ceil(each / (further + 1) - FEW)
-        ways = sorted({(int(a), int(f)) for a, f in zip(atomic, further, strict=True) if self.least <= a <= self.most})
-        atomic, further = np.array(ways, dtype=float).T
-        return Batches(atomic, further, gpus * atomic * (further + 1))
+            accumulations = np.where(each > self.initial + FEW, np.maximum(accumulations, 1), accumulations)
+        atomic = np.ceil(each / (accumulations + 1) - FEW)
+        batch_options = sorted(
+            {(int(a), int(f)) for a, f in zip(atomic, accumulations, strict=True) if self.least <= a <= self.most}
+        )
+        atomic, accumulations = np.array(batch_options, dtype=float).T
+        return Batches(atomic, accumulations, gpus * atomic * (accumulations + 1))
 
     def split(self, batch: int, gpus: int) -> tuple[int, int]:
         """Return the micro-batch size and accumulation steps for this batch on `gpus` GPUs."""
         each = ceil(batch / gpus - FEW)
-        further = ceil(each / self.most - FEW) - 1
+        accumulations = ceil(each / self.most - FEW) - 1
         if gpus == 1 and batch > self.initial:
-            further = max(1, further)
-        return ceil(each / (further + 1) - FEW), further
+            accumulations = max(1, accumulations)
+        return ceil(each / (accumulations + 1) - FEW), accumulations
 
     @cached_property
     def _tables(self) -> dict[str, NDArray[np.float64]]:
@@ -129,15 +131,15 @@ class Application:
         return {placement: np.array(table).T for placement, table in found.items()}
 
     @cached_property
-    def _beyond(self) -> LinearNDInterpolator:
+    def _interpolator(self) -> LinearNDInterpolator:
         """Interpolates the two times for unmeasured placements, by nodes, GPUs and micro-batch size."""
-        alike = defaultdict(list)
+        groups = defaultdict(list)
         for row in self._placements:
             key = len(row["placement"]), sum(map(int, row["placement"])), int(row["local_bsz"])
-            alike[key].append([float(row["step_time"]), float(row["sync_time"])])
-        points = sorted(alike)
-        times = [np.mean(alike[point], axis=0) for point in points]
-        for row in rows(self._folder / "scalability.csv"):
+            groups[key].append([float(row["step_time"]), float(row["sync_time"])])
+        points = sorted(groups)
+        times = [np.mean(groups[point], axis=0) for point in points]
+        for row in read_rows(self._folder / "scalability.csv"):
             points.append((int(row["num_nodes"]), int(row["num_replicas"]), int(row["local_bsz"])))
             times.append([float(row["step_time"]), float(row["sync_time"])])
         return LinearNDInterpolator(np.array(points, dtype=float), np.array(times))

@@ -18,8 +18,8 @@ from typing import Any, TypeAlias
 
 from benchmarks.search_tables.lcbench_surrogate import Surrogate
 from benchmarks.search_tables.methods import CURVES, WHOLE, Method, Methods
-from benchmarks.search_tables.search_problem import Piece, Question
-from benchmarks.search_tables.suite_interface import World
+from benchmarks.search_tables.search_problem import SearchProblem, TrainingSegment
+from benchmarks.search_tables.suite_interface import Suite
 from benchmarks.search_tables.tabular_suites import Tables
 
 SLOTS = 4
@@ -29,67 +29,69 @@ Curves: TypeAlias = dict[str, tuple[list[float], Iterator[float]]]
 METHODS: Mapping[str, Methods] = {"curves": CURVES, "tables": WHOLE}
 
 
-def searched(
-    name: str, methods: Methods, world: World, task: str, seed: int, curves: Curves
+def run_search(
+    name: str, methods: Methods, suite: Suite, task: str, seed: int, curves: Curves
 ) -> Iterator[tuple[int, float]]:
     """Yield each budget with the true accuracy of the trial that the search would return then."""
-    entry, ranges = methods[name], world.ranges(task)
-    for budgets in [[one] for one in world.budgets] if entry.sized else [world.budgets]:
-        method = entry.make(Question(ranges, world.epochs, seed, budgets[-1]))
-        yield from zip(budgets, _played(method, world, task, seed, curves, budgets), strict=True)
+    entry, ranges = methods[name], suite.ranges(task)
+    for budgets in [[one] for one in suite.budgets] if entry.sized else [suite.budgets]:
+        method = entry.make(SearchProblem(ranges, suite.epochs, seed, budgets[-1]))
+        yield from zip(budgets, _simulate_search(method, suite, task, seed, curves, budgets), strict=True)
 
 
-def _played(
-    method: Method, world: World, task: str, seed: int, curves: Curves, budgets: Sequence[int]
+def _simulate_search(
+    method: Method, suite: Suite, task: str, seed: int, curves: Curves, budgets: Sequence[int]
 ) -> Iterator[float]:
     """Run a search on a clock that counts epochs, scoring the trial that looks best at each budget."""
-    due: list[tuple[float, int, Piece]] = []
-    now, spent, begun, left = 0.0, 0.0, 0, list(budgets)
+    due: list[tuple[float, int, TrainingSegment]] = []
+    now, spent, started, left = 0.0, 0.0, 0, list(budgets)
     best: tuple[float, Mapping[str, Any]] = (float("-inf"), {})
     while left:
-        while len(due) < SLOTS and (piece := method.next()) is not None:
-            heappush(due, (now + piece.end - piece.start, begun, piece))
-            begun += 1
+        while len(due) < SLOTS and (segment := method.next()) is not None:
+            heappush(due, (now + segment.end - segment.start, started, segment))
+            started += 1
         if not due:
             break
-        now, _, piece = heappop(due)
-        key = json.dumps(piece.config, sort_keys=True, default=float)
+        now, _, segment = heappop(due)
+        key = json.dumps(segment.config, sort_keys=True, default=float)
         if key not in curves:
-            curves[key] = [], world.curve(task, piece.config, seed)
-        (curve, rest), epochs = curves[key], ceil(piece.end - 1e-9)
+            curves[key] = [], suite.curve(task, segment.config, seed)
+        (curve, rest), epochs = curves[key], ceil(segment.end - 1e-9)
         curve.extend(islice(rest, max(0, epochs - len(curve))))
         accuracy = curve[epochs - 1]
-        spent += piece.end - piece.start
-        best = max(best, (accuracy, piece.config), key=lambda one: one[0])
-        method.told(piece, accuracy)
-        while left and spent >= left[0] * world.epochs:
+        spent += segment.end - segment.start
+        best = max(best, (accuracy, segment.config), key=lambda one: one[0])
+        method.report(segment, accuracy)
+        while left and spent >= left[0] * suite.epochs:
             del left[0]
-            yield world.worth(task, best[1])
-    yield from [world.worth(task, best[1])] * len(left)
+            yield suite.true_accuracy(task, best[1])
+    yield from [suite.true_accuracy(task, best[1])] * len(left)
 
 
-def main(folder: str, seeds: str, every: str, file: str, *asked: str) -> None:
+def main(folder: str, seeds: str, every: str, file: str, *selected: str) -> None:
     logging.getLogger("syne_tune").setLevel(logging.ERROR)  # it warns about its own defaults
-    make: Mapping[str, Callable[[], World]] = {"curves": lambda: Surrogate(Path(folder)), "tables": Tables}
-    worlds = {kind: made() for kind, made in make.items() if any(name.startswith(f"{kind}: ") for name in asked)}
+    make: Mapping[str, Callable[[], Suite]] = {"curves": lambda: Surrogate(Path(folder)), "tables": Tables}
+    suites = {
+        kind: factory() for kind, factory in make.items() if any(name.startswith(f"{kind}: ") for name in selected)
+    }
     with Path(file).open("a+") as found:
         found.seek(0)
-        there = {(row["world"], row["method"], row["seed"]) for row in map(json.loads, found)}
+        finished = {(row["world"], row["method"], row["seed"]) for row in map(json.loads, found)}
         for number in range(int(seeds)):
-            for kind, task, seed in _tasks(worlds, number, int(every)):
+            for kind, task, seed in _tasks(suites, number, int(every)):
                 curves: Curves = {}
-                for name in [name for name in METHODS[kind] if f"{kind}: {name}" in asked]:
-                    if (kind, name, seed) not in there:
-                        worths = dict(searched(name, METHODS[kind], worlds[kind], task, seed, curves))
+                for name in [name for name in METHODS[kind] if f"{kind}: {name}" in selected]:
+                    if (kind, name, seed) not in finished:
+                        worths = dict(run_search(name, METHODS[kind], suites[kind], task, seed, curves))
                         row = {"world": kind, "method": name, "task": task, "seed": seed, "accuracies": worths}
-                        print(json.dumps({**row, "best": worlds[kind].best(task)}), file=found, flush=True)
+                        print(json.dumps({**row, "best": suites[kind].best(task)}), file=found, flush=True)
 
 
-def _tasks(worlds: Mapping[str, World], number: int, every: int) -> Iterator[tuple[str, str, int]]:
+def _tasks(suites: Mapping[str, Suite], number: int, every: int) -> Iterator[tuple[str, str, int]]:
     """Order the searches by seed first, so that an interrupted run covers all tasks."""
-    for kind, world in worlds.items():
-        for place, task in list(enumerate(world.tasks))[::every]:
-            yield kind, task, number * len(world.tasks) + place
+    for kind, suite in suites.items():
+        for place, task in list(enumerate(suite.tasks))[::every]:
+            yield kind, task, number * len(suite.tasks) + place
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from benchmarks.search_tables.suite_interface import Ranges
 
 EPOCHS = 52
 # epochs are computed in stages: most trials stop at the first rung, and each epoch costs 20 µs
-LOOKS = (1, 7, 19, EPOCHS + 1)
+CHECKED_EPOCHS = (1, 7, 19, EPOCHS + 1)
 DRAWS = 5000
 ACCURACY = 1  # index of the output with the accuracy in percent
 INPUTS = (
@@ -52,10 +52,10 @@ class Surrogate:
 
     def curve(self, task: str, config: Mapping[str, Any], seed: int) -> Iterator[float]:
         rest = [float(config[name]) for name in INPUTS[1:]]
-        for first, last in pairwise(LOOKS):
+        for first, last in pairwise(CHECKED_EPOCHS):
             yield from self._accuracies(task, [[epoch, *rest] for epoch in range(first, last)])
 
-    def worth(self, task: str, config: Mapping[str, Any]) -> float:
+    def true_accuracy(self, task: str, config: Mapping[str, Any]) -> float:
         return self._accuracies(task, [[EPOCHS, *(float(config[name]) for name in INPUTS[1:])]])[0]
 
     def best(self, task: str) -> float:

@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, TypeAlias
 
-from benchmarks.baseline_environments import programs_of
+from benchmarks.baseline_environments import ensure_environment
 from benchmarks.harness import Report, Target
 from benchmarks.search_tables.baseline_program import METHODS
 from benchmarks.search_tables.methods import POLICY
@@ -65,54 +65,62 @@ def measure(*, quick: bool, part: str = "", traces: Path = DATA) -> Report:
         part: Alternatives separated by "|". Only methods whose "WORLD: METHOD" contains one of them are run.
         traces: A folder with `lcbench` from github.com/slds-lmu/yahpo_data.
     """
-    every = [f"{world}: {name}" for world, methods in METHODS.items() for name in methods]
-    asked = [name for name in every if any(one in name for one in part.split("|"))]
-    if not (traces / "lcbench").is_dir() and any(name.startswith("curves: ") for name in asked):
+    every = [f"{suite}: {name}" for suite, methods in METHODS.items() for name in methods]
+    selected = [name for name in every if any(one in name for one in part.split("|"))]
+    if not (traces / "lcbench").is_dir() and any(name.startswith("curves: ") for name in selected):
         raise SystemExit(f"{traces} has no lcbench folder. Give another folder with --traces, or use --part tables:")
     seeds: dict[str, float] = {}  # finished seeds, by benchmark suite
     report = Report("search_tables", {"quick": quick, "seeds a task": seeds})
-    found = _played(traces / "lcbench", asked, quick)
-    for world in METHODS:
-        methods = [name for name in METHODS[world] if f"{world}: {name}" in asked]
+    found = _run_searches(traces / "lcbench", selected, quick)
+    for suite in METHODS:
+        methods = [name for name in METHODS[suite] if f"{suite}: {name}" in selected]
         searches: dict[int, dict[str, Mapping[str, Any]]] = {}
         for row in found:
-            if row["world"] == world and row["method"] in methods:
+            if row["world"] == suite and row["method"] in methods:
                 searches.setdefault(row["seed"], {})[row["method"]] = row
         whole = [search for search in searches.values() if len(search) == len(methods)]
         budgets = sorted({int(budget) for search in whole for row in search.values() for budget in row["accuracies"]})
         for budget in budgets:
-            report.rows.extend(_rows(world, budget, whole, methods))
+            report.rows.extend(_rows(suite, budget, whole, methods))
         if budgets:
-            seeds[world] = round(len(whole) / len({search[methods[0]]["task"] for search in whole}), 1)
-            report.targets.extend(_targets(world, budgets[-1], whole))
+            seeds[suite] = round(len(whole) / len({search[methods[0]]["task"] for search in whole}), 1)
+            report.targets.extend(_list_targets(suite, budgets[-1], whole))
     return report
 
 
-def _played(folder: Path, asked: Sequence[str], quick: bool) -> Sequence[dict[str, Any]]:
-    python = programs_of("search-tables", *REQUIREMENTS) / "python"
+def _run_searches(folder: Path, selected: Sequence[str], quick: bool) -> Sequence[dict[str, Any]]:
+    python = ensure_environment("search-tables", *REQUIREMENTS) / "python"
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{ROOT}"}
     file = python.parents[1] / f"found-{hash_sources(MEASURED)}.jsonl"
     often = ("1", str(EVERY)) if quick else (str(SEEDS), "1")
-    command = [str(python), "-m", "benchmarks.search_tables.baseline_program", str(folder), *often, str(file), *asked]
+    command = [
+        str(python),
+        "-m",
+        "benchmarks.search_tables.baseline_program",
+        str(folder),
+        *often,
+        str(file),
+        *selected,
+    ]
     with suppress(KeyboardInterrupt):
         subprocess.run(command, env=environment, check=True)
     return list(map(json.loads, file.read_text().splitlines()))
 
 
-def _rows(world: str, budget: int, searches: Sequence[Search], methods: Sequence[str]) -> Iterator[dict[str, Any]]:
+def _rows(suite: str, budget: int, searches: Sequence[Search], methods: Sequence[str]) -> Iterator[dict[str, Any]]:
     found = [_accuracies(search, budget) for search in searches]
     best = [max(row["best"] for row in search.values()) for search in searches]
     for method in methods:
         regrets = [max(most, *of.values()) - of[method] for of, most in zip(found, best, strict=True)]
         ranks = [_rank(of, method) for of in found]
         yield {
-            "world": world,
+            "world": suite,
             "budget, trainings": budget,
             "method": method,
             "mean rank": fmean(ranks),
-            "± rank": _half(ranks),
+            "± rank": _half_interval(ranks),
             "regret, points": fmean(regrets),
-            "± regret": _half(regrets),
+            "± regret": _half_interval(regrets),
             "searches": len(regrets),
         }
 
@@ -128,21 +136,21 @@ def _rank(found: Mapping[str, float], method: str) -> float:
     return better + (equal + 1) / 2
 
 
-def _half(values: Sequence[float]) -> float:
+def _half_interval(values: Sequence[float]) -> float:
     """Return half the width of the 95 % interval of the mean."""
     return 1.96 * stdev(values) / len(values) ** 0.5 if len(values) > 1 else float("nan")
 
 
-def _targets(world: str, budget: int, searches: Sequence[Search]) -> Iterator[Target]:
+def _list_targets(suite: str, budget: int, searches: Sequence[Search]) -> Iterator[Target]:
     """Require each mean difference to be above minus half its interval, that is, not significantly worse."""
     found = [_accuracies(search, budget) for search in searches]
     after = f"points, after {budget} trainings"
     for of_world, one, other in PAIRS:
-        if of_world == world and (lead := [of[one] - of[other] for of in found if {one, other} <= of.keys()]):
-            yield Target(f"{world}: {one} - {other}, {after}", fmean(lead), -_half(lead), "higher")
+        if of_world == suite and (lead := [of[one] - of[other] for of in found if {one, other} <= of.keys()]):
+            yield Target(f"{suite}: {one} - {other}, {after}", fmean(lead), -_half_interval(lead), "higher")
     leads: dict[str, list[float]] = {}
     for of, search in zip(found, searches, strict=True):
-        if world == "tables" and {POLICY, "random"} <= of.keys():
+        if suite == "tables" and {POLICY, "random"} <= of.keys():
             leads.setdefault(search[POLICY]["task"], []).append(of[POLICY] - of["random"])
     for task, lead in sorted(leads.items()):
         yield Target(f"{task}: {POLICY} - random, {after}", fmean(lead), 0.0, "higher")

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from benchmarks.search_tables.lcbench_surrogate import EPOCHS
-from benchmarks.search_tables.optuna_and_syne_tune import OfOptuna, OfSyneTune
-from benchmarks.search_tables.search_problem import Piece, Question
+from benchmarks.search_tables.optuna_and_syne_tune import OptunaMethod, SyneTuneMethod
+from benchmarks.search_tables.search_problem import SearchProblem, TrainingSegment
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.samplers import SAMPLERS
 from ripieno.orchestrator.searching.searcher import Scope, Searcher
@@ -22,56 +22,56 @@ POLICY = "AutoHAS's policy"
 
 
 class Method(Protocol):
-    def next(self) -> Piece | None: ...
+    def next(self) -> TrainingSegment | None: ...
 
-    def told(self, piece: Piece, accuracy: float) -> None: ...
+    def report(self, segment: TrainingSegment, accuracy: float) -> None: ...
 
 
-class Ours:
+class RipienoMethod:
     def __init__(self, searcher: Searcher) -> None:
         self._searcher = searcher
 
-    def next(self) -> Piece | None:
+    def next(self) -> TrainingSegment | None:
         segment = self._searcher.next()
-        return None if segment is None else Piece(segment.trial, segment.config, segment.start, segment.end)
+        return None if segment is None else TrainingSegment(segment.trial, segment.config, segment.start, segment.end)
 
-    def told(self, piece: Piece, accuracy: float) -> None:
-        self._searcher.told(piece.trial, accuracy)
+    def report(self, segment: TrainingSegment, accuracy: float) -> None:
+        self._searcher.told(segment.trial, accuracy)
 
 
 class Entry(NamedTuple):
     """A method. If `sized`, its behavior depends on the total budget, so it is rerun for each budget."""
 
-    make: Callable[[Question], Method]
+    make: Callable[[SearchProblem], Method]
     sized: bool = False
 
 
 Methods: TypeAlias = Mapping[str, Entry]
 
 
-def _searcher(name: str, options: Mapping[str, Any], question: Question) -> Method:
-    return Ours(SEARCHERS[name](_scope(question, MANY), **options))
+def _searcher(name: str, options: Mapping[str, Any], problem: SearchProblem) -> Method:
+    return RipienoMethod(SEARCHERS[name](_scope(problem, MANY), **options))
 
 
-def _as_many_as_fit(name: str, options: Mapping[str, Any], question: Question) -> Method:
+def _fit_to_budget(name: str, options: Mapping[str, Any], problem: SearchProblem) -> Method:
     """Create a searcher with the most trials that fit in the budget."""
 
     def epochs(trials: int) -> float:
-        return SEARCHERS[name](_scope(question, trials), **options).epochs
+        return SEARCHERS[name](_scope(problem, trials), **options).epochs
 
-    budget = question.budget * question.epochs * (1 + 1e-9)
-    trials = bisect_right(range(1, 100 * question.budget), budget, key=epochs)
-    return Ours(SEARCHERS[name](_scope(question, trials), **options))
+    budget = problem.budget * problem.epochs * (1 + 1e-9)
+    trials = bisect_right(range(1, 100 * problem.budget), budget, key=epochs)
+    return RipienoMethod(SEARCHERS[name](_scope(problem, trials), **options))
 
 
-def _policy(question: Question) -> Method:
+def _policy(problem: SearchProblem) -> Method:
     """Create a searcher that samples from the AutoHAS policy, without early stopping."""
-    return Ours(FullBudgetSearcher(_scope(question, MANY), SAMPLERS["autohas"](STARTUP)))
+    return RipienoMethod(FullBudgetSearcher(_scope(problem, MANY), SAMPLERS["autohas"](STARTUP)))
 
 
-def _scope(question: Question, trials: int) -> Scope:
-    space = Space(tuple(Parameter(one["name"], _domain(one)) for one in question.ranges))
-    return Scope(space, question.seed, trials, float(question.epochs))
+def _scope(problem: SearchProblem, trials: int) -> Scope:
+    space = Space(tuple(Parameter(one["name"], _domain(one)) for one in problem.ranges))
+    return Scope(space, problem.seed, trials, float(problem.epochs))
 
 
 def _domain(one: Mapping[str, Any]) -> Domain:
@@ -80,33 +80,33 @@ def _domain(one: Mapping[str, Any]) -> Domain:
     return (Int if one["type"] == "uniform_int" else Float)(one["lower"], one["upper"], one["log"])
 
 
-def _ours(name: str, **options: Any) -> Entry:
+def _make_entry(name: str, **options: Any) -> Entry:
     return Entry(partial(_searcher, name, options))
 
 
 CURVES: Methods = {
-    "random": _ours("random"),
-    "tpe": _ours("tpe"),
-    "successive halving": Entry(partial(_as_many_as_fit, "successive_halving", {"first": EPOCHS / 9}), sized=True),
-    "asha": _ours("asha"),
-    "asha, from 1 epoch": _ours("asha", first=1.0),
-    "asha, propose tpe": _ours("asha", propose="tpe"),
-    "asha, propose autohas": _ours("asha", propose="autohas"),
-    "hyperband": _ours("hyperband"),
-    "hyperband, propose tpe": _ours("hyperband", propose="tpe"),
-    "median": _ours("median"),
-    "pbt": Entry(partial(_as_many_as_fit, "pbt", {}), sized=True),
+    "random": _make_entry("random"),
+    "tpe": _make_entry("tpe"),
+    "successive halving": Entry(partial(_fit_to_budget, "successive_halving", {"first": EPOCHS / 9}), sized=True),
+    "asha": _make_entry("asha"),
+    "asha, from 1 epoch": _make_entry("asha", first=1.0),
+    "asha, propose tpe": _make_entry("asha", propose="tpe"),
+    "asha, propose autohas": _make_entry("asha", propose="autohas"),
+    "hyperband": _make_entry("hyperband"),
+    "hyperband, propose tpe": _make_entry("hyperband", propose="tpe"),
+    "median": _make_entry("median"),
+    "pbt": Entry(partial(_fit_to_budget, "pbt", {}), sized=True),
     POLICY: Entry(_policy),
-    "Optuna TPE": Entry(partial(OfOptuna, False)),
-    "Optuna TPE, Hyperband": Entry(partial(OfOptuna, True)),
-    "Syne Tune ASHA": Entry(OfSyneTune),
+    "Optuna TPE": Entry(partial(OptunaMethod, False)),
+    "Optuna TPE, Hyperband": Entry(partial(OptunaMethod, True)),
+    "Syne Tune ASHA": Entry(SyneTuneMethod),
 }
 
 WHOLE: Methods = {
-    "random": _ours("random"),
-    "tpe": _ours("tpe"),
-    "cma_es": _ours("cma_es"),
-    "gp": _ours("gp"),
+    "random": _make_entry("random"),
+    "tpe": _make_entry("tpe"),
+    "cma_es": _make_entry("cma_es"),
+    "gp": _make_entry("gp"),
     POLICY: Entry(_policy),
-    "Optuna TPE": Entry(partial(OfOptuna, False)),
+    "Optuna TPE": Entry(partial(OptunaMethod, False)),
 }

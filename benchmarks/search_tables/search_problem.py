@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from benchmarks.search_tables.suite_interface import Ranges
 
 
-class Question(NamedTuple):
+class SearchProblem(NamedTuple):
     """A search problem. `epochs` is the length of a full training, and `budget` is in full trainings."""
 
     ranges: Ranges
@@ -17,7 +17,7 @@ class Question(NamedTuple):
     budget: int
 
 
-class Piece(NamedTuple):
+class TrainingSegment(NamedTuple):
     """Training of one trial from `start` to `end` epochs."""
 
     trial: Any

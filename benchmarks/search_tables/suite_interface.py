@@ -10,7 +10,7 @@ Ranges: TypeAlias = Sequence[Mapping[str, Any]]
 "categorical", "choices"}."""
 
 
-class World(Protocol):
+class Suite(Protocol):
     """A suite. `epochs` is the length of a full training; searches are scored after each of `budgets` trainings."""
 
     @property
@@ -27,8 +27,8 @@ class World(Protocol):
     def curve(self, task: str, config: Mapping[str, Any], seed: int) -> Iterator[float]:
         """Yield the accuracy in percent that a search observes after 1, 2, … epochs."""
 
-    def worth(self, task: str, config: Mapping[str, Any]) -> float:
+    def true_accuracy(self, task: str, config: Mapping[str, Any]) -> float:
         """Return the expected accuracy after all epochs, without seed noise."""
 
     def best(self, task: str) -> float:
-        """Return the best known `worth`."""
+        """Return the best known `true_accuracy`."""

@@ -13,7 +13,7 @@ from pathlib import Path
 WORKERS = 4
 
 
-def by_ray_tune(trials: int, folder: Path) -> float:
+def time_ray_tune(trials: int, folder: Path) -> float:
     import ray
     from ray import tune
 
@@ -39,7 +39,7 @@ def by_ray_tune(trials: int, folder: Path) -> float:
     return at_s[-1] - at_s[0]
 
 
-def by_optuna(sampler: str, trials: int, storage: str | None) -> float:
+def time_optuna(sampler: str, trials: int, storage: str | None) -> float:
     import optuna
 
     def nothing(trial: optuna.Trial) -> float:
@@ -56,8 +56,8 @@ def by_optuna(sampler: str, trials: int, storage: str | None) -> float:
 
 def main(peer: str, sampler: str, trials: int, folder: Path) -> float:
     if peer == "ray_tune":
-        return by_ray_tune(trials, folder)
-    return by_optuna(sampler, trials, f"sqlite:///{folder}/optuna.db" if peer == "optuna_sqlite" else None)
+        return time_ray_tune(trials, folder)
+    return time_optuna(sampler, trials, f"sqlite:///{folder}/optuna.db" if peer == "optuna_sqlite" else None)
 
 
 if __name__ == "__main__":

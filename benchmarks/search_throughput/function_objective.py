@@ -24,7 +24,7 @@ PROGRAM = Path(__file__).with_name("function_program.py")
 METHODS = ("random", "asha")
 WITHIN_S = 1200.0
 OURS, TUNE_FUNCTION, TUNE_CLASS, OPTUNA = "Ripieno", "Ray Tune, function", "Ray Tune, class", "Optuna, SQLite"
-FIGURES = ("trials/s", "steps a trial", "last / first third", "whole, s")
+COLUMNS = ("trials/s", "steps a trial", "last / first third", "whole, s")
 
 
 def measure_function(*, quick: bool) -> Report:
@@ -39,8 +39,8 @@ def measure_function(*, quick: bool) -> Report:
     report = Report("search_throughput", {"quick": quick, "part": "function", "workers": WORKERS, "steps": STEPS})
     for system, method, trials in cases:
         run = _run_program(system, method, trials)
-        figures = {name: run.get(name, nan) for name in FIGURES}
-        report.rows.append({"system": system, "method": method, "trials": trials, **figures, "why": run.get("why", "")})
+        metrics = {name: run.get(name, nan) for name in COLUMNS}
+        report.rows.append({"system": system, "method": method, "trials": trials, **metrics, "why": run.get("why", "")})
     report.targets = list(_list_targets(report.rows))
     return report
 

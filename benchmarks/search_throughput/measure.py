@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from benchmarks.harness import REFERENCE_LOOPS_PER_S, Report, Target, loops_per_s
 from benchmarks.search_throughput.function_objective import measure_function
-from benchmarks.search_throughput.ripieno_search import ours
+from benchmarks.search_throughput.ripieno_search import time_search
 
 WORKERS = 4
 SLOTS = 8
@@ -36,12 +36,12 @@ Measure: TypeAlias = Callable[[int], Row]
 def _project() -> TemporaryDirectory[str]:
     """Return the project folder shared by all searches. It is removed when this process exits."""
     folder = TemporaryDirectory()
-    ours(Path(folder.name, "runs"), "random", SLOTS, WORKERS, 1)
+    time_search(Path(folder.name, "runs"), "random", SLOTS, WORKERS, 1)
     return folder
 
 
-def _ours(method: str, slots: int, trials: int) -> Row:
-    took = ours(Path(_project().name, "runs"), method, trials, WORKERS, slots)
+def _measure_ripieno(method: str, slots: int, trials: int) -> Row:
+    took = time_search(Path(_project().name, "runs"), method, trials, WORKERS, slots)
     speed = loops_per_s(clock=time.process_time) / REFERENCE_LOOPS_PER_S
     return {
         "trials/s": trials / took.search_s,
@@ -50,7 +50,7 @@ def _ours(method: str, slots: int, trials: int) -> Row:
     }
 
 
-def _peer(peer: str, sampler: str, trials: int) -> Row:
+def _measure_baseline(peer: str, sampler: str, trials: int) -> Row:
     with TemporaryDirectory() as folder:
         command = [sys.executable, str(PEER), peer, sampler, str(trials), folder]
         try:
@@ -63,15 +63,15 @@ def _peer(peer: str, sampler: str, trials: int) -> Row:
 
 SYSTEMS: Mapping[tuple[str, str, int], tuple[Measure, int]] = {
     **{
-        (system, method, slots): (partial(_ours, method, slots), SIZES[-1])
+        (system, method, slots): (partial(_measure_ripieno, method, slots), SIZES[-1])
         for method in ("random", "asha", "tpe")
         for system, slots in (("Ripieno", 1), ("Ripieno", SLOTS))
     },
-    ("Ray Tune", "random", 1): (partial(_peer, "ray_tune", "random"), SIZES[0]),
-    ("Optuna, SQLite", "random", 1): (partial(_peer, "optuna_sqlite", "random"), SIZES[1]),
-    ("Optuna, SQLite", "tpe", 1): (partial(_peer, "optuna_sqlite", "tpe"), SIZES[0]),
-    ("Optuna, in memory", "random", 1): (partial(_peer, "optuna_memory", "random"), SIZES[-1]),
-    ("Optuna, in memory", "tpe", 1): (partial(_peer, "optuna_memory", "tpe"), SIZES[1]),
+    ("Ray Tune", "random", 1): (partial(_measure_baseline, "ray_tune", "random"), SIZES[0]),
+    ("Optuna, SQLite", "random", 1): (partial(_measure_baseline, "optuna_sqlite", "random"), SIZES[1]),
+    ("Optuna, SQLite", "tpe", 1): (partial(_measure_baseline, "optuna_sqlite", "tpe"), SIZES[0]),
+    ("Optuna, in memory", "random", 1): (partial(_measure_baseline, "optuna_memory", "random"), SIZES[-1]),
+    ("Optuna, in memory", "tpe", 1): (partial(_measure_baseline, "optuna_memory", "tpe"), SIZES[1]),
 }
 """The measuring function and the maximum number of trials, by (system, method, trials per worker at a time)."""
 
@@ -82,27 +82,29 @@ def measure(*, quick: bool, part: str = "") -> Report:
         return measure_function(quick=quick)
     sizes = SIZES[:2] if quick else SIZES
     report = Report("search_throughput", {"quick": quick, "sizes": sizes, "workers": WORKERS})
-    asked = [
+    selected = [
         (key, size)
         for key, (_, most) in SYSTEMS.items()
         for size in sizes
         if size <= most and part in f"{key[0]} {key[1]}"
     ]
-    found = {(key, size): SYSTEMS[key][0](size) for key, size in random.Random(0).sample(asked, len(asked))}
-    for (system, method, slots), size in asked:
+    found = {(key, size): SYSTEMS[key][0](size) for key, size in random.Random(0).sample(selected, len(selected))}
+    for (system, method, slots), size in selected:
         row = {"system": system, "method": method, "slots": slots, "trials": size}
         empty = {"trials/s": nan, "engine, µs a trial": nan, "recorded after, s": nan, "why": ""}
         report.rows.append({**row, **empty, **found[(system, method, slots), size]})
     report.targets = list(
-        _targets({((row["system"], row["method"], row["slots"]), row["trials"]): row for row in report.rows}, sizes)
+        _list_targets(
+            {((row["system"], row["method"], row["slots"]), row["trials"]): row for row in report.rows}, sizes
+        )
     )
     return report
 
 
-def _targets(rows: Mapping[tuple[tuple[str, str, int], int], Row], sizes: tuple[int, ...]) -> Any:
+def _list_targets(rows: Mapping[tuple[tuple[str, str, int], int], Row], sizes: tuple[int, ...]) -> Any:
     for method in ("random", "asha"):
-        ours = {size: rows.get((("Ripieno", method, SLOTS), size)) for size in sizes}
-        if (most := ours[sizes[-1]]) and (fewest := ours[sizes[0]]):
+        time_search = {size: rows.get((("Ripieno", method, SLOTS), size)) for size in sizes}
+        if (most := time_search[sizes[-1]]) and (fewest := time_search[sizes[0]]):
             yield Target(f"trials/s, {method}, {SLOTS} slots a worker", most["trials/s"], 5_000, "higher")
             cost = "engine, µs a trial"
             yield Target(f"cost a trial, {method}, {sizes[-1]:,} / {sizes[0]}", most[cost] / fewest[cost], 1.5, "lower")

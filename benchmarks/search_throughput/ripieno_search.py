@@ -20,7 +20,7 @@ from ripieno.orchestrator.workers.ray_prestart import select_fork_server
 ENTRY = "benchmarks.search_throughput.task:serve"
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     """The timings of one search.
 
     Attributes:
@@ -43,13 +43,13 @@ class _Clock:
     def __init__(self) -> None:
         self.read_s: list[tuple[float, float]] = []
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        begun = len(self.read_s) == 1
-        if len(self.read_s) < 2 and any((one.work.kind == "trial") != begun for one in actions.submit):
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        started = len(self.read_s) == 1
+        if len(self.read_s) < 2 and any((one.work.kind == "trial") != started for one in actions.submit):
             self.read_s.append((time.perf_counter(), time.process_time()))
 
 
-def ours(folder: Path, method: str, trials: int, workers: int, prefetch: int) -> Took:
+def time_search(folder: Path, method: str, trials: int, workers: int, prefetch: int) -> Timing:
     """Time one search, without the final retraining."""
     spec = Spec.model_validate(
         {
@@ -79,4 +79,4 @@ def ours(folder: Path, method: str, trials: int, workers: int, prefetch: int) ->
     ended_s = time.perf_counter()
     assert outcome.outcome == "done", outcome
     (began_s, before_s), (over_s, after_s) = clock.read_s
-    return Took(over_s - began_s, after_s - before_s, ended_s - over_s)
+    return Timing(over_s - began_s, after_s - before_s, ended_s - over_s)

@@ -40,7 +40,7 @@ def serve(argument: str) -> None:
 def _repeated(execute: Execute, session: WorkerSession) -> Execute:
     folder: SharedFolder = session.folder
     values: dict[str, bytes] = {}
-    figures: dict[str, float] = {}
+    cells: dict[str, float] = {}
 
     def answer(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         if work.kind != "trial":
@@ -48,10 +48,10 @@ def _repeated(execute: Execute, session: WorkerSession) -> Execute:
         if not values:
             outputs, metrics = execute(work)
             values.update((name, bytes(folder.read(ref))) for name, ref in outputs.items())
-            figures.update(metrics)
+            cells.update(metrics)
             return outputs, metrics
         accuracy = int(str(work.params["number"])) * GOLDEN % 1
-        metrics = {**figures, "validation_accuracy": accuracy}
+        metrics = {**cells, "validation_accuracy": accuracy}
         if accuracy < float(str(work.params.get("least", 0.0))):
             return {}, {**metrics, "beaten": 1.0}
         names = ("weights",) if work.params.get("last") else ("weights", "optimizer")

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import yaml
 
-from benchmarks.goodput.ray_train_environment import python_of_peer
+from benchmarks.goodput.ray_train_environment import ensure_ray_train_python
 from benchmarks.start_up import model_and_data
 from benchmarks.start_up.running_cluster import Cluster
 from ripieno.orchestrator.client.client import Client
@@ -27,14 +27,14 @@ USERS = ("model_and_data.py", "ripieno_task.py")
 WITHIN_S = 300.0
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     """Seconds since process start."""
 
     first_s: float
     whole_s: float
 
 
-class NeverDone(Exception):
+class SystemFailed(Exception):
     """A system failed or timed out. `tail` is the end of its output."""
 
     def __init__(self, tail: str) -> None:
@@ -45,17 +45,17 @@ class NeverDone(Exception):
         return f"the run did not succeed within {WITHIN_S:g} s: {self.tail}"
 
 
-def ours(folder: Path, *, tracked: bool) -> Took:
+def time_run(folder: Path, *, tracked: bool) -> Timing:
     """Time `ripieno run`. The first round ends when its metrics are printed."""
-    command = [sys.executable, "-m", "ripieno", "run", str(_spec(folder, tracked)), "--json"]
+    command = [sys.executable, "-m", "ripieno", "run", str(_write_spec(folder, tracked)), "--json"]
     started_s = time.time()
-    firsts = [said_s for said_s, event in _said(command, folder) if event == "recorded"]
-    return Took(firsts[0] - started_s, time.time() - started_s)
+    firsts = [said_s for said_s, event in _record_events(command, folder) if event == "recorded"]
+    return Timing(firsts[0] - started_s, time.time() - started_s)
 
 
-def submitted(folder: Path, cluster: Cluster) -> Took:
+def time_submit(folder: Path, cluster: Cluster) -> Timing:
     """Time `ripieno submit`. The first round ends when a heartbeat reports it, twice per second."""
-    spec = _spec(folder, tracked=False, state=cluster.state)
+    spec = _write_spec(folder, tracked=False, state=cluster.state)
     command = [sys.executable, "-m", "ripieno", "submit", str(spec), "--name", folder.name]
     client, first_s = Client(cluster.state), 0.0
     started_s = time.time()
@@ -65,11 +65,11 @@ def submitted(folder: Path, cluster: Cluster) -> Took:
             first_s = first_s or (time.time() - started_s if client.run(folder.name).done else 0.0)
         time.sleep(0.05)
     if process.returncode or not first_s:
-        raise NeverDone(client.read(folder.name)[0][-500:].decode(errors="replace"))
-    return Took(first_s, time.time() - started_s)
+        raise SystemFailed(client.read(folder.name)[0][-500:].decode(errors="replace"))
+    return Timing(first_s, time.time() - started_s)
 
 
-def _spec(folder: Path, tracked: bool, state: Path | None = None) -> Path:
+def _write_spec(folder: Path, tracked: bool, state: Path | None = None) -> Path:
     """Write the spec and the task into a project folder."""
     spec = {
         "task": "ripieno_task:Problem",
@@ -89,13 +89,13 @@ def _spec(folder: Path, tracked: bool, state: Path | None = None) -> Path:
     return folder / "spec.yaml"
 
 
-def peer(folder: Path, cluster: Cluster | None = None) -> Took:
+def time_ray_train(folder: Path, cluster: Cluster | None = None) -> Timing:
     """Time Ray Train's TorchTrainer. The first round ends with rank 0's first step."""
-    python = str(python_of_peer()) if cluster is None else sys.executable
+    python = str(ensure_ray_train_python()) if cluster is None else sys.executable
     command = [python, str(Path(__file__).with_name("ray_train_baseline.py")), str(folder)]
     started_s = time.time()
-    list(_said(command, folder, {} if cluster is None else cluster.environment))
-    return Took(float((folder / "first").read_text()) - started_s, time.time() - started_s)
+    list(_record_events(command, folder, {} if cluster is None else cluster.environment))
+    return Timing(float((folder / "first").read_text()) - started_s, time.time() - started_s)
 
 
 def _environment() -> dict[str, str]:
@@ -103,9 +103,9 @@ def _environment() -> dict[str, str]:
     return {**kept, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
 
 
-def _said(command: Sequence[str], folder: Path, more: Mapping[str, str] = {}) -> Sequence[tuple[float, str]]:
+def _record_events(command: Sequence[str], folder: Path, more: Mapping[str, str] = {}) -> Sequence[tuple[float, str]]:
     """Run a command with `more` environment variables, and return (time, event) pairs. Raises NeverDone."""
-    environment, said = {**_environment(), **more}, list[tuple[float, str]]()
+    environment, events = {**_environment(), **more}, list[tuple[float, str]]()
     with (folder / LOG).open("w") as log:
         process = subprocess.Popen(command, env=environment, cwd=folder, stdout=subprocess.PIPE, stderr=log, text=True)
         assert process.stdout is not None
@@ -113,12 +113,12 @@ def _said(command: Sequence[str], folder: Path, more: Mapping[str, str] = {}) ->
             said_s = time.time()
             log.write(line)
             if line.startswith("{"):
-                said.append((said_s, str(json.loads(line).get("event"))))
+                events.append((said_s, str(json.loads(line).get("event"))))
         try:
             status = process.wait(WITHIN_S)
         except subprocess.TimeoutExpired:
             process.kill()
             status = process.wait()
     if status:
-        raise NeverDone((folder / LOG).read_text(errors="replace")[-500:])
-    return said
+        raise SystemFailed((folder / LOG).read_text(errors="replace")[-500:])
+    return events

@@ -23,11 +23,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks.goodput.ray_train_environment import REQUIREMENTS, python_of_peer
+from benchmarks.goodput.ray_train_environment import REQUIREMENTS, ensure_ray_train_python
 from benchmarks.harness import Report, Target
 from benchmarks.start_up import model_and_data
-from benchmarks.start_up.launch import NeverDone, Took, ours, peer, submitted
-from benchmarks.start_up.running_cluster import warm_cluster
+from benchmarks.start_up.launch import SystemFailed, Timing, time_ray_train, time_run, time_submit
+from benchmarks.start_up.running_cluster import start_cluster
 
 REPETITIONS, QUICK = 5, 3
 
@@ -47,41 +47,44 @@ def measure(*, quick: bool, part: str = "") -> Report:
     settings: dict[str, Any] = {"quick": quick, "repetitions": repetitions, "workers": model_and_data.WORKERS}
     report = Report("start_up", {**settings, "rounds": model_and_data.ROUNDS, "peer": " ".join(REQUIREMENTS)})
     if part != "cluster":
-        python_of_peer()
-        alone: dict[System, Callable[[Path], Took]] = {
-            OURS: partial(ours, tracked=True),
-            UNTRACKED: partial(ours, tracked=False),
-            PEER: peer,
+        ensure_ray_train_python()
+        alone: dict[System, Callable[[Path], Timing]] = {
+            OURS: partial(time_run, tracked=True),
+            UNTRACKED: partial(time_run, tracked=False),
+            PEER: time_ray_train,
         }
-        took = _measured(report, alone, repetitions)
+        took = _measure_systems(report, alone, repetitions)
         report.targets += [
             Target("to the first round / TorchTrainer's", _ratio(took, OURS, PEER, 0), 0.5, "lower"),
             Target("whole process of ten rounds / TorchTrainer's", _ratio(took, OURS, PEER, 1), 0.7, "lower"),
         ]
     if part != "alone":
-        with warm_cluster() as cluster:
-            there = {SUBMITTED: partial(submitted, cluster=cluster), PEER_THERE: partial(peer, cluster=cluster)}
-            _measured(report, there, 1)
+        with start_cluster() as cluster:
+            systems = {
+                SUBMITTED: partial(time_submit, cluster=cluster),
+                PEER_THERE: partial(time_ray_train, cluster=cluster),
+            }
+            _measure_systems(report, systems, 1)
             del report.rows[-2:]
-            took = _measured(report, there, repetitions)
+            took = _measure_systems(report, systems, repetitions)
         ratio = _ratio(took, SUBMITTED, PEER_THERE, 0)
         report.targets.append(Target("submit to the first round / TorchTrainer's, warm cluster", ratio, 1 / 3, "lower"))
     return report
 
 
-def _measured(
-    report: Report, systems: Mapping[System, Callable[[Path], Took]], repetitions: int
-) -> Mapping[System, Sequence[Took]]:
+def _measure_systems(
+    report: Report, systems: Mapping[System, Callable[[Path], Timing]], repetitions: int
+) -> Mapping[System, Sequence[Timing]]:
     """Measure each system and add its row."""
     order = [system for system in systems for _ in range(repetitions)]
     random.Random(0).shuffle(order)
-    took: dict[System, list[Took]] = {system: [] for system in systems}
+    took: dict[System, list[Timing]] = {system: [] for system in systems}
     failed: dict[System, str] = {}
     for system in order:
         with tempfile.TemporaryDirectory(prefix="start-up-", ignore_cleanup_errors=True) as folder:
             try:
                 one = systems[system](Path(folder))
-            except NeverDone as error:
+            except SystemFailed as error:
                 failed[system] = str(error)
                 continue
         took[system].append(one)
@@ -90,7 +93,7 @@ def _measured(
     return took
 
 
-def _row(system: System, took: Sequence[Took], failed: str) -> dict[str, Any]:
+def _row(system: System, took: Sequence[Timing], failed: str) -> dict[str, Any]:
     firsts, wholes = [one.first_s for one in took], [one.whole_s for one in took]
     return {
         "system": system.name,
@@ -107,8 +110,8 @@ def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
     return {name: median(some), f"{name}: from": min(some), f"{name}: to": max(some)}
 
 
-def _ratio(took: Mapping[System, Sequence[Took]], ours: System, theirs: System, what: int) -> float:
-    """Return the ratio of medians of field `what` of `Took`; infinite, which misses the target, if a system failed."""
-    if not (took[ours] and took[theirs]):
+def _ratio(took: Mapping[System, Sequence[Timing]], time_run: System, theirs: System, what: int) -> float:
+    """Return the ratio of medians of the field `what`; infinite, which misses the target, if a system failed."""
+    if not (took[time_run] and took[theirs]):
         return float("inf")
-    return median(one[what] for one in took[ours]) / median(one[what] for one in took[theirs])
+    return median(one[what] for one in took[time_run]) / median(one[what] for one in took[theirs])

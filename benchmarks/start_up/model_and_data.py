@@ -24,5 +24,5 @@ def model() -> nn.Module:
 
 def data(samples: int) -> tuple[Tensor, Tensor]:
     """Return random float32 images [samples, 1, 28, 28] and int64 labels."""
-    chance = torch.Generator().manual_seed(0)
-    return torch.randn(samples, 1, 28, 28, generator=chance), torch.randint(10, (samples,), generator=chance)
+    rng = torch.Generator().manual_seed(0)
+    return torch.randn(samples, 1, 28, 28, generator=rng), torch.randint(10, (samples,), generator=rng)

@@ -30,7 +30,7 @@ class Cluster(NamedTuple):
 
 
 @contextmanager
-def warm_cluster(cpus: int = CPUS) -> Iterator[Cluster]:
+def start_cluster(cpus: int = CPUS) -> Iterator[Cluster]:
     """Start the cluster, and end all its processes on exit."""
     with TemporaryDirectory(dir="/tmp", prefix="su-", ignore_cleanup_errors=True) as folder, ExitStack() as stack:
         with socket.create_server(("", 0)) as free:
@@ -44,18 +44,18 @@ def warm_cluster(cpus: int = CPUS) -> Iterator[Cluster]:
         }
         head = [str(Path(sys.executable).parent / "ray"), "start", "--head", "--block", f"--port={port}"]
         head += [f"--num-cpus={cpus}", "--include-dashboard=false", "--object-store-memory=104857600"]
-        _started([*head, f"--temp-dir={folder}/h", "--disable-usage-stats"], environment, stack)
-        _until_it_answers(environment["RAY_ADDRESS"])
+        _start([*head, f"--temp-dir={folder}/h", "--disable-usage-stats"], environment, stack)
+        _wait_until_ready(environment["RAY_ADDRESS"])
         state = Path(folder) / "runs"
         command = [sys.executable, "-m", "ripieno", "controller", "--state", str(state)]
-        controller = _started(command, environment, stack)
+        controller = _start(command, environment, stack)
         assert controller.stdout is not None
         if not any("listening at" in line for line in controller.stdout):
             raise RuntimeError("the controller exited before it started listening")
         yield Cluster(state, environment)
 
 
-def _started(command: list[str], environment: Mapping[str, str], stack: ExitStack) -> subprocess.Popen[str]:
+def _start(command: list[str], environment: Mapping[str, str], stack: ExitStack) -> subprocess.Popen[str]:
     process = subprocess.Popen(
         command,
         env=os.environ | environment,
@@ -75,7 +75,7 @@ def _started(command: list[str], environment: Mapping[str, str], stack: ExitStac
     return process
 
 
-def _until_it_answers(address: str) -> None:
+def _wait_until_ready(address: str) -> None:
     host, _, port = address.rpartition(":")
     last_s = time.monotonic() + WITHIN_S
     while True:

@@ -62,7 +62,7 @@ def measure(*, quick: bool) -> Report:
     with tempfile.TemporaryDirectory() as name, _server(Path(name)) as server:
         for case, settings in CASES.items():
             for workers in (2, 4):
-                row = _measured(Path(name), server, settings, workers, pairs)
+                row = _measure_overhead(Path(name), server, settings, workers, pairs)
                 report.rows.append({"case": case, "workers": workers, **row})
                 target = f"rounds/s, tracking on / off, {workers} {case}"
                 report.targets.append(Target(target, row["on / off"], 0.97, "higher"))
@@ -84,7 +84,7 @@ class _Engine:
     """A run in a thread, paused between windows. Its tracker receives events only while `on`."""
 
     def __init__(self, folder: Path, uri: str, settings: Mapping[str, Any], workers: int) -> None:
-        self.on = self._over = False
+        self.on = self._stopped = False
         self._uri, self._folder = uri, folder
         self._windows = Windows(workers)
         self._spec = Spec.model_validate(
@@ -115,18 +115,18 @@ class _Engine:
         return rounds / self._windows.taken_s()
 
     def finish(self) -> None:
-        self._over = True
+        self._stopped = True
         self._windows.asked.put(0)
         self._thread.join()
         report = self.tracker.finish(FinalRecord("done"), PATIENCE_S)
         assert report.complete, report.message
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         if self.on:
-            self.tracker.seen(wake, actions)
+            self.tracker.seen(batch, actions)
 
     def __call__(self) -> bool:
-        return self._over
+        return self._stopped
 
     def notify(self, callback: Callable[[], None]) -> None:
         """Do nothing: the engine loop polls the stop flag."""
@@ -144,7 +144,7 @@ class _Engine:
         return open_remote_pool(started, spec, values, LocalProcesses())
 
 
-def _measured(
+def _measure_overhead(
     folder: Path, server: MlflowServer, settings: Mapping[str, Any], workers: int, pairs: int
 ) -> dict[str, Any]:
     os.environ[SAMPLES] = str(400 * settings["batch"])  # read by the workers and by this process

@@ -42,13 +42,13 @@ class Balance(Task):
 
     def played(self, model, state):
         """Play episodes. Return the actions' log-probabilities [steps, n], and a 0/1 mask of the upright poles."""
-        log_probs, alive, standing = [], [], state.new_ones(len(state))
+        log_probs, alive, upright = [], [], state.new_ones(len(state))
         for _ in range(STEPS):
             chosen = Categorical(logits=model(state))
             push = chosen.sample()
             log_probs.append(chosen.log_prob(push))
-            alive.append(standing)
+            alive.append(upright)
             with torch.no_grad():
                 state = moved(state, push)
-                standing = standing * (state[:, 0].abs() < 2.4) * (state[:, 2].abs() < 0.21)
+                upright = upright * (state[:, 0].abs() < 2.4) * (state[:, 2].abs() < 0.21)
         return torch.stack(log_probs), torch.stack(alive)

@@ -8,17 +8,17 @@ import traceback
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.support.virtual_chaos import schedule_of, survive
+from tests.support.virtual_chaos import draw_schedule, run_schedule
 
 
 def main() -> int:
     wrong = []
     for seed in range(int(sys.argv[1]), int(sys.argv[2]) + 1):
-        schedule = schedule_of(seed)
-        what = f"{seed}: {schedule.case}, {', '.join(sorted(schedule.struck))}"
+        schedule = draw_schedule(seed)
+        what = f"{seed}: {schedule.case}, {', '.join(sorted(schedule.faults))}"
         with TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as folder:
             try:
-                survived = survive(schedule, Path(folder))
+                survived = run_schedule(schedule, Path(folder))
             except Exception:
                 traceback.print_exc()
                 wrong.append(what)

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from ripieno.orchestrator.controller.queue import Queue
-from tests.support.controller_chaos import World
+from tests.support.controller_chaos import ClusterSimulation
 
 SOAK = os.environ.get("SOAK", "")
 SCHEDULES = 200 if SOAK else 10
@@ -27,4 +27,4 @@ def queue() -> Iterator[Queue]:
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SCHEDULES))
 def test_every_run_ends_once_as_its_engine_said_whatever_befalls_the_controllers(queue: Queue, seed: int) -> None:
-    World(queue, seed).survive()
+    ClusterSimulation(queue, seed).survive()

@@ -20,7 +20,7 @@ from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
-from tests.support.digits_runs import virtual
+from tests.support.digits_runs import make_virtual_opener
 from tests.support.random_specs import FEDERATE, MERGE, SEARCH, SGD, TRAIN
 
 BASES: Mapping[str, Mapping[str, Any]] = {
@@ -90,8 +90,8 @@ class Trace:
     def __init__(self) -> None:
         self.rows: list[Any] = []
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        self.rows += [(wake.now_s, repr(row)) for row in actions.rows]
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        self.rows += [(batch.now_s, repr(row)) for row in actions.rows]
 
 
 @cache
@@ -103,7 +103,7 @@ def observe(verb: str, *keys: str, **fixed: Any) -> Any:
             spec = check({**given, verb: {**BASES[verb], **fixed, **{key: OPTIONS[verb][key] for key in keys}}})
         except SpecInvalid:
             return None
-        outcome = start(spec, open_pool=virtual(), observers=[trace := Trace()])
+        outcome = start(spec, open_pool=make_virtual_opener(), observers=[trace := Trace()])
         assert (outcome.outcome, outcome.reason) == ("done", "")
         files = sorted((file.name, file.stat().st_size) for file in Path(state).rglob("*.safetensors"))
         return outcome.weights_sha256, trace.rows, files, [label for label, _ in outcome.rows]

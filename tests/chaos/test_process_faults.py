@@ -22,13 +22,13 @@ from ripieno.orchestrator.spec import load
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.tracking.metric_points import Point
 from ripieno.orchestrator.verbs.core_factory import build_core
-from tests.support.chaos.fault_injection import TROUBLES
-from tests.support.chaos.fault_schedules import OF_MLFLOW, SCHEDULES, schedule
-from tests.support.chaos.faulty_run import Stage
+from tests.support.chaos.fault_injection import INJECTORS
+from tests.support.chaos.fault_schedules import OF_MLFLOW, SCHEDULES, draw_schedule
+from tests.support.chaos.faulty_run import FaultyRun
 from tests.support.faults import Fault
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.mlflow_server import MlflowServer
-from tests.support.tracked_runs import points_of, stored_points, until
+from tests.support.tracked_runs import expected_points, stored_points, until
 
 SOAK = os.environ.get("SOAK", "")
 FIRST = int(SOAK or "0") % 1_000_000 * SCHEDULES
@@ -48,7 +48,7 @@ def mlflow_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MlflowSe
 
 
 def test_the_schedules_hold_the_whole_list() -> None:
-    assert {fault for seed in range(SCHEDULES) for fault in schedule(seed)} == set(Fault) == set(TROUBLES)
+    assert {fault for seed in range(SCHEDULES) for fault in draw_schedule(seed)} == set(Fault) == set(INJECTORS)
 
 
 @pytest.mark.soak
@@ -58,28 +58,28 @@ def test_the_schedules_hold_the_whole_list() -> None:
 def test_whatever_happens_nothing_journalled_is_lost_and_nothing_is_left_behind(
     tmp_path: Path, seed: int, request: pytest.FixtureRequest
 ) -> None:
-    faults, random = schedule(seed), Random(seed)
+    faults, random = draw_schedule(seed), Random(seed)
     tracked: MlflowServer | None = None
     if set(faults) & set(OF_MLFLOW):
         tracked = request.getfixturevalue("mlflow_server")
         until(tracked.healthy, 120)
-    with Stage(tmp_path, f"chaos-{seed}", Proxy(tracked.address) if tracked else None) as stage:
+    with FaultyRun(tmp_path, f"chaos-{seed}", Proxy(tracked.address) if tracked else None) as stage:
         for fault in faults:
             stage.until_more(lambda: len(stage.events()), random.randint(2, 8))
-            TROUBLES[fault](stage, random)
-        stage.let_go()
+            INJECTORS[fault](stage, random)
+        stage.unthrottle()
         expected = "failed" if Fault.NON_FINITE_FROM_ALL in faults else "done"
-        assert stage.ended() == {"done": 0, "failed": 1}[expected], stage.said()
+        assert stage.ended() == {"done": 0, "failed": 1}[expected], stage.read_output()
         require_as_its_replay(stage, expected)
         require_counted_once(stage)
         if tracked is not None:
             require_recorded(stage, tracked)
-        for guest in stage.guests.values():
+        for guest in stage.external_workers.values():
             guest.wait(60)  # the engine's goodbye ends it
-        assert stage.left_behind() == []
+        assert stage.list_leaks() == []
 
 
-def require_as_its_replay(stage: Stage, expected: str) -> None:
+def require_as_its_replay(stage: FaultyRun, expected: str) -> None:
     outcome = load_outcome(stage.files.path)
     assert outcome is not None
     assert outcome.outcome == expected, outcome.reason
@@ -89,26 +89,26 @@ def require_as_its_replay(stage: Stage, expected: str) -> None:
         assert again.weights_sha256 == again.journalled_sha256 == outcome.weights_sha256 != ""
 
 
-def require_counted_once(stage: Stage) -> None:
+def require_counted_once(stage: FaultyRun) -> None:
     """Each attempt has one result, whatever was sent twice."""
     attempts = Counter((event.work_id, event.attempt) for event in stage.events() if isinstance(event, Result))
     assert [attempt for attempt, times in attempts.items() if times > 1] == []
 
 
-def require_recorded(stage: Stage, server: MlflowServer) -> None:
+def require_recorded(stage: FaultyRun, server: MlflowServer) -> None:
     """MLflow has every figure of the journal, and none twice, once it has what killed engines had not sent."""
     outcome = load_outcome(stage.files.path)
     assert outcome is not None
     assert sync_tracking(stage.files.path).complete
-    wakes = [record for record in stage.records() if isinstance(record, EventBatch)]
+    batches = [record for record in stage.records() if isinstance(record, EventBatch)]
     history = []
     with suppress(RunFailed):  # as the run did
-        history.extend(replay_actions(build_core(load(stage.files.spec)), wakes, get_code_version()))
-    stored = Counter(map(_figure, stored_points(MlflowClient(server.uri), outcome.mlflow_run_id)))
-    wanted = Counter(map(_figure, points_of(history)))
+        history.extend(replay_actions(build_core(load(stage.files.spec)), batches, get_code_version()))
+    stored = Counter(map(_get_key, stored_points(MlflowClient(server.uri), outcome.mlflow_run_id)))
+    wanted = Counter(map(_get_key, expected_points(history)))
     assert wanted
-    assert {figure: stored[figure] for figure in wanted} == wanted
+    assert {key: stored[key] for key in wanted} == wanted
 
 
-def _figure(point: Point) -> tuple[str, int, float]:
+def _get_key(point: Point) -> tuple[str, int, float]:
     return point.key, point.step, point.value

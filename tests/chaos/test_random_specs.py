@@ -17,9 +17,9 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Federate, Merge, Search, Spec
 from ripieno.orchestrator.spec.shared_sections import VerbSection
 from ripieno.orchestrator.spec.train import Train
-from tests.support.digits_runs import StopAfter, virtual
-from tests.support.fork_server import warm
-from tests.support.random_specs import ELSEWHERE, FEDERATE, MERGE, SEARCH, TRAIN, Options, drawn_spec
+from tests.support.digits_runs import StopAfter, make_virtual_opener
+from tests.support.fork_server import get_fork_server
+from tests.support.random_specs import FEDERATE, MERGE, NOT_VARIED, SEARCH, TRAIN, Options, draw_spec
 
 SOAK = os.environ.get("SOAK", "")
 RUNS = 100 if SOAK else 10
@@ -31,19 +31,19 @@ FAULTS = (None, Faults(crash=0.005, back_s=1.5, lost=0.002, lost_after_s=4.0, du
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS))
 def test_options_that_pass_the_gate_together_run_together(seed: int, tmp_path: Path) -> None:
     draw = Random(f"spec {seed}")
-    require_a_sound_run(drawn_spec(draw, tmp_path), draw)
+    require_a_sound_run(draw_spec(draw, tmp_path), draw)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS // 2))
 def test_so_they_do_on_workers_of_several_processes(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     draw = Random(f"gang {seed}")
-    require_a_sound_run(drawn_spec(draw, tmp_path, TRAINERS[seed % len(TRAINERS)]), draw)
+    require_a_sound_run(draw_spec(draw, tmp_path, TRAINERS[seed % len(TRAINERS)]), draw)
 
 
 def require_a_sound_run(spec: Spec, draw: Random) -> None:
-    stop, pool = StopAfter(draw.randint(3, 60)), virtual(draw.choice(FAULTS))
+    stop, pool = StopAfter(draw.randint(3, 60)), make_virtual_opener(draw.choice(FAULTS))
     outcome = start(spec, open_pool=pool, observers=[stop], stop=stop)
     if outcome.outcome == "interrupted":
         outcome = resume(outcome.folder, open_pool=pool)
@@ -58,4 +58,4 @@ def require_a_sound_run(spec: Spec, draw: Random) -> None:
     ("section", "options"), [(Train, TRAIN), (Federate, FEDERATE), (Search, SEARCH), (Merge, MERGE)]
 )
 def test_a_new_option_is_drawn_too(section: type[VerbSection], options: Options) -> None:
-    assert section.model_fields.keys() - ELSEWHERE == options.keys()
+    assert section.model_fields.keys() - NOT_VARIED == options.keys()

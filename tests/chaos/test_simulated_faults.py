@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from tests.support.faults import Fault
-from tests.support.virtual_chaos import schedule_of, survive
+from tests.support.virtual_chaos import draw_schedule, run_schedule
 
 SOAK = os.environ.get("SOAK", "")
 SCHEDULES = 100 if SOAK else 20
@@ -22,11 +22,11 @@ SEEDS = range(FIRST, FIRST + SCHEDULES)
 def test_a_run_comes_to_what_it_would_have_been_whatever_strikes_it(seed: int) -> None:
     memory = Path("/dev/shm")
     with TemporaryDirectory(dir=memory if memory.is_dir() else None) as folder:
-        survive(schedule_of(seed), Path(folder))
+        run_schedule(draw_schedule(seed), Path(folder))
 
 
 def test_every_fault_is_drawn_again_and_again() -> None:
-    assert SOAK or {fault for seed in SEEDS for fault in schedule_of(seed).struck} == set(Fault)
-    struck = Counter(fault for seed in range(60) for fault in schedule_of(seed).struck)
-    assert struck.keys() == set(Fault)
-    assert min(struck.values()) >= 3, struck
+    assert SOAK or {fault for seed in SEEDS for fault in draw_schedule(seed).faults} == set(Fault)
+    injected = Counter(fault for seed in range(60) for fault in draw_schedule(seed).faults)
+    assert injected.keys() == set(Fault)
+    assert min(injected.values()) >= 3, injected

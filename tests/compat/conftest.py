@@ -8,7 +8,7 @@ import pytest
 import structlog
 
 from tests.compat.stored_releases import RELEASES, Unpack
-from tests.support.digits_runs import virtual
+from tests.support.digits_runs import make_virtual_opener
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
     monkeypatch.delitem(sys.modules, "compat_task", raising=False)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr("ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: virtual())
+    monkeypatch.setattr("ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: make_virtual_opener())
     return tmp_path
 
 

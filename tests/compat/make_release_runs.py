@@ -20,7 +20,7 @@ from ripieno import Client
 from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running import lifecycle, multi_stage_run
-from tests.support.digits_runs import virtual
+from tests.support.digits_runs import make_virtual_opener
 
 RUNS, KILLED = Path("runs"), Path("killed")
 
@@ -93,7 +93,7 @@ def run_virtually() -> None:
     faults = Faults(crash=0.05, aggregator_crash=0.1, duplicate=0.05)
 
     def start(spec: Any, name: str, counter: Counter, parent: str = "") -> Any:
-        pool = virtual(faults if name == "faults" else None)
+        pool = make_virtual_opener(faults if name == "faults" else None)
         return lifecycle.start(spec, open_pool=pool, name=name, observers=[counter], stop=counter, parent=parent)
 
     for name, sections in (FINISHED | INTERRUPTED).items():
@@ -103,7 +103,7 @@ def run_virtually() -> None:
             assert start(spec, f"{name}-stopped", Counter(whole.wakes // 2)).outcome == "interrupted", name
             killed = Counter(copy_at=max(2, whole.wakes // 5), run=f"{name}-killed")
             start(spec, killed.run, Counter(whole.wakes // 2))
-            lifecycle.resume(RUNS / killed.run, open_pool=virtual(), observers=[killed])
+            lifecycle.resume(RUNS / killed.run, open_pool=make_virtual_opener(), observers=[killed])
             shutil.rmtree(RUNS / killed.run)
             (KILLED / killed.run).rename(RUNS / killed.run)
 

@@ -30,7 +30,7 @@ from ripieno.orchestrator.spec import json_schema
 from ripieno.orchestrator.ui.app import create_app
 from ripieno.orchestrator.ui.data_source import Source
 from ripieno.protos import controller_pb2, ripieno_pb2
-from tests.support.digits_runs import virtual
+from tests.support.digits_runs import make_virtual_opener
 
 OURS = ("ripieno", "orchestrator", "trainers", "cluster")
 IMPORT = re.compile(rf"from ((?:{'|'.join(OURS)})[\w.]*) import ([\w, ]+)")
@@ -149,7 +149,7 @@ def list_served() -> Iterator[str]:
 
 def list_outputs(specs: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
     """Run each spec on virtual workers in the working directory; yield `--json` keys and MLflow's metric names."""
-    pool = virtual()
+    pool = make_virtual_opener()
     for verb, spec in specs.items():
         Path("spec.json").write_text(json.dumps(spec))
         yield from _list_json_keys(f"{verb}: run --check", "run", "spec.json", "--check")

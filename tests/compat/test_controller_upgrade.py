@@ -20,8 +20,8 @@ from ripieno.orchestrator.controller.usage import sum_usage_h
 from tests.compat.record_release import make_environment
 from tests.compat.stored_releases import SECOND
 from tests.support.ports import free_port
-from tests.support.postgresql import Server, found
-from tests.support.remote_worker import until
+from tests.support.postgresql import Server, find_programs
+from tests.support.remote_worker import wait_until
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 600.0
@@ -89,7 +89,7 @@ def test_a_run_in_flight_and_a_waiting_one_finish_under_the_new_controller(tmp_p
         log = tmp_path / "controller.log"
         with log.open("w") as output:
             process = subprocess.Popen([*version["args"], *options], env=version["env"], cwd=tmp_path, stdout=output)
-        until(lambda: "127.0.0.1:" in log.read_text() or process.poll() is not None, PATIENCE_S)
+        wait_until(lambda: "127.0.0.1:" in log.read_text() or process.poll() is not None, PATIENCE_S)
         assert process.poll() is None
         return process
 
@@ -102,24 +102,24 @@ def test_a_run_in_flight_and_a_waiting_one_finish_under_the_new_controller(tmp_p
     with ExitStack() as stack:
         options = ["controller", "--local", "--listen", f"127.0.0.1:{free_port()}", "--quota", "ann=2"]
         database = ""
-        if found() is not None:
+        if find_programs() is not None:
             server = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))
-            server.up()
-            stack.callback(server.down)
+            server.start()
+            stack.callback(server.stop)
             options += ["--database", database := server.url]
         stack.callback(kill_leftovers)
         controller = start_controller(old)
         (access := tmp_path / "ann.json").write_text(run_old("access", "ann", "--state", state))
         for run in ("flying", "waiting"):
             run_old("submit", "train.json", "--name", run, "--detach", RIPIENO_ACCESS=str(access))
-        until(hold.with_suffix(".reached").exists, PATIENCE_S)
+        wait_until(hold.with_suffix(".reached").exists, PATIENCE_S)
         controller.kill()
         controller.wait()
 
         start_controller(new)
         ann, queue = Client(access=access), Queue(state, database)
         engine = queue.get("flying").pid
-        until(lambda: ann.run("flying").workers == 1, PATIENCE_S)  # the old engine's heartbeats arrive
+        wait_until(lambda: ann.run("flying").workers == 1, PATIENCE_S)  # the old engine's heartbeats arrive
         assert [(run.run, run.status) for run in ann.runs()] == [("flying", "running"), ("waiting", "waiting")]
         assert "flying" in run_old("list", RIPIENO_ACCESS=str(access))
         hold.unlink()

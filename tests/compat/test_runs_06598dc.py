@@ -53,10 +53,10 @@ def test_an_interrupted_run_continues_from_its_last_snapshot(unpack: Unpack, nam
     assert torch.equal(start, load_file(snapshot)["parameters"])
 
 
-@pytest.mark.parametrize("begun", [True, False])
-def test_a_chain_continues_after_its_finished_stages(unpack: Unpack, begun: bool) -> None:
+@pytest.mark.parametrize("started", [True, False])
+def test_a_chain_continues_after_its_finished_stages(unpack: Unpack, started: bool) -> None:
     state = unpack(FIRST, "chain-stopped")
-    if not begun:
+    if not started:
         shutil.rmtree(state / "chain-stopped.2-search")
     assert read_json("resume", "chain-stopped")[-1]["outcome"] == "done"
     stages = [read_run(folder).spec for folder in list_stage_folders(state / "chain-stopped-continued")]

@@ -25,7 +25,7 @@ from ripieno.orchestrator.spec.top_level import BEHAVIOR
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import RELEASES, SECOND, Unpack, describe_cpu, list_interrupted, list_runs, read_json
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 
 def is_same_machine(folder: Path) -> bool:
@@ -96,7 +96,7 @@ def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, project: Path
     assert queue.get("waiting").spec == waiting.spec
 
     here: dict[str, Any] = {"spec": {**waiting.spec, "state": str(queue.state)}, "cwd": str(project)}
-    words, _ = LocalEngines(queue.folder, warm())._build_command(structs.replace(waiting, **here))
+    words, _ = LocalEngines(queue.folder, get_fork_server())._build_command(structs.replace(waiting, **here))
     invoke(*words)
     assert read_run(queue.state / "waiting").spec.behavior == 1
     check_replay(queue.state / "waiting")

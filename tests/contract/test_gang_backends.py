@@ -22,7 +22,7 @@ from ripieno.orchestrator.workers.ray_prestart import TRAINER_MODULES, WORKER_MO
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, Tensors, run_kind
 from tests.support.gpt_task import Weighed
-from tests.support.two_host_worker import another_host
+from tests.support.two_host_worker import simulate_peer_host
 
 TASK = "tests.support.gpt_task:Weighed"
 OPTIMIZER = {"name": "adamw", "lr": 0.01}
@@ -109,7 +109,7 @@ def gang(request: pytest.FixtureRequest, fork_server: ForkServer) -> Iterator[Wo
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
         if "two hosts" in request.param:
-            patch.setenv(PEER_HOSTS_ENV, stack.enter_context(another_host(fork_server, TASK)))
+            patch.setenv(PEER_HOSTS_ENV, stack.enter_context(simulate_peer_host(fork_server, TASK)))
         worker = Worker(TRAINERS[request.param], ranks)
         patch.delenv(PEER_HOSTS_ENV, raising=False)  # it serves no other one
         yield worker
@@ -127,8 +127,8 @@ def test_its_steps_are_those_of_one_process(gang: Worker, alone: Worker, weights
 
 
 def test_its_gradient_is_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
-    asked = {**BLOCK, "trainer": {**gang.trainer, "optimizer": None, "clip_norm": None}}
-    (expected, theirs), (found, metrics) = (one.do("gradient", asked, weights=weights) for one in (alone, gang))
+    params = {**BLOCK, "trainer": {**gang.trainer, "optimizer": None, "clip_norm": None}}
+    (expected, theirs), (found, metrics) = (one.do("gradient", params, weights=weights) for one in (alone, gang))
     assert_alike(found["gradient"], expected["gradient"])
     assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
@@ -165,8 +165,10 @@ def test_its_part_of_a_federated_round_is_that_of_one_process(gang: Worker, alon
     alone.asked = gang.asked  # the order of its samples goes by the work's id
     client = {"client": "a", "simulated": None, "epochs": 2, "batch_size": 20, "optimizer": SGD, "model": {}}
     client["trainer"] = {**gang.trainer, "clip_norm": None}  # federated clients do not clip gradients
-    for asked in (client, {**client, "stop_after": 3}):
-        (expected, theirs), (found, metrics) = (one.do("local_update", asked, weights=weights) for one in (alone, gang))
+    for params in (client, {**client, "stop_after": 3}):
+        (expected, theirs), (found, metrics) = (
+            one.do("local_update", params, weights=weights) for one in (alone, gang)
+        )
         assert_alike(found["update"], expected["update"])
         assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
@@ -205,9 +207,9 @@ def test_in_half_precision_it_halves_the_scale_of_the_loss_until_no_gradient_ove
     options = {"stage": stage, "config": {}} if stage else {}
     half = Worker({"engine": engine, "options": options, "precision": "float16", "clip_norm": None})
     half.trainer["optimizer"] = None if kind == "gradient" else {"name": "sgd", "lr": 0.1}
-    asked = {"gradient": BLOCK, "local_steps": FIRST}[kind]
-    found, metrics = half.do(kind, {**asked, "precision": "float16", "loss_scale": 2.0**40}, weights=weights)
-    whole, _ = half.do(kind, {**asked, "precision": "float16", "loss_scale": 1.0}, weights=weights)
+    params = {"gradient": BLOCK, "local_steps": FIRST}[kind]
+    found, metrics = half.do(kind, {**params, "precision": "float16", "loss_scale": 2.0**40}, weights=weights)
+    whole, _ = half.do(kind, {**params, "precision": "float16", "loss_scale": 1.0}, weights=weights)
     assert 1 < metrics["loss_scale"] < 2.0**40
     difference = found["gradient"]["parameters"] - whole["gradient"]["parameters"]
     assert difference.norm() < 0.1 * whole["gradient"]["parameters"].norm()

@@ -17,7 +17,7 @@ RUN = "r-7f3"
 STARTED = Started(RUN, {"train": {"workers": 4}}, "0" * 64, "0.1.0", {"threads": 1}, 0, "2025-11-23T20:00:00Z")
 
 
-def wake(number: int) -> EventBatch:
+def make_batch(number: int) -> EventBatch:
     result = Result(number, 1, "w1", {"gradient": Ref(f"{number}.gradient")}, {"loss": 0.1 * number}, 0.01, 0.5)
     return EventBatch(float(number), (result,))
 
@@ -35,7 +35,7 @@ class JournalContract:
         everything: list[Record] = [
             STARTED,
             EventBatch(0.0, (Joined("w1", 2, "worker", {"zone": "a"}),)),
-            EventBatch(1.5, (wake(0).events[0], Left("w1", Cause.LOST_NODE))),
+            EventBatch(1.5, (make_batch(0).events[0], Left("w1", Cause.LOST_NODE))),
             EventBatch(2.0, ()),
             EventBatch(2.5, (Result(1, 2, "w2", {}, {}, 0.0, 2.4, Failure(Cause.USER_ERROR, "no", "line\nline")),)),
             Snapshot(4, "snapshot-5.json", "f" * 64),
@@ -56,27 +56,27 @@ class JournalContract:
     def test_positions_count_from_zero(self, journal: Any) -> None:
         assert journal.position == 0
         for number in range(5):
-            journal.append(wake(number))
+            journal.append(make_batch(number))
         assert journal.position == 5
-        assert list(journal.records(since=3)) == [wake(3), wake(4)]
+        assert list(journal.records(since=3)) == [make_batch(3), make_batch(4)]
         assert list(journal.records(since=5)) == []
 
     def test_records_can_be_read_while_more_are_appended(self, journal: Any) -> None:
-        journal.append(wake(0))
-        journal.append(wake(1))
+        journal.append(make_batch(0))
+        journal.append(make_batch(1))
         reading = journal.records()
-        assert next(reading) == wake(0)
-        journal.append(wake(2))
-        assert next(reading) == wake(1)
+        assert next(reading) == make_batch(0)
+        journal.append(make_batch(2))
+        assert next(reading) == make_batch(1)
 
     def test_the_next_engine_goes_on_where_the_last_one_stopped(self, journal: Any) -> None:
         journal.append(STARTED)
-        journal.append(wake(1))
+        journal.append(make_batch(1))
         journal.sync()
         following = self.reopened(journal)
         assert following.position == 2
-        following.append(wake(2))
-        assert list(following.records()) == [STARTED, wake(1), wake(2)]
+        following.append(make_batch(2))
+        assert list(following.records()) == [STARTED, make_batch(1), make_batch(2)]
 
     def test_each_engine_has_a_higher_fence(self, journal: Any) -> None:
         assert journal.fence == 1
@@ -87,7 +87,7 @@ class JournalContract:
         assert self.reopened(second).fence == 3
 
     def test_what_is_forgotten_leaves_positions_and_the_first_record_alone(self, journal: Any) -> None:
-        everything = [STARTED, *(wake(number) for number in range(1, 40))]
+        everything = [STARTED, *(make_batch(number) for number in range(1, 40))]
         for record in everything:
             journal.append(record)
         journal.forget(before=30)
@@ -101,11 +101,11 @@ class JournalContract:
         assert read == everything[: len(read)]
 
     def test_a_record_that_could_not_be_read_back_is_refused_and_leaves_no_trace(self, journal: Any) -> None:
-        journal.append(wake(0))
+        journal.append(make_batch(0))
         with pytest.raises((TypeError, OverflowError, UnicodeEncodeError)):
             journal.append(EventBatch(1.0, (Result(1, 1, "w", {}, {"loss": object()}, 0.0, 0.0),)))  # type: ignore[dict-item]
-        journal.append(wake(1))
-        assert list(journal.records()) == [wake(0), wake(1)]
+        journal.append(make_batch(1))
+        assert list(journal.records()) == [make_batch(0), make_batch(1)]
 
 
 class TestMemoryJournal(JournalContract):

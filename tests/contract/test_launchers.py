@@ -10,33 +10,33 @@ import pytest
 
 from ripieno.cluster.launchers import Launcher, LocalProcesses
 from ripieno.orchestrator.core.records import Cause, Left
-from tests.support.fork_server import warm
-from tests.support.remote_pool import Workplace
-from tests.support.remote_worker import until
+from tests.support.fork_server import get_fork_server
+from tests.support.remote_pool import PoolHarness
+from tests.support.remote_worker import wait_until
 
 NAMES = ["worker-0", "worker-1", "worker-2"]
 
 
 class LauncherContract:
     @pytest.fixture
-    def workplace(self, launcher: Launcher, tmp_path: Path) -> Iterator[Workplace]:
-        workplace = Workplace(tmp_path / "shared", NAMES[:1], launcher=launcher)
+    def workplace(self, launcher: Launcher, tmp_path: Path) -> Iterator[PoolHarness]:
+        workplace = PoolHarness(tmp_path / "shared", NAMES[:1], launcher=launcher)
         yield workplace
         workplace.pool.close()
 
     def test_a_run_grows_and_shrinks_and_grows_again_around_who_stays(
-        self, workplace: Workplace, tmp_path: Path
+        self, workplace: PoolHarness, tmp_path: Path
     ) -> None:
         (stays,) = pids(workplace, NAMES[:1], first=0)
         workplace.want(NAMES)
         before = pids(workplace, NAMES, first=10)
         for number, name in enumerate(NAMES):
             workplace.ask(20 + number, name, "wait", file=str(tmp_path / name))
-            until((tmp_path / name).with_suffix(".begun").exists)
+            wait_until((tmp_path / name).with_suffix(".begun").exists)
         workplace.want(NAMES[:1])
         lost = [result.failure for result in workplace.results(21, 22)]
         assert [failure.cause for failure in lost if failure] == [Cause.PREEMPTED] * 2
-        until(lambda: not any(psutil.pid_exists(pid) for pid in before[1:]))
+        wait_until(lambda: not any(psutil.pid_exists(pid) for pid in before[1:]))
         workplace.want(NAMES)
         (tmp_path / NAMES[0]).touch()
         assert workplace.results(20)[0].failure is None
@@ -50,10 +50,10 @@ class LauncherContract:
 class TestLocalProcesses(LauncherContract):
     @pytest.fixture
     def launcher(self) -> Launcher:
-        return LocalProcesses(warm())
+        return LocalProcesses(get_fork_server())
 
 
-def pids(place: Workplace, names: Sequence[str], first: int) -> list[int]:
+def pids(place: PoolHarness, names: Sequence[str], first: int) -> list[int]:
     """Of these workers, by work from this number on."""
     for number, name in enumerate(names, first):
         place.ask(number, name, "pid")

@@ -49,23 +49,23 @@ class History:
 
     @property
     def events(self) -> list[Event]:
-        return [event for wake in self.wakes for event in wake.events]
+        return [event for batch in self.wakes for event in batch.events]
 
     @property
     def results(self) -> list[Result]:
         return [event for event in self.events if isinstance(event, Result)]
 
     def wait(self, deadline_s: float | None = None) -> EventBatch:
-        wake = self.pool.wait(deadline_s)
-        self.wakes.append(wake)
-        for event in wake.events:
+        batch = self.pool.wait(deadline_s)
+        self.wakes.append(batch)
+        for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self.free[event.worker] = event.slots
             elif isinstance(event, Left):
                 self.free.pop(event.worker, None)
             elif isinstance(event, Result) and event.worker in self.free:
                 self.free[event.worker] = 1
-        return wake
+        return batch
 
     def until(self, done: Callable[[], bool]) -> None:
         for _ in range(10_000):
@@ -128,21 +128,21 @@ class PoolContract:
     def test_a_deadline_wakes_with_no_events(self, history: History) -> None:
         history.until(lambda: len(history.free) == WORKERS)
         deadline_s = history.wakes[-1].now_s + 0.01
-        wake = history.wait(deadline_s)
-        while wake.events:  # the last newcomers, at most
-            wake = history.wait(deadline_s)
-        assert wake.now_s >= deadline_s
+        batch = history.wait(deadline_s)
+        while batch.events:  # the last newcomers, at most
+            batch = history.wait(deadline_s)
+        assert batch.now_s >= deadline_s
 
     def test_the_clock_never_falls_and_results_are_stamped_before_they_are_handed_over(self, history: History) -> None:
         for number in range(10):
             history.give(work(number))
         history.until(lambda: len(history.results) >= 10)
-        times = [wake.now_s for wake in history.wakes]
+        times = [batch.now_s for batch in history.wakes]
         assert times == sorted(times)
         assert all(
-            event.received_s <= wake.now_s
-            for wake in history.wakes
-            for event in wake.events
+            event.received_s <= batch.now_s
+            for batch in history.wakes
+            for event in batch.events
             if isinstance(event, Result)
         )
 
@@ -201,16 +201,16 @@ class TestFaultyVirtualPool:
         history.until(lambda: {result.work_id for result in history.results} == set(range(60)))
         answers: dict[int, Sequence[object]] = {}
         for result in history.results:
-            said = (result.outputs, result.metrics, result.failure)
-            assert answers.setdefault(result.work_id, said) == said
+            content = (result.outputs, result.metrics, result.failure)
+            assert answers.setdefault(result.work_id, content) == content
 
     def test_a_worker_leaves_after_the_failed_results_of_its_work(self, history: History) -> None:
         for number in range(60):
             history.give(work(number))
         history.until(lambda: any(isinstance(event, Left) for event in history.events))
-        for wake in history.wakes:
+        for batch in history.wakes:
             left: set[str] = set()
-            for event in wake.events:
+            for event in batch.events:
                 if isinstance(event, Left):
                     left.add(event.worker)
                 elif isinstance(event, Result) and event.failure and event.failure.cause is Cause.LOST_WORKER:

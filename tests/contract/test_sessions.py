@@ -17,9 +17,9 @@ from ripieno.cluster.sessions.server import SessionServer
 from ripieno.cluster.sessions.site_authentication import Sites
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.protos import ripieno_pb2 as pb
-from tests.support.remote_worker import until
-from tests.support.sessions import Came, Recorder, Said, Went, assignment
-from tests.support.sites import authority, door_of, listed
+from tests.support.remote_worker import wait_until
+from tests.support.sessions import PeerAnswered, PeerJoined, PeerLeft, Recorder, assignment
+from tests.support.sites import load_credentials, make_authority, make_site_settings
 
 Dial: TypeAlias = Callable[..., WorkerSession]
 SIZES = [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES + 7]
@@ -50,12 +50,12 @@ class SessionContract:
         folder.close()
 
     @pytest.fixture
-    def heard(self) -> Recorder:
+    def events(self) -> Recorder:
         return Recorder()
 
     @pytest.fixture
-    def server(self, tmp_path: Path, folder: SharedFolder, heard: Recorder) -> Iterator[SessionServer]:
-        server = SessionServer("r-test", tmp_path / "shared", heard, heartbeat_s=1.0, host=self.host, sites=self.sites)
+    def server(self, tmp_path: Path, folder: SharedFolder, events: Recorder) -> Iterator[SessionServer]:
+        server = SessionServer("r-test", tmp_path / "shared", events, heartbeat_s=1.0, host=self.host, sites=self.sites)
         yield server
         server.close()
 
@@ -75,16 +75,16 @@ class SessionContract:
     def session(self, dial: Dial) -> WorkerSession:
         return dial()
 
-    def test_a_worker_is_known_by_what_it_said(self, dial: Dial, heard: Recorder) -> None:
+    def test_a_worker_is_known_by_what_it_said(self, dial: Dial, events: Recorder) -> None:
         dial("site-7", role="aggregator", slots=2, labels={"zone": "a"})
-        came = heard.next()
-        assert isinstance(came, Came)
-        assert (came.peer.worker, came.peer.role, came.peer.slots) == ("site-7", "aggregator", 2)
-        assert came.peer.labels == {"zone": "a"}
-        assert came.peer.shares is self.share
+        joined = events.next()
+        assert isinstance(joined, PeerJoined)
+        assert (joined.peer.worker, joined.peer.role, joined.peer.slots) == ("site-7", "aggregator", 2)
+        assert joined.peer.labels == {"zone": "a"}
+        assert joined.peer.shares is self.share
 
-    def test_work_and_its_result_arrive_as_they_were_sent(self, session: WorkerSession, heard: Recorder) -> None:
-        peer = heard.next().peer
+    def test_work_and_its_result_arrive_as_they_were_sent(self, session: WorkerSession, events: Recorder) -> None:
+        peer = events.next().peer
         given_out = [assignment(number) for number in range(100)]
         peer.assign(given_out[:60])
         peer.assign(given_out[60:])
@@ -92,45 +92,45 @@ class SessionContract:
             given = take(session)
             assert given.assignment == sent
             session.answer(given, done(given))
-            said = heard.next()
-            assert isinstance(said, Said)
-            assert said.damage == ""
-            assert said.result == done(given)
+            answered = events.next()
+            assert isinstance(answered, PeerAnswered)
+            assert answered.damage == ""
+            assert answered.result == done(given)
 
     @pytest.mark.parametrize("size_bytes", SIZES)
     def test_inputs_are_there_when_work_is_and_outputs_when_its_result_is(
-        self, session: WorkerSession, heard: Recorder, folder: SharedFolder, size_bytes: int
+        self, session: WorkerSession, events: Recorder, folder: SharedFolder, size_bytes: int
     ) -> None:
         value = bytes(number % 251 for number in range(size_bytes))
         folder.write("0.weights", [value])
-        heard.next().peer.assign([assignment(1, weights="0.weights")])
+        events.next().peer.assign([assignment(1, weights="0.weights")])
         given = take(session)
         read = session.folder.read("0.weights")
         assert read == value
         session.folder.write("1.gradient", [read, b"!"])
         session.answer(given, done(given, gradient="1.gradient"))
-        assert heard.next().damage == ""
+        assert events.next().damage == ""
         assert folder.read("1.gradient") == value + b"!"
 
     def test_a_value_that_the_engine_cannot_keep_spoils_its_result_and_no_more(
-        self, session: WorkerSession, heard: Recorder, server: SessionServer, monkeypatch: pytest.MonkeyPatch
+        self, session: WorkerSession, events: Recorder, server: SessionServer, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def fail(name: str, parts: object) -> None:
             raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), name)
 
         monkeypatch.setattr(server._folder, "write", fail)
-        heard.next().peer.assign([assignment(1), assignment(2)])
+        events.next().peer.assign([assignment(1), assignment(2)])
         first, second = take(session), take(session)
         session.folder.write("1.gradient", [b"g"])
         session.answer(first, done(first, gradient="1.gradient"))
         session.answer(second, done(second))
-        assert ("File too large" in heard.next().damage) is not self.share  # where it shares, nothing is to be written
-        assert heard.next().damage == ""
+        assert ("File too large" in events.next().damage) is not self.share  # where it shares, nothing is to be written
+        assert events.next().damage == ""
 
     def test_a_worker_may_let_go_what_the_engine_has_let_go(
-        self, session: WorkerSession, heard: Recorder, folder: SharedFolder
+        self, session: WorkerSession, events: Recorder, folder: SharedFolder
     ) -> None:
-        peer = heard.next().peer
+        peer = events.next().peer
         for version in range(5):
             folder.remove([f"{version - 1}.weights"])
             folder.write(f"{version}.weights", [b"w" * version])
@@ -138,18 +138,18 @@ class SessionContract:
             given = take(session)
             assert session.folder.names() == [f"{version}.weights"]
             session.answer(given, done(given))
-            heard.next()
+            events.next()
 
     def test_a_value_may_stay_with_its_worker_until_it_is_let_go(
-        self, session: WorkerSession, heard: Recorder, folder: SharedFolder
+        self, session: WorkerSession, events: Recorder, folder: SharedFolder
     ) -> None:
         """An engine that shares the worker's memory has it all the same."""
-        peer = heard.next().peer
+        peer = events.next().peer
         peer.assign([assignment(1)])
         given = take(session)
         session.folder.write("1.residual", [b"a long one"])
         session.answer(given, done(given, residual="1.residual"), {"1.residual": b"a mark"})
-        assert heard.next().damage == ""
+        assert events.next().damage == ""
         assert folder.read("1.residual") == (b"a long one" if self.share else b"a mark")
         peer.assign([assignment(2, residual="1.residual")])
         given = take(session)
@@ -160,56 +160,56 @@ class SessionContract:
         take(session)
         assert "1.residual" not in session.folder
 
-    def test_an_answer_counts_once(self, session: WorkerSession, heard: Recorder) -> None:
-        peer = heard.next().peer
+    def test_an_answer_counts_once(self, session: WorkerSession, events: Recorder) -> None:
+        peer = events.next().peer
         peer.assign([assignment(1), assignment(2)])
         first, second = take(session), take(session)
         session.answer(first, done(first))
         session.answer(first, done(first))
         session.answer(second, done(second))
-        assert [heard.next().result.attempt.work_id for _ in range(2)] == [1, 2]
-        assert heard.quiet()
+        assert [events.next().result.attempt.work_id for _ in range(2)] == [1, 2]
+        assert events.is_empty()
 
-    def test_work_that_was_not_begun_can_be_cancelled(self, session: WorkerSession, heard: Recorder) -> None:
-        peer = heard.next().peer
+    def test_work_that_was_not_begun_can_be_cancelled(self, session: WorkerSession, events: Recorder) -> None:
+        peer = events.next().peer
         peer.assign([assignment(1), assignment(2), assignment(3)])
-        begun = take(session)
+        started = take(session)
         peer.cancel([(1, 1), (2, 1)])
-        cancelled = heard.next()
+        cancelled = events.next()
         assert (cancelled.result.attempt.work_id, cancelled.result.failure.cause) == (2, "cancelled")
-        session.answer(begun, done(begun))
-        assert heard.next().result == done(begun)
+        session.answer(started, done(started))
+        assert events.next().result == done(started)
         assert take(session).assignment.attempt.work_id == 3
 
     def test_work_that_is_cancelled_while_it_is_done_is_interrupted(
-        self, session: WorkerSession, heard: Recorder
+        self, session: WorkerSession, events: Recorder
     ) -> None:
-        peer = heard.next().peer
+        peer = events.next().peer
         peer.assign([assignment(1), assignment(2)])
-        begun = take(session)
+        started = take(session)
         assert not session.interrupted()
         peer.cancel([(1, 1)])
-        until(session.interrupted)
-        session.answer(begun, done(begun))
-        assert heard.next().result == done(begun)
+        wait_until(session.interrupted)
+        session.answer(started, done(started))
+        assert events.next().result == done(started)
         take(session)
         assert not session.interrupted()
 
-    def test_a_worker_that_says_goodbye_is_gone_after_its_answers(self, dial: Dial, heard: Recorder) -> None:
+    def test_a_worker_that_says_goodbye_is_gone_after_its_answers(self, dial: Dial, events: Recorder) -> None:
         session = dial()
-        heard.next().peer.assign([assignment(1)])
+        events.next().peer.assign([assignment(1)])
         given = take(session)
         session.answer(given, done(given))
         session.close("enough")
-        assert heard.next().result == done(given)
-        went = heard.next()
-        assert isinstance(went, Went)
-        assert "enough" in went.reason
+        assert events.next().result == done(given)
+        left = events.next()
+        assert isinstance(left, PeerLeft)
+        assert "enough" in left.reason
 
     def test_an_engine_that_ends_lets_its_workers_go(
-        self, session: WorkerSession, heard: Recorder, server: SessionServer
+        self, session: WorkerSession, events: Recorder, server: SessionServer
     ) -> None:
-        heard.next()
+        events.next()
         waiting = Thread(target=session.take)
         waiting.start()
         server.close()
@@ -217,21 +217,21 @@ class SessionContract:
         assert session.take() is None
 
     def test_a_dismissed_worker_is_gone_at_once(
-        self, session: WorkerSession, heard: Recorder, server: SessionServer
+        self, session: WorkerSession, events: Recorder, server: SessionServer
     ) -> None:
-        peer = heard.next().peer
+        peer = events.next().peer
         server.dismiss("worker-0", "its process died")
-        assert heard.next() == Went(peer, "its process died")
+        assert events.next() == PeerLeft(peer, "its process died")
         assert session.take() is None
 
-    def test_the_latest_process_of_a_name_counts(self, dial: Dial, heard: Recorder) -> None:
+    def test_the_latest_process_of_a_name_counts(self, dial: Dial, events: Recorder) -> None:
         older = dial()
-        first = heard.next().peer
+        first = events.next().peer
         newer = dial()
-        went, came = heard.next(), heard.next()
-        assert isinstance(went, Went)
-        assert went.peer is first
-        came.peer.assign([assignment(1)])
+        left, joined = events.next(), events.next()
+        assert isinstance(left, PeerLeft)
+        assert left.peer is first
+        joined.peer.assign([assignment(1)])
         assert take(newer).assignment == assignment(1)
         assert older.take() is None
 
@@ -259,17 +259,17 @@ class TestSite(SessionContract):
 
     @pytest.fixture(autouse=True)
     def _authority(self, tmp_path: Path) -> None:
-        self.folder_of_authority = authority(tmp_path / "authority", "worker-0", "site-7")
-        self.sites = listed(self.folder_of_authority, "worker-0", "site-7", settings=b'{"task": "t"}')
+        self.folder_of_authority = make_authority(tmp_path / "authority", "worker-0", "site-7")
+        self.sites = make_site_settings(self.folder_of_authority, "worker-0", "site-7", settings=b'{"task": "t"}')
 
     def endpoint(self, server: SessionServer, worker: str) -> SessionCredentials:
         folder = self.folder_of_authority
-        return door_of(folder, worker, server.sites_at, folder.parent / "memory")
+        return load_credentials(folder, worker, server.sites_at, folder.parent / "memory")
 
-    def test_a_worker_is_known_by_what_it_said(self, dial: Dial, heard: Recorder) -> None:
+    def test_a_worker_is_known_by_what_it_said(self, dial: Dial, events: Recorder) -> None:
         """But for its role and slots, which are not its to choose."""
         dial("site-7", labels={"zone": "a"})
-        peer = heard.next().peer
+        peer = events.next().peer
         assert (peer.worker, peer.role, peer.slots, peer.labels) == ("site-7", "worker", 1, {"zone": "a"})
         assert (peer.site, peer.shares, peer.local) == (True, False, False)
 
@@ -277,7 +277,7 @@ class TestSite(SessionContract):
         welcome = session.welcome()
         assert welcome == pb.Welcome(run="r-test", settings=b'{"task": "t"}', heartbeat_s=1.0, interleaves=True)
 
-    def test_who_was_replaced_is_told_so(self, dial: Dial, heard: Recorder) -> None:
+    def test_who_was_replaced_is_told_so(self, dial: Dial, events: Recorder) -> None:
         older = dial()
         older.welcome()
         dial()

@@ -84,11 +84,11 @@ class ValuesContract:
     def test_a_value_that_was_made_in_its_room_is_any_other_value(self, values: TieredValues) -> None:
         for ref, scale in ((A, 1), (B, 10_000)):
             wanted = {"large": torch.arange(3.0 * scale), **tensors()}
-            room = values.room(wanted)
+            buffers = values.room(wanted)
             for name, tensor in wanted.items():
-                room[name].copy_(tensor)
-            values.put(ref, room)
-            del room
+                buffers[name].copy_(tensor)
+            values.put(ref, buffers)
+            del buffers
             assert same(values.get(ref), wanted)
             values.put(ref, wanted)
             again = values.room(wanted)

@@ -15,8 +15,8 @@ from mlflow import MlflowClient
 from benchmarks.testbed import Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ROOT, RayCluster
 from ripieno.orchestrator.controller.queue import Queue
-from tests.support.forked_command import Command, command
-from tests.support.remote_worker import until
+from tests.support.forked_command import Command, start_command
+from tests.support.remote_worker import wait_until
 
 SCRIPTS = Path(__file__).parents[1] / "support" / "user_scripts"
 PATIENCE_S = 400
@@ -36,10 +36,10 @@ def preempt_and_finish(ripieno, folder, script, nodes, cpus):
         assert queue.get(run).status != "failed", ripieno("logs", run)
         return len(list((state / run / "checkpoints").glob("held-*"))) == nodes
 
-    until(is_held, PATIENCE_S)
+    wait_until(is_held, PATIENCE_S)
     urgent = ["--name", f"before-{run}", "--priority", "5", "--set", "tracking.enabled=false"]
     ripieno("submit", *urgent, *size, "--", "rm", "-f", str(hold))
-    until(lambda: queue.get(run).status in ("done", "failed"), PATIENCE_S)
+    wait_until(lambda: queue.get(run).status in ("done", "failed"), PATIENCE_S)
     log = ripieno("logs", run)
     assert (queue.get(run).status, queue.get(run).evictions) == ("done", 1), log
 
@@ -65,13 +65,13 @@ def test_a_script_is_preempted_and_finished_on_one_host(tmp_path, script, librar
 
     def ripieno(*words):
         (output := tmp_path / "output").unlink(missing_ok=True)
-        with command(*words, said=output, folder=tmp_path) as process:
-            assert process.wait(PATIENCE_S) == 0, process.said()
-            return process.said()
+        with start_command(*words, output=output, folder=tmp_path) as process:
+            assert process.wait(PATIENCE_S) == 0, process.read_output()
+            return process.read_output()
 
     words = json.dumps(["controller", "--local"])
-    with Command(f"{CONTROLLER}:serve", words, said=tmp_path / "controller.log", folder=tmp_path):
-        until((tmp_path / "runs/controller/access.json").exists)
+    with Command(f"{CONTROLLER}:serve", words, output=tmp_path / "controller.log", folder=tmp_path):
+        wait_until((tmp_path / "runs/controller/access.json").exists)
         preempt_and_finish(ripieno, tmp_path, script, 2, len(os.sched_getaffinity(0)))
 
 
@@ -90,7 +90,7 @@ def test_ddp_and_transformers_scripts_are_preempted_and_finished_on_three_hosts(
 
         start = f"import sys; sys.path.append({str(ROOT)!r}); from {CONTROLLER} import serve; serve('[\"controller\"]')"
         hosts[0].start(["python", "-c", start], log=folder / "controller.log", cwd=folder)
-        until((folder / "runs/controller/access.json").exists, PATIENCE_S)
+        wait_until((folder / "runs/controller/access.json").exists, PATIENCE_S)
         for script in ("ddp.py", "trainer.py"):
             assert preempt_and_finish(ripieno, folder, script, 3, 3) == {host.name for host in hosts}
 

@@ -11,8 +11,8 @@ import torch
 
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.forked_command import command
-from tests.support.remote_worker import until
+from tests.support.forked_command import start_command
+from tests.support.remote_worker import wait_until
 
 STUBBORN = """
 import os, pathlib, signal, sys, time
@@ -34,7 +34,7 @@ time.sleep(600)
 
 
 def start(folder, *words):
-    return command(*words, said=folder / "output", folder=folder)
+    return start_command(*words, output=folder / "output", folder=folder)
 
 
 def run(folder, options, *arguments):
@@ -49,12 +49,12 @@ def list_daemons(folder):
 def test_a_failing_rank_ends_all_processes_is_retried_and_can_be_resumed(tmp_path):
     options = "--nodes 2 --nproc-per-node 2 --retries 1"
     with run(tmp_path, options, "python", "-S", "-c", STUBBORN, "{checkpoint_dir}", "3") as process:
-        assert process.wait(200) == 7, process.said()
+        assert process.wait(200) == 7, process.read_output()
     assert all(part in load_outcome(tmp_path / "runs/r").reason for part in ("rank 3", "the real cause"))
     assert [psutil.pid_exists(pid) for pid in list_daemons(tmp_path)] == [False] * 8
     (tmp_path / "fixed").touch()
     with start(tmp_path, "resume", "r") as process:
-        assert process.wait(200) == 0, process.said()
+        assert process.wait(200) == 0, process.read_output()
     assert [psutil.pid_exists(pid) for pid in list_daemons(tmp_path)] == [False] * 12
     assert replay(tmp_path / "runs/r").differing == ()
 
@@ -63,21 +63,21 @@ def test_a_failing_rank_ends_all_processes_is_retried_and_can_be_resumed(tmp_pat
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 130), (signal.SIGKILL, -signal.SIGKILL)])
 def test_no_process_outlives_the_engine(tmp_path, number, status):
     with run(tmp_path, "", "python", "-S", "-c", STUBBORN, "{checkpoint_dir}", "none") as process:
-        until(lambda: list_daemons(tmp_path))
+        wait_until(lambda: list_daemons(tmp_path))
         process.send_signal(number)
-        assert process.wait(200) == status, process.said()
-    until(lambda: not any(map(psutil.pid_exists, list_daemons(tmp_path))))
+        assert process.wait(200) == status, process.read_output()
+    wait_until(lambda: not any(map(psutil.pid_exists, list_daemons(tmp_path))))
 
 
 @pytest.mark.soak
 def test_a_killed_worker_restarts_the_command_without_using_a_retry(tmp_path):
     with run(tmp_path, "--nodes 2", "python", "-S", "-c", STUBBORN, "{checkpoint_dir}", "none") as process:
-        until(lambda: len(list_daemons(tmp_path)) == 2)
+        wait_until(lambda: len(list_daemons(tmp_path)) == 2)
         worker = next(p for p in psutil.Process(list_daemons(tmp_path)[0]).parents() if p.name().startswith("worker-"))
         worker.kill()
-        until(lambda: len(list_daemons(tmp_path)) == 4)
+        wait_until(lambda: len(list_daemons(tmp_path)) == 4)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(200) == 130, process.said()
+        assert process.wait(200) == 130, process.read_output()
     assert not any(map(psutil.pid_exists, list_daemons(tmp_path)))
 
 
@@ -108,7 +108,7 @@ def test_the_ranks_get_the_variables_that_torchrun_sets(tmp_path):
     for program in ("python", "torchrun"):
         (folder := tmp_path / f"with-{program}").mkdir()
         with run(folder, "--nodes 2 --nproc-per-node 2", program, "../dump.py", str(tmp_path / program)) as process:
-            assert process.wait(400) == 0, process.said()
+            assert process.wait(400) == 0, process.read_output()
     names = (
         "RANK LOCAL_RANK GROUP_RANK ROLE_RANK ROLE_NAME WORLD_SIZE LOCAL_WORLD_SIZE GROUP_WORLD_SIZE ROLE_WORLD_SIZE"
     )
@@ -122,7 +122,7 @@ def test_the_ranks_get_the_variables_that_torchrun_sets(tmp_path):
 def test_a_lightning_script_trains_one_model_on_two_nodes(tmp_path):
     script = Path(__file__).parents[1] / "support" / "user_scripts" / "lightning_fit.py"
     with run(tmp_path, "--nodes 2", "python", str(script)) as process:
-        assert process.wait(400) == 0, process.said()
+        assert process.wait(400) == 0, process.read_output()
     first, second = (torch.load(tmp_path / f"rank-{rank}.pt") for rank in range(2))
     assert first[0] == 4  # each rank took half of the 8 batches
     torch.testing.assert_close(first, second, rtol=0, atol=0)

@@ -27,17 +27,22 @@ from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from tests.support.blocking_task import HELD, held_in
-from tests.support.fork_server import warm
-from tests.support.forked_command import Command, command
-from tests.support.postgresql import Server, found
-from tests.support.ray_cluster import ray_cluster_of
-from tests.support.remote_worker import until
+from tests.support.blocking_task import BLOCKING_TASK, write_blocking_task
+from tests.support.fork_server import get_fork_server
+from tests.support.forked_command import Command, start_command
+from tests.support.postgresql import Server, find_programs
+from tests.support.ray_cluster import start_ray_cluster
+from tests.support.remote_worker import wait_until
 
 PATIENCE_S = 240.0
 CPUS = 4
 TRAIN = {"workers": 1, "batch_size": 100, "epochs": 2}
-SPEC = {"task": HELD, "train": TRAIN, "resources": {"per_worker": {"cpu": 0.5}}, "tracking": {"enabled": False}}
+SPEC = {
+    "task": BLOCKING_TASK,
+    "train": TRAIN,
+    "resources": {"per_worker": {"cpu": 0.5}},
+    "tracking": {"enabled": False},
+}
 PARENTS = {"count": 2, "start_epochs": 1.0, "epochs": 1.0, "batch_size": 100}
 SPACE = {"optimizer.lr": {"log": [0.01, 1.0]}}
 OF_ANN: Mapping[str, Mapping[str, Any]] = {
@@ -56,17 +61,17 @@ class Shell:
 
     def __init__(self, folder: Path, ray: str, database: str, stack: ExitStack) -> None:
         self._stack = stack
-        self.folder, self.hold, self.database = folder, held_in(folder), database
+        self.folder, self.hold, self.database = folder, write_blocking_task(folder), database
         self._environment = {"OMP_NUM_THREADS": "1", "RAY_ADDRESS": ray}
         self.queue = Queue(folder / "runs", database)
 
     def types(self, *words: str) -> str:
         """ripieno and these, to its end, which must be good; what it says."""
-        said = self.folder / "said"
-        said.unlink(missing_ok=True)
-        with command(*words, said=said, folder=self.folder, environment=self._environment) as process:
-            assert process.wait(PATIENCE_S) == 0, process.said()
-            return process.said()
+        output = self.folder / "said"
+        output.unlink(missing_ok=True)
+        with start_command(*words, output=output, folder=self.folder, environment=self._environment) as process:
+            assert process.wait(PATIENCE_S) == 0, process.read_output()
+            return process.read_output()
 
     def starts_controller(self) -> subprocess.Popen[bytes]:
         """As its user does. It prints to a file of its own, `leads`."""
@@ -84,7 +89,7 @@ class Shell:
             Command(
                 f"{__name__}:another_controller",
                 self.database,
-                said=self.folder / "stands by",
+                output=self.folder / "stands by",
                 folder=self.folder,
                 environment=self._environment,
             )
@@ -104,24 +109,24 @@ class Shell:
 def shell(tmp_path: Path) -> Iterator[Shell]:
     with ExitStack() as stack:
         database = ""
-        if found() is not None:
+        if find_programs() is not None:
             server = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))  # nobody must get there
-            server.up()
-            stack.callback(server.down)
+            server.start()
+            stack.callback(server.stop)
             database = server.url
-        shell = Shell(tmp_path, stack.enter_context(ray_cluster_of(CPUS)).address, database, stack)
+        shell = Shell(tmp_path, stack.enter_context(start_ray_cluster(CPUS)).address, database, stack)
         yield shell
         for process in shell.processes():
             process.kill()
 
 
 def soon(condition: Callable[[], bool]) -> None:
-    until(condition, PATIENCE_S)
+    wait_until(condition, PATIENCE_S)
 
 
 def another_controller(database: str) -> None:
     """In the new process."""
-    engine_processes.start_warm_fork_server = lambda: nullcontext(warm())
+    engine_processes.start_warm_fork_server = lambda: nullcontext(get_fork_server())
     forkserver_entry_point.command(json.dumps(["controller", "--database", database]))
 
 
@@ -134,8 +139,8 @@ def test_all_runs_end_once_though_a_controller_and_an_engine_are_killed(
     leads = shell.starts_controller()
     soon(lambda: "listening at" in (shell.folder / "leads").read_text())
     stands_by = shell.starts_another()
-    said = shell.types("submit", "train.json", "--name", "held", "--detach")
-    assert "held" in said.splitlines(), said  # beside what gRPC may have to say of a busy machine
+    output = shell.types("submit", "train.json", "--name", "held", "--detach")
+    assert "held" in output.splitlines(), output  # beside what gRPC may have to say of a busy machine
     soon(lambda: (shell.folder / "runs" / "held" / "journal" / "segment-000002.log").exists())
     soon(lambda: shell.queue.get("held").pid != 0)
     held = shell.queue.get("held")
@@ -148,11 +153,11 @@ def test_all_runs_end_once_though_a_controller_and_an_engine_are_killed(
     shell.queue.add(structs.replace(held, run="wide", status=Status.WAITING, pid=0, each=float(CPUS)))
     soon(lambda: shell.queue.get("held").pid not in (0, held.pid))
 
-    soon(lambda: "takes over if" in stands_by.said())
+    soon(lambda: "takes over if" in stands_by.read_output())
     soon(lambda: "needs" in shell.queue.get("wide").why)
     leads.kill()
     leads.wait()
-    soon(lambda: "listening at" in stands_by.said())
+    soon(lambda: "listening at" in stands_by.read_output())
     assert re.search("wide +waiting .* needs ", shell.types("list"))
     client.cancel("wide")
     shell.hold.unlink()

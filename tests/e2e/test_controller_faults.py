@@ -20,9 +20,9 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
 from tests.e2e.test_controller import OF_ANN, OF_BEN, SPEC
-from tests.support.blocking_task import held_in
-from tests.support.controller_deployment import CPUS, PATIENCE_S, eventually, platform
-from tests.support.postgresql import found
+from tests.support.blocking_task import write_blocking_task
+from tests.support.controller_deployment import CPUS, PATIENCE_S, eventually, start_deployment
+from tests.support.postgresql import find_programs
 
 SHARES = {"ann": 1, "ben": 2, "eve": 3}
 RUNS = 10  # of each
@@ -39,23 +39,23 @@ def specs() -> Iterator[tuple[str, Mapping[str, Any]]]:
 
 @pytest.mark.soak
 @pytest.mark.timeout(2 * PATIENCE_S)
-@pytest.mark.skipif(found() is None, reason="needs PostgreSQL")
+@pytest.mark.skipif(find_programs() is None, reason="needs PostgreSQL")
 @pytest.mark.parametrize("seed", [0, 1])
 def test_thirty_runs_end_once_whatever_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    hold, runs = held_in(tmp_path), list[str]()
-    with platform(tmp_path, SHARES, monkeypatch) as there:
-        there.starts_controller()  # of a cluster that has no CPUs yet
-        queue = Queue(tmp_path / "runs", there.database.url)
+    hold, runs = write_blocking_task(tmp_path), list[str]()
+    with start_deployment(tmp_path, SHARES, monkeypatch) as deployment:
+        deployment.start_controller()  # of a cluster that has no CPUs yet
+        queue = Queue(tmp_path / "runs", deployment.database.url)
         for name, spec in specs():
             for user in SHARES:
                 monkeypatch.setenv("LOGNAME", user)
                 runs.append(Client().submit(spec, name=f"{user}-{name}"))
-        there.kills_controller()
-        there.starts_nodes(NODES)
+        deployment.kill_controller()
+        deployment.start_nodes(NODES)
         for _ in range(3):  # of which two will be killed
-            there.starts_controller()
+            deployment.start_controller()
 
         def had() -> Counter[str]:
             going_on = [entry for entry in queue.open() if entry.status is Status.RUNNING]
@@ -63,8 +63,8 @@ def test_thirty_runs_end_once_whatever_is_killed(tmp_path: Path, monkeypatch: py
 
         eventually(lambda: had() == SHARES)
         hold.unlink()
-        faults = [there.kills_controller, there.kills_controller, there.kills_node, there.kills_head]
-        faults += [there.kills_mlflow, there.kills_database]
+        faults = [deployment.kill_controller, deployment.kill_controller, deployment.kill_node, deployment.kill_head]
+        faults += [deployment.kill_mlflow, deployment.kill_database]
         Random(seed).shuffle(faults)
         for number, fault in enumerate(faults, start=1):
             left = len(runs) * (len(faults) + 1 - number) // (len(faults) + 1)
@@ -77,8 +77,8 @@ def test_thirty_runs_end_once_whatever_is_killed(tmp_path: Path, monkeypatch: py
             assert entry.status is Status.DONE, f"{run}: {entry.why}"
             records = Counter(map(type, JournalReader(files.journal, run).records()))
             assert (records[Started], records[Ended]) == (1, 1)
-        eventually(lambda: not there.runs())
+        eventually(lambda: not deployment.runs())
         memory = [get_shared_memory_path(tmp_path / "runs" / run) for run in runs]
         assert not [left for own in memory for left in own.parent.glob(f"*{own.name}*")]
-        with connect_to_ray(there.ray.address):
+        with connect_to_ray(deployment.ray.address):
             eventually(lambda: ray.available_resources().get("CPU") == NODES * CPUS)

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from benchmarks.testbed import Hosts, find_missing_requirement
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 CHART = DEPLOY / "helm" / "ripieno"
@@ -82,7 +82,7 @@ class Kubernetes:
             "current-context": "test",
         }
         self._host.environment["KUBECONFIG"] = str(self.write("config", config))
-        until(lambda: self.attempt("kubectl", "get", "namespace", "default")[0] == 0, 200)
+        wait_until(lambda: self.attempt("kubectl", "get", "namespace", "default")[0] == 0, 200)
         self.run("kubectl", "create", *(f"--filename={crd}" for crd in CRDS))
         self.run("kubectl", "wait", "--for=condition=established", "crd", "--all")
         self.run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")

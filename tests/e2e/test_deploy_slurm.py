@@ -12,7 +12,7 @@ from benchmarks.testbed.ray_cluster import ENVIRONMENT, ROOT
 from ripieno.orchestrator.core.records import HOST, EventBatch, Joined
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 pytestmark = [
     pytest.mark.soak,
@@ -49,7 +49,7 @@ def start_slurm(hosts, job):
     (folder / "munge.key").write_bytes(secrets.token_bytes(1024))
     files = {"key-file": "key", "socket": "sock", "pid-file": "pid", "seed-file": "seed"}
     hosts[0].start(["munged", "-F", "-f", *(f"--{name}={folder}/munge.{end}" for name, end in files.items())], log=log)
-    until((folder / "munge.sock").exists)
+    wait_until((folder / "munge.sock").exists)
     for host in hosts:
         host.environment["SLURM_CONF"] = str(folder / "slurm.conf")
         (folder / f"{host.name}-spool").mkdir()
@@ -80,4 +80,4 @@ def test_a_job_waits_for_a_late_node_and_trains_on_both():
         events = [event for record in records if isinstance(record, EventBatch) for event in record.events]
         assert {event.labels[HOST] for event in events if isinstance(event, Joined)} == {"host-0", "host-1"}
         assert not Path(f"/tmp/ripieno-{job}").exists()
-        until(lambda: not [each for host in hosts for each in host.list_processes() if each.name() == "raylet"])
+        wait_until(lambda: not [each for host in hosts for each in host.list_processes() if each.name() == "raylet"])

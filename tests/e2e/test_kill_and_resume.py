@@ -22,7 +22,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.support.forked_command import Command
 from tests.support.throttled_task import PACE
 
@@ -84,8 +84,8 @@ def until(true: Callable[[], bool], process: subprocess.Popen[str] | Command | N
     last_s = time.monotonic() + PATIENCE_S
     while not true():
         if process is not None and process.poll() is not None and not true():
-            said = process.said() if isinstance(process, Command) else process.communicate()[0]
-            raise AssertionError(f"ended with {process.returncode}:\n{said}")
+            output = process.read_output() if isinstance(process, Command) else process.communicate()[0]
+            raise AssertionError(f"ended with {process.returncode}:\n{output}")
         assert time.monotonic() < last_s, f"not within {PATIENCE_S:g} s"
         time.sleep(0.2)  # a journal is read from its beginning
 
@@ -105,7 +105,7 @@ def until_more_results(folder: Path, process: subprocess.Popen[str]) -> None:
     until(lambda: results(folder) >= before + 15, process)
 
 
-def gone(processes: list[psutil.Process]) -> bool:
+def have_exited(processes: list[psutil.Process]) -> bool:
     """Whether all have ended but Ray's own agents, which live on for a minute where their engine was killed."""
     return not any(_lives(process) for process in processes)
 
@@ -145,11 +145,11 @@ class Killed:
                 until_more_results(self.run, process)
                 actors(process.pid)[0].kill()
             until_more_results(self.run, process)
-            everybody = family(process.pid)
+            processes = family(process.pid)
             process.send_signal(signal.SIGTERM)
             output, _ = process.communicate(timeout=PATIENCE_S)
             assert process.returncode == 130, output
-            until(lambda: gone(everybody))
+            until(lambda: have_exited(processes))
         assert f"ripieno resume {RUN}" in output
         assert list(RunFolder(self.run).snapshots.iterdir())
 
@@ -162,7 +162,7 @@ def test_a_run_ends_as_its_replay_though_its_workers_are_killed_and_it_is_told_t
     killed.until_told_to_end(kills=1)
     before = results(killed.run)
     killed.pace.unlink()
-    assert resume(killed.run, open_pool=inline).outcome == "done"
+    assert resume(killed.run, open_pool=open_inline_pool).outcome == "done"
     assert results(killed.run) > before
     require_ended_as_its_replay(killed.state)
 
@@ -176,7 +176,7 @@ def test_a_run_ends_as_its_replay_though_its_driver_is_killed_too(
     words = ("resume", RUN, "--state", str(killed.state))
     with running(*words) as process:
         until_more_results(killed.run, process)
-        everybody = family(process.pid)
+        processes = family(process.pid)
         process.kill()
         process.wait()
     before = results(killed.run)
@@ -186,4 +186,4 @@ def test_a_run_ends_as_its_replay_though_its_driver_is_killed_too(
         assert process.returncode == 0, output
     assert results(killed.run) > before
     require_ended_as_its_replay(killed.state)
-    until(lambda: gone(everybody))
+    until(lambda: have_exited(processes))

@@ -25,7 +25,7 @@ TYPED = (
 )
 """Pages, and the READMEs of examples."""
 
-ELSEWHERE = {
+COVERED_BY = {
     "administration.md": "tests/unit/controller/test_team_policy.py",
     "commands.md": "tests/e2e/test_command_runs.py",
     "environment.md": "tests/integration/test_run_environment.py",
@@ -56,7 +56,7 @@ FAR = re.compile(r"bert-base|r-7f3a2c")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_every_page_is_typed_or_tried_elsewhere(page: Path) -> None:
     if any(block.language == "sh" for block in blocks(page)):
-        assert page.name in TYPED or (ROOT / ELSEWHERE[page.name]).exists()
+        assert page.name in TYPED or (ROOT / COVERED_BY[page.name]).exists()
 
 
 @pytest.mark.soak

@@ -16,7 +16,7 @@ from ripieno.orchestrator.core.records import Event, EventBatch, Left, Result
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 pytestmark = [
     pytest.mark.soak,
@@ -29,8 +29,10 @@ KILL_AFTER_GRADIENTS = 34  # of 68
 
 
 def read_events(folder: Path) -> list[Event]:
-    wakes = (record for record in JournalReader(RunFolder(folder).journal).records() if isinstance(record, EventBatch))
-    return [event for wake in wakes for event in wake.events]
+    batches = (
+        record for record in JournalReader(RunFolder(folder).journal).records() if isinstance(record, EventBatch)
+    )
+    return [event for batch in batches for event in batch.events]
 
 
 def count_gradients(folder: Path) -> int:
@@ -56,7 +58,9 @@ def test_distilgpt2_is_fine_tuned_with_a_slow_worker_and_a_lost_host(tmp_path: P
         run = ["python", "-m", "ripieno", "run", "examples/multi_node/train.yaml", "--name", RUN, "--state", state]
         submit = ["ray", "job", "submit", "--working-dir", ".", "--", *map(str, run)]
         job = hosts[0].start(submit, log=log, cwd=ROOT, environment={"RAY_ADDRESS": cluster.jobs_url})
-        until(lambda: job.poll() is not None or count_gradients(state / RUN) >= KILL_AFTER_GRADIENTS, within_s=1500)
+        wait_until(
+            lambda: job.poll() is not None or count_gradients(state / RUN) >= KILL_AFTER_GRADIENTS, within_s=1500
+        )
         assert job.poll() is None, log.read_text()
         choose_victim(hosts).kill()
         assert job.wait(1500) == 0, log.read_text()

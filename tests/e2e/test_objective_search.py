@@ -19,7 +19,7 @@ from sklearn.svm import SVC
 
 import ripieno
 from ripieno.orchestrator.client.access_file import get_local_access_file
-from tests.support.forked_command import Command, command
+from tests.support.forked_command import Command, start_command
 from tests.support.search_objectives import read_notes
 from tests.unit.test_docs import MANUAL, ROOT, blocks
 
@@ -46,8 +46,8 @@ def project(tmp_path):
 
 
 def run_ripieno(folder, *words):
-    with command(*words, said=folder / "said", folder=folder) as process:
-        assert process.wait(120) == 0, process.said()
+    with start_command(*words, output=folder / "said", folder=folder) as process:
+        assert process.wait(120) == 0, process.read_output()
 
 
 def read_result(folder):
@@ -124,7 +124,7 @@ def test_a_submitted_search_is_paused_and_repeats_no_finished_trial(tmp_path):
     }
     spec = {"search": {**search, "space": space}, "resources": {"per_worker": {"cpu": 0.5}}}
     (tmp_path / "search.json").write_text(json.dumps(spec))
-    with Command("tests.support.forked_controller:main", '["--local"]', said=tmp_path / "log", folder=tmp_path):
+    with Command("tests.support.forked_controller:main", '["--local"]', output=tmp_path / "log", folder=tmp_path):
         wait_until(get_local_access_file(tmp_path / "runs").exists)
         run_ripieno(tmp_path, "submit", "search.json", "--name", "s", "--detach")
         client = ripieno.Client(tmp_path / "runs")

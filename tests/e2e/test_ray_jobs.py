@@ -19,10 +19,10 @@ from ripieno.orchestrator.running.lifecycle import resume
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from tests.contract.test_engine_launchers import EnginesContract
-from tests.e2e.test_kill_and_resume import RUN, gone, require_ended_as_its_replay, results, ripieno, until
-from tests.support.digits_runs import inline
-from tests.support.fork_server import warm
-from tests.support.forked_command import command
+from tests.e2e.test_kill_and_resume import RUN, have_exited, require_ended_as_its_replay, results, ripieno, until
+from tests.support.digits_runs import open_inline_pool
+from tests.support.fork_server import get_fork_server
+from tests.support.forked_command import start_command
 from tests.support.ray_environment import ray_environment
 from tests.support.ray_head import ROOT, Head, logs, ray_head, status, stop, submit
 from tests.support.throttled_task import HOLD, PACE
@@ -35,7 +35,7 @@ OVER = ("SUCCEEDED", "FAILED", "STOPPED")
 @pytest.fixture(scope="module")
 def head(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Head]:
     pace = tmp_path_factory.mktemp("pace") / "pace"
-    with ray_head(**{PACE: str(pace), FORK_SERVER_ENV: json.dumps(asdict(warm()))}) as head:
+    with ray_head(**{PACE: str(pace), FORK_SERVER_ENV: json.dumps(asdict(get_fork_server()))}) as head:
         yield head
 
 
@@ -85,7 +85,7 @@ def test_a_stopped_job_leaves_a_snapshot_and_its_run_goes_on(head: Head, tmp_pat
     driver = training.held("by-default", since=10)
     early = training.snapshots()
     stop(head, "by-default")
-    until(lambda: gone([driver]))
+    until(lambda: have_exited([driver]))
     until(lambda: status(head, "by-default") in OVER)
     assert training.snapshots() > early, "SIGKILL comes 3 s after SIGTERM"
 
@@ -94,7 +94,7 @@ def test_a_stopped_job_leaves_a_snapshot_and_its_run_goes_on(head: Head, tmp_pat
         job = training.submitted()
         assert job.returncode == 0, job.stdout[-4000:]
     else:
-        resume(training.run, open_pool=inline, fork_server=warm())
+        resume(training.run, open_pool=open_inline_pool, fork_server=get_fork_server())
     require_ended_as_its_replay(training.state)
     outcome = load_outcome(training.run)
     assert outcome is not None
@@ -117,10 +117,10 @@ def test_a_job_that_is_stopped_with_patience_says_how_to_go_on(head: Head, tmp_p
     patient = '{"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": "60"}}'
     driver = training.held("patient", "--runtime-env-json", patient, since=10)
     stop(head, "patient")
-    until(lambda: gone([driver]))
-    said = logs(head, "patient")
-    assert f"ripieno resume {RUN}" in said
-    assert "tracking_incomplete" not in said, "who writes the record ends with the run, not before"
+    until(lambda: have_exited([driver]))
+    output = logs(head, "patient")
+    assert f"ripieno resume {RUN}" in output
+    assert "tracking_incomplete" not in output, "who writes the record ends with the run, not before"
     outcome = load_outcome(training.run)
     assert outcome is not None
     assert outcome.outcome == "interrupted"
@@ -143,7 +143,9 @@ def test_a_wrong_token_reads_as_a_wrong_token(head: Head, token: str | None, tmp
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN_PATH": str(tmp_path / "token"),
     }
-    with command("run", EXAMPLE, "--check", said=tmp_path / "said", folder=ROOT, environment=environment) as refused:
-        assert refused.wait() == 2, refused.said()
-        assert f"authentication with the Ray cluster at '{head.address}'" in refused.said()
-        assert "no Ray cluster" not in refused.said()
+    with start_command(
+        "run", EXAMPLE, "--check", output=tmp_path / "said", folder=ROOT, environment=environment
+    ) as refused:
+        assert refused.wait() == 2, refused.read_output()
+        assert f"authentication with the Ray cluster at '{head.address}'" in refused.read_output()
+        assert "no Ray cluster" not in refused.read_output()

@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 
 from ripieno.orchestrator.client.client import Client
 from tests.support.forked_command import Command
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 from tests.support.user_projects import build_wheel, commit_all, write_files
 
 SECRET, PASSWORD = "hf_5ecret/value", "database-pa55word"
@@ -125,8 +125,10 @@ def laptop(tmp_path):
         "XDG_STATE_HOME": str(cluster),
     }
     entry = "tests.support.forked_controller:main"
-    with Command(entry, '["--local"]', said=cluster / "out.log", folder=cluster, environment=environment) as controller:
-        until((cluster / "runs" / "controller" / "access.json").exists, PATIENCE_S)
+    with Command(
+        entry, '["--local"]', output=cluster / "out.log", folder=cluster, environment=environment
+    ) as controller:
+        wait_until((cluster / "runs" / "controller" / "access.json").exists, PATIENCE_S)
         for user, role in (("ann", "submit"), ("ben", "submit"), ("eve", "view")):
             Client(cluster / "runs").admit(user, role).write(folder.parent / f"{user}.json")
         yield Laptop(folder, cluster)

@@ -12,15 +12,15 @@ import pytest
 from benchmarks.testbed import Hosts, find_missing_requirement, format_address
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.chaos.fault_injection import answers, joined, left
-from tests.support.chaos.faulty_run import Stage
+from tests.support.chaos.fault_injection import count_departures, count_joins, count_results
+from tests.support.chaos.faulty_run import FaultyRun
 from tests.support.forked_command import Command
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 pytestmark = pytest.mark.skipif(bool(find_missing_requirement()), reason=find_missing_requirement())
 
 
-class Apart(Stage):
+class Apart(FaultyRun):
     """Only the aggregator is launched on the engine's host."""
 
     host = format_address(0)
@@ -39,40 +39,45 @@ def test_a_worker_lies_on_two_hosts_and_takes_the_steps_of_one_on_one(hosts: Hos
     with ExitStack() as stack:
 
         def command(name: str, argument: str, namespaces: Sequence[str] = ()) -> Command:
-            said, entry = tmp_path / f"said-{len(list(tmp_path.iterdir()))}", f"tests.support.two_host_worker:{name}"
-            return stack.enter_context(Command(entry, argument, said=said, folder=tmp_path, namespaces=namespaces))
+            log_file, entry = (
+                tmp_path / f"said-{len(list(tmp_path.iterdir()))}",
+                f"tests.support.two_host_worker:{name}",
+            )
+            return stack.enter_context(
+                Command(entry, argument, output=log_file, folder=tmp_path, namespaces=namespaces)
+            )
 
         command("lend", json.dumps([hosts[1].address, str(place)]), hosts[1].list_namespaces("net", "mnt"))
-        until(place.exists, within_s=60)
+        wait_until(place.exists, within_s=60)
         apart, together = command("work", str(place), hosts[0].list_namespaces("net")), command("work", "")
-        assert (apart.wait(300), together.wait(300)) == (0, 0), apart.said() + together.said()
-        assert apart.said().splitlines()[-1] == together.said().splitlines()[-1] != ""
+        assert (apart.wait(300), together.wait(300)) == (0, 0), apart.read_output() + together.read_output()
+        assert apart.read_output().splitlines()[-1] == together.read_output().splitlines()[-1] != ""
 
 
 def test_values_cross_between_hosts_and_a_cable_may_be_pulled(hosts: Hosts, tmp_path: Path) -> None:
     stage = Apart(tmp_path, "apart")
     stage.namespaces = hosts[0].list_namespaces("net")
     with stage:
-        stage.until(lambda: joined(stage, "aggregator-0")() == 1)
+        stage.until(lambda: count_joins(stage, "aggregator-0")() == 1)
         for number in (1, 2):
-            stage.invite(f"worker-{number}", hosts[number].list_namespaces("net", "mnt"))
+            stage.start_external_worker(f"worker-{number}", hosts[number].list_namespaces("net", "mnt"))
         for number in (1, 2):
-            stage.until_more(answers(stage, f"worker-{number}"), 3)
+            stage.until_more(count_results(stage, f"worker-{number}"), 3)
             assert list(hosts[number].locate("/dev/shm").iterdir()) != [], "its values lie in its own"
 
         hosts[2].partition()
-        stage.until(lambda: left(stage, "worker-2")() == 1)
-        stage.until_more(answers(stage, "worker-1"), 3)
+        stage.until(lambda: count_departures(stage, "worker-2")() == 1)
+        stage.until_more(count_results(stage, "worker-1"), 3)
         hosts[2].heal()
-        stage.until(lambda: joined(stage, "worker-2")() == 2)
-        stage.until_more(answers(stage, "worker-2"), 3)
+        stage.until(lambda: count_joins(stage, "worker-2")() == 2)
+        stage.until_more(count_results(stage, "worker-2"), 3)
 
-        stage.let_go()
-        assert stage.ended() == 0, stage.said()
-        for guest in stage.guests.values():
+        stage.unthrottle()
+        assert stage.ended() == 0, stage.read_output()
+        for guest in stage.external_workers.values():
             assert guest.wait(60) == 0
         for worker, shares in (("aggregator-0", True), ("worker-1", False), ("worker-2", False)):
-            assert any(f"shares_memory={shares} worker={worker}" in line for line in stage.said().splitlines())
+            assert any(f"shares_memory={shares} worker={worker}" in line for line in stage.read_output().splitlines())
         outcome = load_outcome(stage.files.path)
         assert outcome is not None
         assert outcome.outcome == "done"
@@ -80,4 +85,4 @@ def test_values_cross_between_hosts_and_a_cable_may_be_pulled(hosts: Hosts, tmp_
         assert again.same
         assert again.weights_sha256 == outcome.weights_sha256 != ""
         assert [list(hosts[number].locate("/dev/shm").iterdir()) for number in (1, 2)] == [[], []]
-        assert stage.left_behind() == []
+        assert stage.list_leaks() == []

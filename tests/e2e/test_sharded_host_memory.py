@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from tests.support.forked_command import command
+from tests.support.forked_command import start_command
 
 LAYERS, WIDTH = 48, 1024
 MODEL_BYTES = 4 * LAYERS * WIDTH * WIDTH
@@ -85,9 +85,9 @@ def test_only_the_ranks_hold_weights(options, tmp_path):
     )
     with TemporaryDirectory(dir="/tmp") as disk:
         words, variables = ("run", "spec.json", "--name", "r"), {"RIPIENO_SHARED_DIR": disk}
-        with command(*words, said=tmp_path / "output", folder=tmp_path, environment=variables) as run:
+        with start_command(*words, output=tmp_path / "output", folder=tmp_path, environment=variables) as run:
             growth = measure_growth(run, tmp_path / "processes")
-        assert run.returncode == 0, run.said()
+        assert run.returncode == 0, run.read_output()
         assert not list(Path(disk).iterdir())
     assert len(growth) >= 4  # the engine, the dry run, the aggregator and the worker's first process
     assert max(growth.values()) < MODEL_BYTES / 2

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.e2e.test_kill_and_resume import PATIENCE_S, RUN, family, gone, require_ended_as_its_replay, until
-from tests.support.blocking_sites import HeldSites
+from tests.e2e.test_kill_and_resume import PATIENCE_S, RUN, family, have_exited, require_ended_as_its_replay, until
+from tests.support.blocking_sites import BlockingSites
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.forked_command import Command
 
@@ -24,7 +24,7 @@ def test_sites_and_their_server_are_killed_and_the_weights_are_those_of_the_repl
     ray_cluster: str, tmp_path: Path
 ) -> None:
     options = "aggregation: {fedlaw: {epochs: 2}}\n      compression: int8"
-    stage = HeldSites(tmp_path, ray_cluster, RUN, SITES, ROUNDS, options)
+    stage = BlockingSites(tmp_path, ray_cluster, RUN, SITES, ROUNDS, options)
     stage.hold("west")
     with ExitStack() as stack:
         server = stack.enter_context(stage.serve())
@@ -34,19 +34,19 @@ def test_sites_and_their_server_are_killed_and_the_weights_are_those_of_the_repl
         until(lambda: sorted(stage.answered("update")) == ["north", "south"], server)
         sites["west"].close()  # in mid-round
         stage.hold("south")
-        stage.let_go("west")
+        stage.release("west")
         sites["west"] = stack.enter_context(stage.join("west"))
 
         until(lambda: stage.held("south"), server)
         until(lambda: {"north", "west"} <= set(stage.answered("update")[2:]), server)
         before = stage.answered("update")
-        stage.certify()  # with which those sites come again that began with others
+        stage.reissue_certificates()  # with which those sites come again that began with others
         kill(server)  # in mid-round
         assert load_outcome(stage.state / RUN) is None
 
         resume_to_the_end(stage, sites, stack)
         for site in sites.values():
-            assert "left: the engine" in site.said()
+            assert "left: the engine" in site.read_output()
     after = stage.answered("update")
     assert after[: len(before)] == before
     assert after.count("north") == ROUNDS, "nothing that was journalled is done again"
@@ -57,7 +57,9 @@ def test_sites_and_their_server_are_killed_and_the_weights_are_those_of_the_repl
 def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path: Path) -> None:
     """Both are killed while a site hides its update, and the server goes on with the answers that it had."""
     names = (*SITES, "east")
-    stage = HeldSites(tmp_path, ray_cluster, RUN, names, ROUNDS, "aggregation: fedavg\n      secure_aggregation: true")
+    stage = BlockingSites(
+        tmp_path, ray_cluster, RUN, names, ROUNDS, "aggregation: fedavg\n      secure_aggregation: true"
+    )
     stage.hold("west")
     with ExitStack() as stack:
         server = stack.enter_context(stage.serve())
@@ -67,7 +69,7 @@ def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path:
         until(lambda: len(stage.answered("masked")) == len(names) - 1, server)
         sites["west"].close()
         stage.hold("south")
-        stage.let_go("west")
+        stage.release("west")
         sites["west"] = stack.enter_context(stage.join("west"))
 
         until(lambda: stage.held("south"), server)
@@ -76,23 +78,23 @@ def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path:
 
         resume_to_the_end(stage, sites, stack)
         for site in sites.values():
-            assert "failed" not in site.said(), "what a site is asked, again or not, it can answer"
+            assert "failed" not in site.read_output(), "what a site is asked, again or not, it can answer"
     require_ended_as_its_replay(stage.state)
 
 
-def resume_to_the_end(stage: HeldSites, sites: Mapping[str, Command], stack: ExitStack) -> None:
+def resume_to_the_end(stage: BlockingSites, sites: Mapping[str, Command], stack: ExitStack) -> None:
     """A killed server, to whose sites "south" does not answer before they have found it again."""
     resumed = stack.enter_context(stage.resume())
-    until(lambda: all("reconnected" in site.said() for site in sites.values()), resumed)
-    stage.let_go("south")
+    until(lambda: all("reconnected" in site.read_output() for site in sites.values()), resumed)
+    stage.release("south")
     for command in (resumed, *sites.values()):
-        assert command.wait(PATIENCE_S) == 0, command.said()
+        assert command.wait(PATIENCE_S) == 0, command.read_output()
 
 
 def kill(server: Command) -> None:
-    everybody = family(server.pid)
+    processes = family(server.pid)
     server.send_signal(signal.SIGKILL)
-    until(lambda: gone(everybody))
+    until(lambda: have_exited(processes))
 
 
 @pytest.mark.soak
@@ -103,7 +105,7 @@ def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, t
     Two sites are killed and come back, one is frozen, and one's connection breaks within an answer.
     """
     names = (*SITES, "east", "centre")
-    stage = HeldSites(tmp_path, ray_cluster, RUN, names, ROUNDS, "aggregation: fedavg")
+    stage = BlockingSites(tmp_path, ray_cluster, RUN, names, ROUNDS, "aggregation: fedavg")
     with ExitStack() as stack:
         proxy = Proxy(stage.address)
         stack.callback(proxy.close)
@@ -116,7 +118,7 @@ def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, t
             return stack.enter_context(stage.resume())
 
         server = stack.enter_context(stage.serve())
-        until(lambda: "sites_awaited" in server.said(), server)
+        until(lambda: "sites_awaited" in server.read_output(), server)
         server = resumed(server)
 
         stage.hold("north")
@@ -130,15 +132,15 @@ def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, t
         sites |= {site: joined(site) for site in ("west", "east")}
         sites["south"].send_signal(signal.SIGCONT)
         proxy.break_reply(delivered=False)
-        stage.let_go("north")
+        stage.release("north")
 
         until(lambda: len(stage.answered("update")) >= 2 * len(names), server)
         server = resumed(server)
         until(lambda: len(stage.answered("update")) >= ROUNDS * len(names) - 1, server)
         server = resumed(server)
-        assert server.wait(PATIENCE_S) == 0, server.said()
+        assert server.wait(PATIENCE_S) == 0, server.read_output()
         for site in sites.values():
-            assert site.wait(PATIENCE_S) == 0, site.said()
+            assert site.wait(PATIENCE_S) == 0, site.read_output()
     require_ended_as_its_replay(stage.state)
 
 
@@ -147,11 +149,11 @@ def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, t
 def test_many_sites_take_part_from_one_machine(ray_cluster: str, tmp_path: Path) -> None:
     """They have 65 MB each: 200 need 13 GB, and went as well."""
     names = [f"site-{number}" for number in range(50)]
-    stage = HeldSites(tmp_path, ray_cluster, RUN, names, 2, "aggregation: fedavg")
+    stage = BlockingSites(tmp_path, ray_cluster, RUN, names, 2, "aggregation: fedavg")
     with ExitStack() as stack:
         server = stack.enter_context(stage.serve())
         sites = [stack.enter_context(stage.join(site)) for site in names]
-        assert server.wait(4 * PATIENCE_S) == 0, server.said()
+        assert server.wait(4 * PATIENCE_S) == 0, server.read_output()
         assert all(site.wait(PATIENCE_S) == 0 for site in sites)
     assert sorted(stage.answered("update")) == sorted(2 * names)
     require_ended_as_its_replay(stage.state)

@@ -18,8 +18,8 @@ from ripieno.orchestrator.controller.admission import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.queue import Entry, Queue
-from tests.support.forked_command import Command, command
-from tests.support.remote_worker import until
+from tests.support.forked_command import Command, start_command
+from tests.support.remote_worker import wait_until
 
 playwright = pytest.importorskip("playwright.sync_api", reason="pip install playwright")
 CHROMIUM = shutil.which("chromium")
@@ -42,7 +42,7 @@ def window() -> Iterator[Any]:
         browser = play.chromium.launch(executable_path=CHROMIUM, args=options)
         page = browser.new_page(viewport={"width": 390, "height": 900})
         page.set_default_timeout(1000 * PATIENCE_S)
-        page.on("console", lambda said: wrong.append(said.text) if said.type in ("error", "warning") else None)
+        page.on("console", lambda message: wrong.append(message.text) if message.type in ("error", "warning") else None)
         page.on("pageerror", lambda error: wrong.append(str(error)))
         page.on("request", lambda request: None if "//127.0.0.1" in request.url else wrong.append(request.url))
         yield page
@@ -51,20 +51,20 @@ def window() -> Iterator[Any]:
 
 
 @pytest.fixture
-def shown(tmp_path: Path) -> Iterator[str]:
+def url(tmp_path: Path) -> Iterator[str]:
     """Where the state folder `runs` is."""
-    with command("ui", "--listen", "127.0.0.1:0", said=tmp_path / "said", folder=tmp_path) as pages:
-        until(lambda: "http" in pages.said(), PATIENCE_S)
-        yield re.findall(r"http\S+", pages.said())[0]
+    with start_command("ui", "--listen", "127.0.0.1:0", output=tmp_path / "said", folder=tmp_path) as pages:
+        wait_until(lambda: "http" in pages.read_output(), PATIENCE_S)
+        yield re.findall(r"http\S+", pages.read_output())[0]
 
 
 def begin(folder: Path) -> Command:
     (folder / "train.yaml").write_text(yaml.safe_dump(SPEC))
-    return command("run", "train.yaml", "--name", "followed", said=folder / "run", folder=folder)
+    return start_command("run", "train.yaml", "--name", "followed", output=folder / "run", folder=folder)
 
 
-def test_a_page_follows_a_run_from_before_its_beginning_to_its_end(tmp_path: Path, shown: str, window: Any) -> None:
-    window.goto(shown)
+def test_a_page_follows_a_run_from_before_its_beginning_to_its_end(tmp_path: Path, url: str, window: Any) -> None:
+    window.goto(url)
     with begin(tmp_path) as run:
         window.get_by_role("link", name="followed").click()
         window.wait_for_selector("#chart-0 .main-svg")
@@ -72,28 +72,28 @@ def test_a_page_follows_a_run_from_before_its_beginning_to_its_end(tmp_path: Pat
         window.wait_for_selector("h1 .done")
         assert run.wait(PATIENCE_S) == 0
     window.wait_for_selector("#results dd")
-    (accuracy,) = re.findall(r"^test accuracy +(\S+)", run.said(), re.MULTILINE)
+    (accuracy,) = re.findall(r"^test accuracy +(\S+)", run.read_output(), re.MULTILINE)
     assert accuracy in window.inner_text("#results")
     assert not window.evaluate("document.documentElement.scrollWidth > innerWidth")
 
 
 def test_a_run_is_cancelled_by_keyboard_though_the_controller_was_gone_meanwhile(
-    tmp_path: Path, shown: str, window: Any
+    tmp_path: Path, url: str, window: Any
 ) -> None:
-    queue, there = Queue(tmp_path / "runs"), ExitStack()
+    queue, stack = Queue(tmp_path / "runs"), ExitStack()
     queue.add(Entry(run="waits", spec=SPEC, cwd="", folder="", kind="CPU", submitted_s=0.0, why="others are first"))
 
     def comes() -> None:
-        there.enter_context(
+        stack.enter_context(
             serve_rpcs(
                 queue, Heartbeats(), ServiceSettings("127.0.0.1:0", AdmissionRules({"CPU": 4})), queue.folder / FILE
             )
         )
 
     comes()
-    window.goto(f"{shown}/runs/waits")
+    window.goto(f"{url}/runs/waits")
     window.wait_for_selector("text=others are first")
-    there.close()
+    stack.close()
     window.wait_for_selector("text=controller is unreachable")
     comes()
     window.wait_for_selector("#problem:empty", state="attached")
@@ -101,5 +101,5 @@ def test_a_run_is_cancelled_by_keyboard_though_the_controller_was_gone_meanwhile
     window.keyboard.press("Tab")
     assert queue.get("waits").wish is DesiredState.RUN, "it asks first"
     window.keyboard.press("Enter")
-    until(lambda: queue.get("waits").wish is DesiredState.CANCEL, PATIENCE_S)
-    there.close()
+    wait_until(lambda: queue.get("waits").wish is DesiredState.CANCEL, PATIENCE_S)
+    stack.close()

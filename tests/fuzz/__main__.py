@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 
-from tests.fuzz.spec_validation import fault
+from tests.fuzz.spec_validation import find_crash
 
 TOLD_EVERY = 1000
 
@@ -18,7 +18,7 @@ def main(first: int, last: int) -> int:
     faults, slowest, began_s = 0, (0.0, first), time.monotonic()
     for done, seed in enumerate(range(first, last), start=1):
         before_s = time.process_time()
-        if found := fault(seed):
+        if found := find_crash(seed):
             faults += 1
             print(f"--- seed {seed}\n{found}", flush=True)
         slowest = max(slowest, (time.process_time() - before_s, seed))

@@ -35,14 +35,14 @@ TEXTS: tuple[object, ...] = (
 # fmt: on
 
 
-def _deep(levels: int, mapping: bool) -> Data:
+def _nest(levels: int, mapping: bool) -> Data:
     inside: Data = 1
     for _ in range(levels):
         inside = {"a": inside} if mapping else [inside]
     return inside
 
 
-def nasty(random: Random, simple: bool = False) -> Data:
+def draw_invalid_value(random: Random, simple: bool = False) -> Data:
     """Return a value that is invalid or misplaced in a spec. With `simple`, it is not a container."""
     match random.randrange(8 if simple else 12):
         case 0 | 1 | 2 | 3:
@@ -52,16 +52,19 @@ def nasty(random: Random, simple: bool = False) -> Data:
         case 7:
             return random.choice(([], {}, [[]], [{}], {"": 1}, {1: 2}, {None: 1}, [None], {"a": {"b": {}}}))
         case 8:
-            return _deep(random.choice((3, 40, 200)), random.random() < 0.5)
+            return _nest(random.choice((3, 40, 200)), random.random() < 0.5)
         case 9:
-            return [nasty(random, simple=True) for _ in range(random.choice((1, 2, 5, 300)))]
+            return [draw_invalid_value(random, simple=True) for _ in range(random.choice((1, 2, 5, 300)))]
         case 10:
-            return {str(random.choice(TEXTS))[:20]: nasty(random, simple=True) for _ in range(3)}
+            return {str(random.choice(TEXTS))[:20]: draw_invalid_value(random, simple=True) for _ in range(3)}
         case _:
             kind = random.choice(("float", "log", "int", "choice", "static", "ema", "rounds", "epochs"))
             return {
                 kind: random.choice(
-                    ([nasty(random, simple=True), nasty(random, simple=True)], nasty(random, simple=True))
+                    (
+                        [draw_invalid_value(random, simple=True), draw_invalid_value(random, simple=True)],
+                        draw_invalid_value(random, simple=True),
+                    )
                 )
             }
 
@@ -73,18 +76,18 @@ class Mutant(NamedTuple):
     overrides: tuple[str, ...]
 
 
-def mutant(seed: int) -> Mutant:
+def make_mutant(seed: int) -> Mutant:
     """Return the mutated spec of a seed."""
     random = Random(seed)
     data = deepcopy(random.choice(GOOD))
     for _ in range(random.choice((1, 1, 1, 2, 3, 6))):
         _mutate(random, data)
-    overrides = tuple(_override(random) for _ in range(random.choice((0, 0, 0, 1, 2))))
-    return Mutant(data, overrides) if random.random() < 0.7 else Mutant(_text(random, data), overrides)
+    overrides = tuple(_draw_override(random) for _ in range(random.choice((0, 0, 0, 1, 2))))
+    return Mutant(data, overrides) if random.random() < 0.7 else Mutant(_mutate_text(random, data), overrides)
 
 
 def _mutate(random: Random, data: dict[str, Any]) -> None:
-    keys = [*_keys(data, ())]
+    keys = [*_list_keys(data, ())]
     at = random.choice(keys)
     if at == ("task",) and random.random() < 0.8:
         return
@@ -104,7 +107,7 @@ def _mutate(random: Random, data: dict[str, Any]) -> None:
         case 3 | 4:
             _insert(random, data)
         case _:
-            inside[at[-1]] = nasty(random)
+            inside[at[-1]] = draw_invalid_value(random)
 
 
 def _insert(random: Random, data: dict[str, Any]) -> None:
@@ -115,29 +118,29 @@ def _insert(random: Random, data: dict[str, Any]) -> None:
         if not isinstance(inside.get(key), dict):
             inside[key] = {}
         inside = inside[key]
-    inside[keys[-1]] = nasty(random)
+    inside[keys[-1]] = draw_invalid_value(random)
 
 
-def _keys(data: Data, above: Keys) -> list[Keys]:
+def _list_keys(data: Data, above: Keys) -> list[Keys]:
     pairs = data.items() if isinstance(data, dict) else enumerate(data) if isinstance(data, list) else ()
     found: list[Keys] = []
     for key, value in pairs:
-        found += [(*above, key), *_keys(value, (*above, key))]
+        found += [(*above, key), *_list_keys(value, (*above, key))]
     return found
 
 
-def _override(random: Random) -> str:
+def _draw_override(random: Random) -> str:
     keys = ".".join(str(key) for key in random.choice(KEYS))
     if random.random() < 0.1:
         keys = ".".join([keys] * random.choice((2, 400, 3000)))
-    value = nasty(random)
+    value = draw_invalid_value(random)
     try:
         return f"{keys}={value if random.random() < 0.5 else repr(value)}"[:100_000]
     except (RecursionError, ValueError):
         return f"{keys}={'[' * 900}{']' * 900}"
 
 
-def _text(random: Random, data: Data) -> str:
+def _mutate_text(random: Random, data: Data) -> str:
     try:
         text = yaml.safe_dump(data, allow_unicode=random.random() < 0.5, default_flow_style=random.random() < 0.2)
     except (yaml.YAMLError, RecursionError, ValueError):
@@ -161,7 +164,7 @@ SNIPPETS = (
 # fmt: on
 
 
-def _good() -> list[dict[str, Any]]:
+def _load_examples() -> list[dict[str, Any]]:
     """Return the example specs, with a trivial task."""
     found = []
     for file in sorted(EXAMPLES.glob("*.yaml")):
@@ -171,5 +174,5 @@ def _good() -> list[dict[str, Any]]:
     return found
 
 
-GOOD = _good()
+GOOD = _load_examples()
 KEYS = [*walk_keys(())]

@@ -17,35 +17,35 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.resources import list_initial_resources
-from tests.fuzz.spec_mutations import mutant
+from tests.fuzz.spec_mutations import make_mutant
 
-ENOUGH_S = 30  # CPU time
+TIME_LIMIT_S = 30  # CPU time
 
 
 class Hung(BaseException):
     """Validation took more than TIME_LIMIT_S."""
 
 
-def fault(seed: int) -> str:
+def find_crash(seed: int) -> str:
     """Return the traceback or the location of the hang that this seed's spec causes, or ""."""
-    given, overrides = mutant(seed)
+    given, overrides = make_mutant(seed)
     try:
-        with tempfile.TemporaryDirectory() as folder, _at_most(ENOUGH_S):
+        with tempfile.TemporaryDirectory() as folder, _limit_time(TIME_LIMIT_S):
             if isinstance(given, str):
                 file = Path(folder) / "spec.yaml"
                 file.write_bytes(given.encode("utf-8", "surrogatepass"))
                 spec = check(file, overrides)
             else:
                 spec = check(given, overrides)
-            _begun(spec, Path(folder))
+            _start(spec, Path(folder))
     except SpecInvalid as invalid:
-        return _unsayable(invalid)
+        return _find_unreadable_message(invalid)
     except (Exception, Hung):
         return traceback.format_exc()
     return ""
 
 
-def _begun(spec: Spec, folder: Path) -> None:
+def _start(spec: Spec, folder: Path) -> None:
     """Do the first steps of a run with a valid spec."""
     saved = folder / "saved.json"
     saved.write_text(spec.model_dump_json(), encoding="utf-8")
@@ -58,7 +58,7 @@ def _begun(spec: Spec, folder: Path) -> None:
         build_core(spec)
 
 
-def _unsayable(invalid: SpecInvalid) -> str:
+def _find_unreadable_message(invalid: SpecInvalid) -> str:
     """Return a description of the first message that is unprintable or too long, or ""."""
     for problem in invalid.problems:
         try:
@@ -74,7 +74,7 @@ def _unsayable(invalid: SpecInvalid) -> str:
 
 
 @contextmanager
-def _at_most(seconds: int) -> Iterator[None]:
+def _limit_time(seconds: int) -> Iterator[None]:
     def hung(signum: int, frame: FrameType | None) -> None:
         raise Hung
 

@@ -13,9 +13,9 @@ from ripieno.orchestrator.controller.main_loop import RECONCILE_S
 from ripieno.orchestrator.controller.queue import Entry, Queue
 from ripieno.orchestrator.controller.reconciliation import Controller
 from ripieno.orchestrator.scheduling import POLICIES
-from tests.support.autoscaling_cluster import growing_cluster
-from tests.support.remote_worker import until
-from tests.support.virtual_engines import Virtual
+from tests.support.autoscaling_cluster import autoscaling_cluster
+from tests.support.remote_worker import wait_until
+from tests.support.virtual_engines import VirtualEngines
 
 GROWS_TO = {"GPU A100": 1}
 
@@ -26,23 +26,23 @@ GROWS_TO = {"GPU A100": 1}
 def test_a_node_of_its_type_comes_for_a_run_that_waits_and_goes_when_nobody_needs_it(
     tmp_path: Path, newer: bool
 ) -> None:
-    queue, engines, beats = Queue(tmp_path), Virtual(), Heartbeats()
-    with growing_cluster(["H100", "A100"], tmp_path, newer=newer) as address:
-        there = watch_cluster_capacity(address, GROWS_TO).total
+    queue, engines, heartbeats = Queue(tmp_path), VirtualEngines(), Heartbeats()
+    with autoscaling_cluster(["H100", "A100"], tmp_path, newer=newer) as address:
+        capacity = watch_cluster_capacity(address, GROWS_TO).total
         controller = Controller(
-            queue, engines, beats, there, POLICIES["goodput"](), growth=make_autoscaling(address, GROWS_TO)
+            queue, engines, heartbeats, capacity, POLICIES["goodput"](), growth=make_autoscaling(address, GROWS_TO)
         )
         queue.add(Entry(run="run", spec={}, cwd="", folder="", kind="GPU A100", submitted_s=0.0))
 
         def goes_on() -> bool:
-            beats.reconcile_requested.wait(RECONCILE_S)
+            heartbeats.reconcile_requested.wait(RECONCILE_S)
             controller.reconcile(1.0)
-            return "run" in engines.at_it
+            return "run" in engines.running
 
         assert not goes_on()
         assert re.search("1 A100 GPUs.* none", queue.get("run").why)
-        until(goes_on, within_s=120)
+        wait_until(goes_on, within_s=120)
         assert queue.get("run").part == "GPU A100 zone=a"
         engines.ended("run", "done")
         controller.reconcile(2.0)
-        until(lambda: there["GPU A100 zone=a"] == 0, within_s=120)
+        wait_until(lambda: capacity["GPU A100 zone=a"] == 0, within_s=120)

@@ -20,7 +20,7 @@ from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.errors import KindUnknown
 from ripieno.trainers.weights.personalized_parameters import split_holdout
-from tests.support.digits_runs import StopAfter, in_turn, virtual
+from tests.support.digits_runs import StopAfter, make_deterministic_pool, make_virtual_opener
 from tests.support.digits_task import Digits
 
 FEDERATE = {"workers": 3, "clients": 4, "rounds": 4, "aggregation": "fedavg"}
@@ -35,7 +35,7 @@ def make_spec(state=".", **federate):
 @pytest.mark.parametrize("aggregation", ["fedavg", {"fedbuff": {"buffer": 2}}])
 def test_simulated_clients_score_the_delivered_model_on_samples_that_they_hold_out(tmp_path, aggregation):
     spec = check_statically(make_spec(tmp_path, aggregation=aggregation, partition="quantity"))
-    stop, pool = StopAfter(20), virtual(Faults(duplicate=0.2, slow=0.1))
+    stop, pool = StopAfter(20), make_virtual_opener(Faults(duplicate=0.2, slow=0.1))
     cut = start(spec, open_pool=pool, stop=stop, observers=[stop])
     outcome = resume(cut.folder, open_pool=pool)
     model, (images, labels) = ripieno.load(outcome.run, state=tmp_path), Digits().data(Split.TRAIN).tensors
@@ -61,7 +61,9 @@ def run_federation(change, **federate):
         return outputs, change(params["client"], metrics) if kind == "evaluate_client" else metrics
 
     core, rows, results = build_core(Spec.model_validate(make_spec(**federate)), ready=True), [], []
-    for _, actions in run_event_loop(core, in_turn(3, make_executor(MemoryValues(), Context(Digits(), 0), run))):
+    for _, actions in run_event_loop(
+        core, make_deterministic_pool(3, make_executor(MemoryValues(), Context(Digits(), 0), run))
+    ):
         rows += [row for row in actions.rows if "clients_evaluated" in row.metrics]
         results += actions.told
     return core.strategy.figures, rows, results
@@ -81,19 +83,19 @@ def test_sites_of_an_earlier_release_train_but_do_not_evaluate(old):
             raise KindUnknown("evaluate_client", ())
         return metrics
 
-    figures, _, results = run_federation(change, clients="sites")
-    assert figures["clients_evaluated"] == 3 - old
-    assert figures.get("clients_accuracy") == (pytest.approx(figures["validation_accuracy"]) if old < 3 else None)
+    values, _, results = run_federation(change, clients="sites")
+    assert values["clients_evaluated"] == 3 - old
+    assert values.get("clients_accuracy") == (pytest.approx(values["validation_accuracy"]) if old < 3 else None)
     assert sum(one.work.kind == "local_update" for one in results) == 12
 
 
 def test_one_lying_site_moves_neither_the_median_nor_the_names_nor_the_model():
     lies = {"samples": 1e100, "metric.accuracy": 1e100, "metric.invented": 1.0}
     honest, _, _ = run_federation(lambda client, metrics: metrics, clients="sites")
-    figures, _, _ = run_federation(lambda client, metrics: lies if client[-1] == "0" else metrics, clients="sites")
-    assert figures.keys() == honest.keys()
+    values, _, _ = run_federation(lambda client, metrics: lies if client[-1] == "0" else metrics, clients="sites")
+    assert values.keys() == honest.keys()
     for name in ("clients_accuracy_median", "test_loss"):
-        assert figures[name] == honest[name]
+        assert values[name] == honest[name]
 
 
 @pytest.mark.parametrize(

@@ -16,15 +16,15 @@ from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.workers.launch import open_remote_pool
 from tests.integration.test_collective_processes import StopAfterRounds, Watcher, require_replay
 from tests.integration.test_gangs import forked, spec_of
-from tests.support.digits_runs import inline
-from tests.support.fork_server import warm
+from tests.support.digits_runs import open_inline_pool
+from tests.support.fork_server import get_fork_server
 
 GROUPS = {"name": "adamw", "lr": 0.01, "groups": [{"match": "*bias*", "lr": 0.003}]}
 
 
 @pytest.fixture(autouse=True)
 def _forked_ranks(monkeypatch):
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
 
 
 def soak(*values):
@@ -50,7 +50,7 @@ def test_sharded_workers_train_as_plain_ones_and_replay_bit_for_bit(tmp_path, tr
     require_replay(together)
     watcher.require_equal_replicas()
     assert {result.metrics["sharded"] for result in watcher.answers("join")} == {float(sharded)}
-    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
 
 
@@ -63,24 +63,24 @@ def test_a_single_sharded_worker_sends_only_snapshots_and_resumes_with_another_n
     assert {watcher.works[result.work_id].kind for result in watcher.results if result.outputs} == {"init", "export"}
     done = resume(first.folder, Resources.model_validate({"per_worker": {"cpu": 3, "hosts": 3}}), open_pool=forked)
     require_replay(done)
-    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     assert done.metrics["test_loss"] == pytest.approx(whole.metrics["test_loss"], rel=1e-4)
 
 
 @pytest.mark.soak
 def test_sharded_workers_average_a_model_whose_frozen_part_comes_from_a_file(tmp_path):
     train = {"workers": 2, "batch_size": 6, "quorum": "full", "optimizer": {"name": "sgd", "lr": 0.3}}
-    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     train |= {"start": str(base.folder / "model.safetensors"), "frozen": ["*blocks.0.*"], "average": "ema"}
     sharded = start(spec_of(tmp_path, "Tiny", trainer="fsdp", exchange="collective", **train), open_pool=forked)
     require_replay(sharded)
-    central = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    central = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     assert sharded.metrics["test_loss"] == pytest.approx(central.metrics["test_loss"], rel=1e-5)
 
 
 @pytest.mark.soak
 def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from_a_peer(tmp_path):
-    processes, killed = LocalProcesses(warm()), []
+    processes, killed = LocalProcesses(get_fork_server()), []
 
     def kill(round_):
         if round_ == 3 and not killed:

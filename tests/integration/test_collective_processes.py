@@ -26,7 +26,7 @@ from ripieno.trainers.operations.all_reduce_replica import Replica
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 from tests.support.digits_runs import StopAfter, digits_spec
 from tests.support.digits_task import Digits
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 WIDE = {"width": 800}  # enough parameters for several buckets, so that the exchange overlaps with backward
 
@@ -35,7 +35,7 @@ class Workers(LocalProcesses):
     """Processes that share no memory with the engine, as on other hosts."""
 
     def __init__(self, environment=None, only=None):
-        super().__init__(warm())
+        super().__init__(get_fork_server())
         self.environment, self.only = environment or {}, only
 
     def set_members(self, members, watcher):
@@ -58,9 +58,9 @@ class Watcher:
     def __init__(self, on_reduce=lambda round_: None):
         self.on_reduce, self.works, self.results, self.left = on_reduce, {}, [], []
 
-    def seen(self, wake, actions):
-        self.results += [event for event in wake.events if isinstance(event, Result)]
-        self.left += [event.worker for event in wake.events if isinstance(event, Left)]
+    def seen(self, batch, actions):
+        self.results += [event for event in batch.events if isinstance(event, Result)]
+        self.left += [event.worker for event in batch.events if isinstance(event, Left)]
         self.works |= {item.work.id: item.work for item in actions.submit}
         for round_ in {item.work.round for item in actions.submit if item.work.kind == "reduce"}:
             self.on_reduce(round_)
@@ -76,7 +76,7 @@ class Watcher:
 
 
 class StopAfterRounds(StopAfter):
-    def seen(self, wake, actions):
+    def seen(self, batch, actions):
         self.left -= len(actions.closed)
 
 

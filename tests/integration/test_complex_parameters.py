@@ -9,7 +9,7 @@ from ripieno import Split
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.trainers.training.epoch_batches import make_permutation
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
 
 
@@ -37,7 +37,7 @@ def test_one_worker_takes_the_steps_of_the_plain_loop(tmp_path, name, optimizer)
     spec = check(
         {"task": f"{__name__}:Complex", "train": train, "state": str(tmp_path), "tracking": {"enabled": False}}
     )
-    trained = ripieno.load(start(spec, open_pool=inline).run, state=tmp_path)
+    trained = ripieno.load(start(spec, open_pool=open_inline_pool).run, state=tmp_path)
     torch.manual_seed(spec.seed)
     plain, (images, labels) = Waves(), Digits().data(Split.TRAIN).tensors
     stepping = optimizer(plain.parameters(), lr=0.01)

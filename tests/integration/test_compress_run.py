@@ -20,7 +20,7 @@ from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Split
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.weights.model_file import load_model
-from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
 
 METHOD = [{"round": {"step": [0.1, 0.3, 5.0]}, "entropy": None}, "half"]
@@ -53,7 +53,9 @@ class Adapted(Digits):
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
-    return start(digits_spec(tmp_path_factory.mktemp("source"), model={"width": 48}, workers=1), open_pool=inline)
+    return start(
+        digits_spec(tmp_path_factory.mktemp("source"), model={"width": 48}, workers=1), open_pool=open_inline_pool
+    )
 
 
 def make_spec(state, source, **compress):
@@ -64,7 +66,7 @@ def make_spec(state, source, **compress):
 
 @pytest.fixture(scope="module")
 def compressed(tmp_path_factory, source):
-    return start(check(make_spec(tmp_path_factory.mktemp("compressed"), source)), open_pool=inline)
+    return start(check(make_spec(tmp_path_factory.mktemp("compressed"), source)), open_pool=open_inline_pool)
 
 
 def read_rows(outcome):
@@ -101,14 +103,14 @@ def test_the_report_plots_every_model(compressed):
 @pytest.mark.parametrize("metric", ["accuracy", "loss"])
 def test_without_a_candidate_within_the_bound_the_source_is_kept(tmp_path, source, metric):
     spec = make_spec(tmp_path, source, method={"round": {"step": 5.0}}, metric=metric)
-    outcome = start(check(spec), open_pool=inline)
+    outcome = start(check(spec), open_pool=open_inline_pool)
     assert (outcome.outcome, outcome.weights_sha256) == ("done", source.weights_sha256)
     assert "source kept" in dict(outcome.rows)
     assert "0.weight" in load_file(outcome.model_file)
 
 
 def test_the_choice_is_the_same_under_faults_and_after_a_resume_and_replays(tmp_path, source, compressed):
-    stop, pool = StopAfter(9), virtual(Faults(crash=0.1, duplicate=0.2))
+    stop, pool = StopAfter(9), make_virtual_opener(Faults(crash=0.1, duplicate=0.2))
     cut = start(check(make_spec(tmp_path, source)), open_pool=pool, stop=stop, observers=[stop])
     assert cut.outcome == "interrupted"
     assert resume(cut.folder, open_pool=pool).weights_sha256 == compressed.weights_sha256
@@ -120,7 +122,7 @@ def test_training_starts_from_the_decoded_weights(tmp_path, compressed):
     still = {"name": "sgd", "lr": 1e-30}
     spec = digits_spec(tmp_path, start=str(compressed.model_file), model={"width": 48}, optimizer=still, epochs=0.1)
     assert (
-        start(check(spec.model_dump(mode="json")), open_pool=inline).metrics["test_loss"]
+        start(check(spec.model_dump(mode="json")), open_pool=open_inline_pool).metrics["test_loss"]
         == compressed.metrics["test_loss"]
     )
 
@@ -135,10 +137,10 @@ def test_a_damaged_file_is_rejected_by_every_reader(tmp_path, source, compressed
 
 
 def test_a_failing_candidate_is_reported_and_fails_the_run_only_if_it_is_the_last(tmp_path, source):
-    outcome = start(check(make_spec(tmp_path, source, method=[BROKEN, "half"])), open_pool=inline)
+    outcome = start(check(make_spec(tmp_path, source, method=[BROKEN, "half"])), open_pool=open_inline_pool)
     assert [row["status"] for row in read_rows(outcome)] == ["source", "failed", "chosen"]
     assert "no such luck" in dict(outcome.rows)["failed"]
-    failed = start(check(make_spec(tmp_path, source, method=BROKEN)), open_pool=inline)
+    failed = start(check(make_spec(tmp_path, source, method=BROKEN)), open_pool=open_inline_pool)
     assert (failed.outcome, failed.model_file) == ("failed", None)
     assert "no such luck" in failed.reason
 
@@ -146,7 +148,7 @@ def test_a_failing_candidate_is_reported_and_fails_the_run_only_if_it_is_the_las
 def test_a_candidate_whose_validation_fails_is_listed_as_failed(tmp_path, source):
     def run(*method):
         spec = {**make_spec(tmp_path, source, method=list(method)), "task": f"{__name__}:Fragile"}
-        return start(check(spec), open_pool=inline)
+        return start(check(spec), open_pool=open_inline_pool)
 
     outcome = run({"round": {"step": 5.0}}, "half")
     assert [row["status"] for row in read_rows(outcome)] == ["source", "failed", "chosen"]
@@ -158,8 +160,8 @@ def test_a_candidate_whose_validation_fails_is_listed_as_failed(tmp_path, source
 @pytest.mark.skipif(not find_spec("peft"), reason="needs peft")
 def test_the_summary_of_a_peft_model_says_that_sizes_include_the_base(tmp_path):
     task = f"{__name__}:Adapted"
-    trained = start(digits_spec(tmp_path, epochs=0.2).model_copy(update={"task": task}), open_pool=inline)
-    outcome = start(check({**make_spec(tmp_path, trained, method="half"), "task": task}), open_pool=inline)
+    trained = start(digits_spec(tmp_path, epochs=0.2).model_copy(update={"task": task}), open_pool=open_inline_pool)
+    outcome = start(check({**make_spec(tmp_path, trained, method="half"), "task": task}), open_pool=open_inline_pool)
     adapter_bytes = int(dict(outcome.rows)["adapter"].split()[1].replace(",", ""))
     assert 4 * (64 + 48) < adapter_bytes < 1000 < outcome.model_file.stat().st_size
     assert any("smaller than the adapter with its base" in text for _, text in outcome.rows)

@@ -12,7 +12,7 @@ from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from tests.support import standin
-from tests.support.digits_runs import StopAfter, inline, virtual
+from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 
 TRAIN = {"workers": 4, "batch_size": 5, "epochs": 2, "quorum": "full"}
 SECTIONS = {
@@ -33,7 +33,7 @@ def make_spec(state, section, **keys):
     return Spec.model_validate({**common, **section, **keys})
 
 
-def train(state, section, open_pool=inline, **keys):
+def train(state, section, open_pool=open_inline_pool, **keys):
     outcome = start(make_spec(state, section, **keys), open_pool=open_pool)
     assert outcome.outcome == "done", outcome
     return load_file(outcome.folder / "model.safetensors")
@@ -55,9 +55,11 @@ def test_loader_processes_and_checkpointing_give_the_same_bits(case, tmp_path, m
 
 def test_a_resumed_run_draws_the_same_transforms(tmp_path):
     stop = StopAfter(25)
-    cut = start(make_spec(tmp_path, SECTIONS["train"], **LOADER), open_pool=inline, stop=stop, observers=[stop])
+    cut = start(
+        make_spec(tmp_path, SECTIONS["train"], **LOADER), open_pool=open_inline_pool, stop=stop, observers=[stop]
+    )
     assert cut.outcome == "interrupted"
-    resume(cut.folder, open_pool=inline)
+    resume(cut.folder, open_pool=open_inline_pool)
     expected = train(tmp_path, SECTIONS["train"])
     torch.testing.assert_close(load_file(cut.folder / "model.safetensors"), expected, rtol=0, atol=0)
 
@@ -74,7 +76,10 @@ def test_with_a_straggler_nearly_every_batch_was_announced_and_none_is_lost(tmp_
 
     hits, announced, blocks = Counter(), {}, set()
     section = {"train": {**TRAIN, "quorum": {"static": {"k": 3}}, "epochs": 8}}
-    assert start(make_spec(tmp_path, section, **LOADER), open_pool=virtual(), observers=[Observer()]).outcome == "done"
+    assert (
+        start(make_spec(tmp_path, section, **LOADER), open_pool=make_virtual_opener(), observers=[Observer()]).outcome
+        == "done"
+    )
     assert blocks >= {(epoch, block) for epoch in range(8) for block in range(20)}
     assert hits[True] > 0.9 * hits.total()
 

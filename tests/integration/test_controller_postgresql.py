@@ -21,36 +21,36 @@ from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.leader_election import acquire_leadership
 from ripieno.orchestrator.controller.queue import Entry, NameTaken, Queue
 from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
-from tests.support.postgresql import Server, found
+from tests.support.postgresql import Server, find_programs
 from tests.unit.controller.test_controller import Cluster, entry
 
-pytestmark = pytest.mark.skipif(found() is None, reason="PostgreSQL is not installed")
+pytestmark = pytest.mark.skipif(find_programs() is None, reason="PostgreSQL is not installed")
 
 
 @pytest.fixture
 def server() -> Iterator[Server]:
     with TemporaryDirectory(dir="/tmp") as folder:  # nobody must get there
         server = Server(Path(folder))
-        server.up()
+        server.start()
         yield server
         with suppress(CalledProcessError):
-            server.down()
+            server.stop()
 
 
 def test_one_of_them_is_at_it_and_the_next_takes_over_when_it_or_its_connection_ends(
     server: Server, tmp_path: Path
 ) -> None:
-    here, there = Queue(tmp_path / "a", server.url), Queue(tmp_path / "b", server.url)
-    assert UserStore(there).identity() == UserStore(here).identity()
+    here, other = Queue(tmp_path / "a", server.url), Queue(tmp_path / "b", server.url)
+    assert UserStore(other).identity() == UserStore(here).identity()
     here.add(Entry(run="run", spec={"seed": 1}, cwd="", folder="", kind="CPU", submitted_s=1e9 + 0.25))
-    assert there.get("run") == here.get("run")
+    assert other.get("run") == here.get("run")
     with pytest.raises(NameTaken):
-        there.add(Entry(run="run", spec={"seed": 2}, cwd="", folder="", kind="CPU", submitted_s=0.0))
+        other.add(Entry(run="run", spec={"seed": 2}, cwd="", folder="", kind="CPU", submitted_s=0.0))
 
     stands_by, leads, lost = Event(), Event(), Event()
 
     def second() -> None:
-        with acquire_leadership(there, stands_by.set) as lead:
+        with acquire_leadership(other, stands_by.set) as lead:
             leads.set()
             while lead.is_leading():
                 lost.wait(0.05)
@@ -63,13 +63,13 @@ def test_one_of_them_is_at_it_and_the_next_takes_over_when_it_or_its_connection_
         assert lead.is_leading()
         assert not leads.is_set()
     assert leads.wait(100)
-    server.down()
+    server.stop()
     assert lost.wait(100)
     thread.join()
-    with pytest.raises(QueueUnusable) as told:
+    with pytest.raises(QueueUnusable) as raised:
         here.open()
-    assert "test@127.0.0.1" in str(told.value)
-    server.up()
+    assert "test@127.0.0.1" in str(raised.value)
+    server.start()
     assert [entry.run for entry in here.open()] == ["run"]
 
 
@@ -78,8 +78,8 @@ def test_who_may_have_been_followed_by_another_writes_nothing_more(server: Serve
     queue.add(Entry(run="run", spec={}, cwd="", folder="", kind="CPU", submitted_s=0.0))
     with acquire_leadership(queue, lambda: pytest.fail("nobody else is at it")) as lead:
         lead.queue.change("run", why="it is next")
-        server.down()
-        server.up()
+        server.stop()
+        server.start()
         for _ in range(2):
             with pytest.raises(QueueUnusable):
                 lead.queue.change("run", why="it is not")

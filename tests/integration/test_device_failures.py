@@ -14,7 +14,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.integration.test_gangs import forked
 from tests.support import standin
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 TASKS = "tests.support.faulty_device_tasks"
 soak = pytest.mark.soak
@@ -73,7 +73,7 @@ def test_fractions_that_fit_on_no_gpu_are_refused_before_a_run_exists(tmp_path):
 
 
 def train_audited(folder, monkeypatch, task, cpu=1, **train):
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 3, "batch_size": 4, "epochs": 2, "quorum": "full", "audit_every": 2, **train}
     spec = {"task": f"{TASKS}:{task}", "train": train, "resources": {"per_worker": {"cpu": cpu}}, "state": str(folder)}
     with capture_logs() as logs:

@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.replay.weight_verification import replay
-from tests.support.digits_runs import digits_spec, virtual
-from tests.support.soak_marks import seldom
+from tests.support.digits_runs import digits_spec, make_virtual_opener
+from tests.support.soak_marks import soak_only
 
 RUN = "full"
 
@@ -57,43 +57,43 @@ def ripieno(*arguments: str) -> tuple[int, str]:
 @pytest.fixture
 def command(disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Starts the run on that disk."""
-    monkeypatch.setattr("ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: virtual())
+    monkeypatch.setattr("ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: make_virtual_opener())
     spec = tmp_path / "spec.json"
     of_run = digits_spec(disk.folder / "runs", epochs=4).model_dump(mode="json", exclude_unset=True)
     spec.write_text(json.dumps(of_run))
     return ["run", str(spec), "--name", RUN]
 
 
-@pytest.mark.parametrize("kilobytes", [8, *seldom(4)])
+@pytest.mark.parametrize("kilobytes", [8, *soak_only(4)])
 def test_a_run_that_had_no_room_to_begin_leaves_nothing_and_is_started_again(
     disk: Disk, command: list[str], kilobytes: int
 ) -> None:
     disk.grow(kilobytes)
-    code, said = ripieno(*command)
+    code, output = ripieno(*command)
     assert code == 1
-    assert str(disk.folder) in said
-    assert "ripieno resume" not in said
+    assert str(disk.folder) in output
+    assert "ripieno resume" not in output
     disk.grow(100_000)
     assert not (disk.folder / "runs" / RUN).exists()
-    code, said = ripieno(*command)
-    assert code == 0, said
+    code, output = ripieno(*command)
+    assert code == 0, output
 
 
-@pytest.mark.parametrize("kilobytes", [96, *seldom(64, 150)])
+@pytest.mark.parametrize("kilobytes", [96, *soak_only(64, 150)])
 def test_a_run_on_a_full_disk_says_so_and_goes_on_when_there_is_room(
     disk: Disk, command: list[str], kilobytes: int
 ) -> None:
     state = disk.folder / "runs"
     disk.grow(kilobytes)
-    code, said = ripieno(*command)
+    code, output = ripieno(*command)
     assert code == 1
-    assert str(state / RUN) in said
-    assert "MB free" in said
-    assert f"`ripieno resume {RUN}`" in said
+    assert str(state / RUN) in output
+    assert "MB free" in output
+    assert f"`ripieno resume {RUN}`" in output
     before = list(JournalReader(state / RUN / "journal").records())
 
     disk.grow(100_000)
-    code, said = ripieno("resume", RUN, "--state", str(state))
-    assert code == 0, said
+    code, output = ripieno("resume", RUN, "--state", str(state))
+    assert code == 0, output
     assert list(JournalReader(state / RUN / "journal").records())[: len(before)] == before
     assert replay(state / RUN).same

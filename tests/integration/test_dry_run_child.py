@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.trainers import hash_sources
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 TASK = """
 import os
@@ -35,7 +35,10 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_task_is_not_imported_here_and_its_lazy_imports_are_still_hashed(tmp_path: Path) -> None:
-    check({"task": "dry_run_task:Lazy", "train": {"workers": 1}, "state": str(tmp_path)}, prestart=lambda spec: warm())
+    check(
+        {"task": "dry_run_task:Lazy", "train": {"workers": 1}, "state": str(tmp_path)},
+        prestart=lambda spec: get_fork_server(),
+    )
     assert [name for name, _ in hash_sources("dry_run_task:Lazy")] == ["dry_run_helper.py", "dry_run_task.py"]
     assert "dry_run_task" not in sys.modules
 
@@ -48,15 +51,15 @@ def test_problems_are_those_of_a_check_in_this_process(tmp_path: Path) -> None:
     }
     with pytest.raises(SpecInvalid) as here:
         check(spec)
-    with pytest.raises(SpecInvalid) as there:
-        check(spec, prestart=lambda spec: warm())
-    assert there.value.problems == here.value.problems
+    with pytest.raises(SpecInvalid) as raised:
+        check(spec, prestart=lambda spec: get_fork_server())
+    assert raised.value.problems == here.value.problems
 
 
 def test_a_task_that_kills_the_process_is_a_problem_of_the_task(tmp_path: Path) -> None:
     with pytest.raises(SpecInvalid, match="status -9") as invalid:
         check(
             {"task": "dry_run_task:Exiting", "train": {"workers": 1}, "state": str(tmp_path)},
-            prestart=lambda spec: warm(),
+            prestart=lambda spec: get_fork_server(),
         )
     assert [problem.keys for problem in invalid.value.problems] == [("task",)]

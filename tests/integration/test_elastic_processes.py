@@ -20,7 +20,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.workers.launch import open_remote_pool
 from tests.support.digits_runs import digits_spec
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 
 class Watched:
@@ -28,16 +28,18 @@ class Watched:
 
     def __init__(self, paced: Path | None = None) -> None:
         """paced: a file to be removed once three workers were used, one of which is then killed."""
-        self.processes, self.paced = LocalProcesses(warm()), paced
+        self.processes, self.paced = LocalProcesses(get_fork_server()), paced
         self.went: list[Left] = []
         self.used: set[str] = set()
 
     def open_pool(self, started: Started, spec: Spec, values: SharedFolder) -> Pool:
         return open_remote_pool(started, spec, values, self.processes)
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        self.went += [event for event in wake.events if isinstance(event, Left)]
-        self.used.update(told.result.worker for told in actions.told if told.work.counts is Counts.QUORUM)
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        self.went += [event for event in batch.events if isinstance(event, Left)]
+        self.used.update(
+            completed.result.worker for completed in actions.told if completed.work.counts is Counts.QUORUM
+        )
         if self.paced is not None and len(self.used) == 3:
             os.kill(self.processes.pids()["worker-0"], signal.SIGKILL)
             self.paced.unlink()

@@ -20,8 +20,8 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.launch import make_ray_pool_opener
 from ripieno.orchestrator.workers.ray_prestart import Prestart
-from tests.support.ray_cluster import drain, ray_cluster_of
-from tests.support.remote_worker import until
+from tests.support.ray_cluster import drain, start_ray_cluster
+from tests.support.remote_worker import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Ray's own
 AGGREGATOR_0, WORKERS = f"{AGGREGATOR}-0", ("worker-0", "worker-1", "worker-2")
@@ -46,7 +46,7 @@ def cluster(paced: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """A head that has no room for anybody, and notices a lost node within two seconds."""
     for name, value in {**QUICK_TO_NOTICE, "PACED_WHILE": str(paced)}.items():
         monkeypatch.setenv(name, value)
-    with ray_cluster_of(cpus=0) as cluster:
+    with start_ray_cluster(cpus=0) as cluster:
         yield cluster
 
 
@@ -63,15 +63,17 @@ class Fate:
         self.used: set[str] = set()  # workers whose gradients were, since then
         self.went: list[Left] = []
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        for event in wake.events:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        for event in batch.events:
             if isinstance(event, Joined):
                 self.present.add(event.worker)
             elif isinstance(event, Left):
                 self.present.discard(event.worker)
                 self.went.append(event)
         self.rounds += len(actions.closed)
-        self.used.update(told.result.worker for told in actions.told if told.work.counts is Counts.QUORUM)
+        self.used.update(
+            completed.result.worker for completed in actions.told if completed.work.counts is Counts.QUORUM
+        )
         if self.acts and self.acts[0][0](self):
             _, act = self.acts.pop(0)
             act()
@@ -102,13 +104,13 @@ def test_a_run_waits_for_room_grows_loses_a_node_and_ends_with_the_bits_of_its_r
     """The other node is full when one goes: what the run cannot do without takes room from what it can. The second one
     says beforehand that it will go."""
     nodes: list[Any] = []
-    ways = iter([partial(cluster.remove_node, allow_graceful=False), partial(drain, cluster)])
+    removals = iter([partial(cluster.remove_node, allow_graceful=False), partial(drain, cluster)])
 
     def add_node() -> None:
         nodes.append(cluster.add_node(num_cpus=2, object_store_memory=100 << 20, include_log_monitor=False))
 
     def lose_node() -> None:
-        next(ways)(nodes.pop(0))
+        next(removals)(nodes.pop(0))
 
     def at_its_least(run: Fate) -> bool:
         return run.present == {AGGREGATOR_0, "worker-0"} and run.rounds >= 3
@@ -156,9 +158,9 @@ def test_a_small_member_finds_room_although_the_large_one_lost_with_it_finds_non
         launcher.set_members(lost, Mock())
         add_node("second")
         launcher.set_members([*lost, make_member("survivor", ResourceRequest(2.0, labels={"name": "second"}))], Mock())
-        until(lambda: count_starts("aggregator") == count_starts("worker") == count_starts("survivor") == 1)
+        wait_until(lambda: count_starts("aggregator") == count_starts("worker") == count_starts("survivor") == 1)
         cluster.remove_node(first, allow_graceful=False)
-        until(lambda: count_starts("aggregator") == 2)
+        wait_until(lambda: count_starts("aggregator") == 2)
         assert count_starts("worker") == 1
     finally:
         launcher.close()
@@ -177,9 +179,9 @@ def test_no_healthy_member_is_ended_to_replace_a_lost_one_like_it(cluster: Any, 
     try:
         launcher.set_members([needed, spare], watcher)
         add_node()
-        until(lambda: len([*tmp_path.glob("[ab]-*")]) == 2)
+        wait_until(lambda: len([*tmp_path.glob("[ab]-*")]) == 2)
         cluster.remove_node(first, allow_graceful=False)
-        until(lambda: watcher.died.called)
+        wait_until(lambda: watcher.died.called)
         time.sleep(4 * PREEMPT_AFTER_S)  # an eviction would have come by now
         assert {call.args[0] for call in watcher.died.call_args_list} == {"a"}
     finally:

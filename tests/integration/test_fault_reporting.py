@@ -20,8 +20,8 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.digits_runs import StopAfter, digits_spec, virtual
-from tests.support.resumable_scenario import tear
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
+from tests.support.resumable_scenario import append_torn_record
 
 RUN = "told"
 Ripieno = Callable[..., tuple[int, str, str]]
@@ -32,7 +32,9 @@ def ripieno(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ripieno:
     """A command on the virtual pool; faults: what goes wrong there. Returns exit code, standard output and error."""
 
     def command(*arguments: str, faults: Faults | None = None) -> tuple[int, str, str]:
-        monkeypatch.setattr("ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: virtual(faults))
+        monkeypatch.setattr(
+            "ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: make_virtual_opener(faults)
+        )
         result = CliRunner().invoke(app, [*arguments, "--state", str(tmp_path)], prog_name="ripieno")
         assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
         return result.exit_code, result.stdout, result.stderr
@@ -40,51 +42,51 @@ def ripieno(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ripieno:
     return command
 
 
-def begin(state: Path, wakes: int = 0, faults: Faults | None = None, **train: Any) -> RunFolder:
+def begin(state: Path, batches: int = 0, faults: Faults | None = None, **train: Any) -> RunFolder:
     """A run that was stopped after so many wakes."""
     spec = digits_spec(state, **train)
     spec = spec.model_copy(update={"times": spec.times.model_copy(update={"patience_s": 20.0})})
-    stop = StopAfter(wakes)
-    start(spec, open_pool=virtual(faults), name=RUN, stop=stop, observers=[stop])
+    stop = StopAfter(batches)
+    start(spec, open_pool=make_virtual_opener(faults), name=RUN, stop=stop, observers=[stop])
     return RunFolder(state / RUN)
 
 
 def test_a_second_driver_is_refused_with_exit_code_2_and_the_first_ones_process(
     tmp_path: Path, ripieno: Ripieno
 ) -> None:
-    files = begin(tmp_path, wakes=20)
+    files = begin(tmp_path, batches=20)
     with closing(FileJournal(files.journal, RUN)):
-        code, _, said = ripieno("resume", RUN)
+        code, _, output = ripieno("resume", RUN)
     assert code == 2
-    assert f"process {os.getpid()}" in said
+    assert f"process {os.getpid()}" in output
     assert ripieno("resume", RUN)[0] == 0
 
 
 @pytest.mark.parametrize("damage", ["a torn tail", "a snapshot that is cut short", "both"])
 def test_a_torn_write_is_told_and_costs_nothing(tmp_path: Path, ripieno: Ripieno, damage: str) -> None:
-    files = begin(tmp_path, wakes=40)
+    files = begin(tmp_path, batches=40)
     if damage != "a snapshot that is cut short":
-        tear(files.journal, Random(damage))
+        append_torn_record(files.journal, Random(damage))
     if damage != "a torn tail":
         newest = max(files.snapshots.iterdir())
         newest.write_bytes(newest.read_bytes()[:-9])
-    code, _, said = ripieno("resume", RUN)
-    assert code == 0, said
-    assert ("torn_tail_cut" in said) == (damage != "a snapshot that is cut short")
-    assert ("snapshot_passed_over" in said) == (damage != "a torn tail")
+    code, _, output = ripieno("resume", RUN)
+    assert code == 0, output
+    assert ("torn_tail_cut" in output) == (damage != "a snapshot that is cut short")
+    assert ("snapshot_passed_over" in output) == (damage != "a torn tail")
     assert replay(files.path).same
 
 
 def test_damage_within_the_journal_ends_with_exit_code_2_file_and_offset(tmp_path: Path, ripieno: Ripieno) -> None:
-    files = begin(tmp_path, wakes=40)
+    files = begin(tmp_path, batches=40)
     newest = max(files.journal.glob("segment-*.log"))
     data = bytearray(newest.read_bytes())
     data[200] ^= 1
     newest.write_bytes(data)
-    code, _, said = ripieno("resume", RUN)
+    code, _, output = ripieno("resume", RUN)
     assert code == 2
-    assert f"{newest}, byte " in said
-    assert "Nothing was changed" in said
+    assert f"{newest}, byte " in output
+    assert "Nothing was changed" in output
     assert newest.read_bytes() == data
 
 
@@ -93,32 +95,32 @@ def test_with_too_few_workers_a_run_waits_and_fails_in_the_end_with_the_reason(
 ) -> None:
     begin(tmp_path, min_workers=3)
     leaving = Faults(leaves=[(3.0, "worker-0"), (4.0, "worker-1")])
-    code, said, _ = ripieno("resume", RUN, faults=leaving)
+    code, output, _ = ripieno("resume", RUN, faults=leaving)
     assert code == 1
-    assert re.search("2 .*at least 3 .*20 s", said)
+    assert re.search("2 .*at least 3 .*20 s", output)
 
 
 def test_a_run_that_had_too_few_workers_goes_on_when_they_are_back(tmp_path: Path, ripieno: Ripieno) -> None:
     begin(tmp_path, min_workers=4)
     away = Faults(leaves=[(3.0, "worker-0")], joins=[(9.0, "worker-7")])
-    code, said, _ = ripieno("resume", RUN, faults=away)
-    assert code == 0, said
+    code, output, _ = ripieno("resume", RUN, faults=away)
+    assert code == 0, output
 
 
 def test_nan_from_one_worker_is_counted_and_the_run_is_done(tmp_path: Path, ripieno: Ripieno) -> None:
     files = begin(tmp_path)
-    code, said, _ = ripieno("resume", RUN, faults=Faults(non_finite=1.0, non_finite_workers=["worker-2"]))
-    assert code == 0, said
+    code, output, _ = ripieno("resume", RUN, faults=Faults(non_finite=1.0, non_finite_workers=["worker-2"]))
+    assert code == 0, output
     outcome = load_outcome(files.path)
     assert outcome is not None
     assert outcome.done == pytest.approx(2.0)
     assert outcome.faults.rejected == outcome.faults.failures["non-finite"] > 0
-    assert f"{outcome.faults.rejected} non-finite" in said
+    assert f"{outcome.faults.rejected} non-finite" in output
 
 
 def test_nan_from_all_workers_ends_the_run_with_the_cause(tmp_path: Path, ripieno: Ripieno) -> None:
     begin(tmp_path)
-    code, said, _ = ripieno("resume", RUN, faults=Faults(non_finite=1.0))
+    code, output, _ = ripieno("resume", RUN, faults=Faults(non_finite=1.0))
     assert code == 1
-    assert "NaN" in said
-    assert "4 non-finite" in said
+    assert "NaN" in output
+    assert "4 non-finite" in output

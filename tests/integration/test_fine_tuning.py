@@ -13,7 +13,7 @@ from ripieno import Split
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_export import export
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 
 @pytest.mark.soak
@@ -26,7 +26,7 @@ def test_a_few_steps_make_a_trained_model_better_at_its_new_text(tmp_path: Path)
     spec = yaml.safe_load((Path(examples.fine_tuning.__file__).parent / "train.yaml").read_text())
     spec |= {"state": str(tmp_path), "tracking": {"enabled": False}}
     spec["train"] |= {"epochs": 0.04, "evaluate_every": {"epochs": 1}}
-    outcome = start(check(spec), open_pool=inline)
+    outcome = start(check(spec), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     export(outcome.run, tmp_path, tmp_path / "adapter")
     tuned = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(BASE), tmp_path / "adapter").eval()

@@ -21,8 +21,8 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.workers.launch import open_remote_pool
-from tests.support.digits_runs import StopAfter, inline
-from tests.support.fork_server import warm
+from tests.support.digits_runs import StopAfter, open_inline_pool
+from tests.support.fork_server import get_fork_server
 
 
 class Lost:
@@ -31,8 +31,8 @@ class Lost:
     def __init__(self) -> None:
         self.causes: list[Cause] = []
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        self.causes += [event.cause for event in wake.events if isinstance(event, Left)]
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        self.causes += [event.cause for event in batch.events if isinstance(event, Left)]
 
 
 def spec_of(folder: Path, task: str, *, inject: Mapping[str, Any] = {}, hosts: int = 1, **train: Any) -> Spec:
@@ -50,7 +50,7 @@ def spec_of(folder: Path, task: str, *, inject: Mapping[str, Any] = {}, hosts: i
 
 
 def forked(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-    return open_remote_pool(started, spec, values, LocalProcesses(warm()))
+    return open_remote_pool(started, spec, values, LocalProcesses(get_fork_server()))
 
 
 @pytest.mark.parametrize("hosts", [1, 2])
@@ -60,7 +60,7 @@ def test_a_process_of_a_worker_is_killed_and_the_weights_are_those_of_the_replay
     once = tmp_path / "once"
     once.touch()
     monkeypatch.setenv("KILL_ONCE", str(once))
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 2, "trainer": "ddp", "batch_size": 5, "local_steps": 2, "quorum": "full", "epochs": 1}
     spec = spec_of(tmp_path, "Mortal", hosts=hosts, **train)
     lost = Lost()
@@ -75,15 +75,15 @@ def test_a_process_of_a_worker_is_killed_and_the_weights_are_those_of_the_replay
 def test_a_run_goes_on_with_more_and_with_fewer_processes_and_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: Any
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "batch_size": 6, "epochs": 2}
     whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=forked)
     stop = StopAfter(8)
     done = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked, observers=[stop], stop=stop)
-    for processes, wakes in ((3, 8), (1, 1000)):
+    for processes, batches in ((3, 8), (1, 1000)):
         assert done.outcome == "interrupted"
         each = {"cpu": processes, "hosts": processes}
-        resources, stop = Resources.model_validate({"per_worker": each}), StopAfter(wakes)
+        resources, stop = Resources.model_validate({"per_worker": each}), StopAfter(batches)
         done = resume(done.folder, resources, open_pool=forked, observers=[stop], stop=stop)
     assert done.outcome == "done"
     assert done.metrics["test_loss"] == pytest.approx(whole.metrics["test_loss"], rel=1e-4)
@@ -94,7 +94,7 @@ def test_a_run_goes_on_with_more_and_with_fewer_processes_and_hosts(
 def test_a_slow_worker_is_no_slower_at_each_step_than_at_the_one_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "trainer": "ddp", "batch_size": 5, "local_steps": 10, "epochs": 2}
     spec = spec_of(tmp_path, "Tiny", inject={"slow": {"worker": 0, "factor": 5}}, **train)
     assert start(spec, open_pool=forked).outcome == "done"
@@ -113,7 +113,7 @@ def test_a_slow_worker_is_no_slower_at_each_step_than_at_the_one_before(
 def test_workers_of_several_processes_spare_the_network_as_those_of_one_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: Any, more: Mapping[str, Any]
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {
         "workers": 2,
         "batch_size": 4,
@@ -122,7 +122,7 @@ def test_workers_of_several_processes_spare_the_network_as_those_of_one_do(
         "optimizer": {"name": "sgd", "lr": 0.1},
         **more,
     }
-    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     together = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
     assert together.outcome == "done", together.reason
     assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
@@ -136,11 +136,11 @@ def test_workers_of_several_processes_spare_the_network_as_those_of_one_do(
 def test_a_trained_model_is_fine_tuned_with_a_part_of_it_frozen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: Any, workers: int
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": workers, "batch_size": 6, "quorum": "full", "optimizer": {"name": "sgd", "lr": 0.3}}
-    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     train |= {"start": str(base.folder / "model.safetensors"), "frozen": ["*blocks.0.*"]}
-    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     together = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
     assert together.outcome == "done", together.reason
     assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-5)
@@ -152,17 +152,17 @@ class Steps:
     def __init__(self) -> None:
         self.of: dict[str, list[float]] = {}
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        for told in actions.told:
-            if told.work.kind == "local_steps" and told.result.failure is None:
-                self.of.setdefault(told.result.worker, []).append(told.result.metrics["steps"])
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        for completed in actions.told:
+            if completed.work.kind == "local_steps" and completed.result.failure is None:
+                self.of.setdefault(completed.result.worker, []).append(completed.result.metrics["steps"])
 
 
 @pytest.mark.parametrize("trainer", [None, pytest.param("ddp", marks=pytest.mark.soak)])
 def test_at_the_bell_a_slow_worker_answers_with_the_steps_that_it_has(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: str | None
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     slow = {"slow": {"worker": 1, "factor": 6}}
     train = {"workers": 3, "trainer": trainer, "batch_size": 2, "local_steps": 20, "epochs": 10}
     spec = spec_of(tmp_path, "Tiny", inject=slow, **train)
@@ -177,7 +177,7 @@ def test_at_the_bell_a_slow_worker_answers_with_the_steps_that_it_has(
 def test_trials_of_several_processes_are_searched_confirmed_and_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     search = {
         "workers": 1,
         "trainer": "fsdp",
@@ -200,9 +200,9 @@ def test_trials_of_several_processes_are_searched_confirmed_and_replayed(
     "trainer", ["fsdp", pytest.param({"deepspeed": {"stage": 3}}, marks=pytest.mark.soak)], ids=["fsdp", "zero 3"]
 )
 def test_a_model_built_on_the_meta_device_learns_what_a_whole_one_does(tmp_path, monkeypatch, capfd, trainer):
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "batch_size": 10, "epochs": 1}
-    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=inline)
+    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     sharded = start(spec_of(tmp_path, "OnMeta", trainer=trainer, **train), open_pool=forked)
     assert sharded.outcome == "done", sharded.reason
     assert sharded.metrics["test_loss"] == pytest.approx(whole.metrics["test_loss"], rel=1e-4)

@@ -17,8 +17,8 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.workers.launch import make_ray_pool_opener
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from tests.integration.test_gangs import Lost, forked, spec_of
-from tests.support.ray_cluster import NODE, ray_cluster_of
-from tests.support.remote_worker import until
+from tests.support.ray_cluster import NODE, start_ray_cluster
+from tests.support.remote_worker import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("ignore")]  # Ray's own
 
@@ -34,7 +34,7 @@ def once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def cluster(once: Path) -> Iterator[Cluster]:
     """Of three nodes."""
-    with ray_cluster_of(cpus=1) as cluster:
+    with start_ray_cluster(cpus=1) as cluster:
         for _ in range(2):
             cluster.add_node(**{**NODE, "include_log_monitor": False, "num_cpus": 1})
         yield cluster
@@ -56,18 +56,18 @@ def test_a_process_on_its_second_node_is_killed_and_the_weights_are_those_of_one
 
 def test_a_member_begins_anew_on_another_node_when_one_of_its_two_is_gone(cluster: Cluster, tmp_path: Path) -> None:
     file, launcher, lost = tmp_path / "begun", RayLauncher(cluster.address), list[bool]()
-    entry, further = (f"tests.support.forked_entry_points:{name}" for name in ("note_further", "answer"))
-    member = Member("both", entry, str(file), hosts=2, peer_entry=further)
+    entry, peer_entry = (f"tests.support.forked_entry_points:{name}" for name in ("note_further", "answer"))
+    member = Member("both", entry, str(file), hosts=2, peer_entry=peer_entry)
     try:
         launcher.set_members([member], Mock(died=lambda member, _: lost.append(launcher.is_node_lost(member))))
-        until(lambda: file.exists() and file.read_text() == "begun with 1 ", within_s=120)
+        wait_until(lambda: file.exists() and file.read_text() == "begun with 1 ", within_s=120)
         (table,) = placement_group_table().values()
         has = table["bundles_to_node_id"].values()
         cluster.remove_node(
             next(node for node in cluster.worker_nodes if node.node_id in has),
             allow_graceful=False,
         )
-        until(lambda: file.read_text() == "begun with 1 " * 2, within_s=120)
+        wait_until(lambda: file.read_text() == "begun with 1 " * 2, within_s=120)
         assert lost[0], "and not the member itself"
     finally:
         launcher.close()

@@ -27,7 +27,7 @@ from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.trainers import Context, TrainersError
 from ripieno.trainers.randomness import derive_seed, seed_rngs
 from ripieno.trainers.yaml_reader import parse_yaml
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 CPU = torch.device("cpu")
 TRAIN = {"workers": 1, "batch_size": 8, "epochs": 2, "optimizer": {"name": "sgd", "lr": 0.1}}
@@ -45,7 +45,7 @@ def tasks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 def train(name: str, state: Path, tracking: Any = None, **options: Any) -> Outcome:
     task = name if ":" in name else f"tests.support.huggingface_tasks:{name}"
     spec = {"task": task, "state": str(state), "tracking": tracking or {"enabled": False}, "train": TRAIN | options}
-    outcome = start(check(spec), open_pool=inline)
+    outcome = start(check(spec), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     return outcome
 
@@ -334,7 +334,7 @@ def test_from_a_csv_to_a_pipeline_and_the_registry(tmp_path: Path, monkeypatch: 
     import mlflow.pyfunc
     from transformers import pipeline
 
-    complaints = {
+    errors = {
         "billing": ["I was charged twice for {}", "refund {}, please"],
         "delivery": ["{} never arrived", "the courier left {} at the wrong endpoint"],
         "defect": ["{} does not turn on", "there is a crack in {}"],
@@ -345,7 +345,7 @@ def test_from_a_csv_to_a_pipeline_and_the_registry(tmp_path: Path, monkeypatch: 
         "test": ["it", "a TV"],
     }
     rows = {
-        split: [(text.format(thing), label) for thing in some for label, texts in complaints.items() for text in texts]
+        split: [(text.format(thing), label) for thing in some for label, texts in errors.items() for text in texts]
         for split, some in things.items()
     }
     for split, some in rows.items():

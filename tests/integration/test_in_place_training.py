@@ -20,7 +20,7 @@ from ripieno.orchestrator.values import garbage_collection_roots
 from ripieno.orchestrator.workers.launch import open_remote_pool
 from ripieno.trainers.models.flat_parameters import FlatModel
 from tests.support.digits_runs import digits_spec
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 LARGE = {"width": 54_016}  # 4.05 million parameters
 
@@ -33,16 +33,16 @@ class Watcher:
         self.workers, self.loads, self.shards_in_memory, self.killed = set(), [], [], False
         self.exports, self.computed_during_export = set(), False
 
-    def seen(self, wake, actions):
-        self.workers |= {event.worker for event in wake.events if isinstance(event, Result)}
+    def seen(self, batch, actions):
+        self.workers |= {event.worker for event in batch.events if isinstance(event, Result)}
         self.loads += [sorted(item.work.inputs) for item in actions.submit if item.work.kind == "load"]
         if not self.killed:
-            self.exports -= {event.work_id for event in wake.events if isinstance(event, Result)}
+            self.exports -= {event.work_id for event in batch.events if isinstance(event, Result)}
             self.exports |= {item.work.id for item in actions.submit if "shard" in item.work.params}
             computes = any(item.work.kind == "gradient" for item in actions.submit)
             self.computed_during_export |= computes and bool(self.exports)
             (folder,) = self.state.glob("r-*")
-            done = {ref for event in wake.events if isinstance(event, Result) for ref in event.outputs.values()}
+            done = {ref for event in batch.events if isinstance(event, Result) for ref in event.outputs.values()}
             shards = [get_shared_memory_path(folder) / ref for ref in done if ref.endswith(".shard")]
             self.shards_in_memory += [shard.exists() for shard in shards]
             if self.shards_in_memory and any(row.step >= 4 for row in actions.rows):
@@ -53,7 +53,7 @@ class Watcher:
 def test_a_large_model_is_stepped_in_place_with_the_bits_of_the_central_exchange(tmp_path):
     options = {"workers": 1, "model": LARGE, "epochs": 0.1, "batch_size": 15, "evaluate_every": {"rounds": 3}}
     options |= {"optimizer": {"name": "adamw", "lr": 1e-4}, "quorum": "dynamic"}
-    spec, launcher = digits_spec(tmp_path / "auto", **options), LocalProcesses(warm())
+    spec, launcher = digits_spec(tmp_path / "auto", **options), LocalProcesses(get_fork_server())
     spec = spec.model_copy(update={"times": spec.times.model_copy(update={"snapshot_s": 0.01})})
     watcher = Watcher(launcher, tmp_path / "auto")
     outcome = start(spec, open_pool=partial(open_remote_pool, launcher=launcher), observers=[watcher])
@@ -63,7 +63,7 @@ def test_a_large_model_is_stepped_in_place_with_the_bits_of_the_central_exchange
     assert set(watcher.shards_in_memory) == {False}
     assert not watcher.computed_during_export
     central = digits_spec(tmp_path / "central", **options, exchange="central")
-    expected = start(central, open_pool=partial(open_remote_pool, launcher=LocalProcesses(warm())))
+    expected = start(central, open_pool=partial(open_remote_pool, launcher=LocalProcesses(get_fork_server())))
     assert outcome.weights_sha256 == expected.weights_sha256 == replay(outcome.folder).weights_sha256
 
 
@@ -73,7 +73,7 @@ class FirstWeights:
     def __init__(self, state):
         self.state, self.file, self.evicted = state, None, False
 
-    def seen(self, wake, actions):
+    def seen(self, batch, actions):
         for work in (item.work for item in actions.submit if item.work.kind == "load"):
             (folder,) = self.state.glob("r-*")
             self.file = get_shared_memory_path(folder) / work.inputs["weights"]
@@ -82,7 +82,7 @@ class FirstWeights:
     def __call__(self):
         return self.evicted
 
-    def notify(self, wake):
+    def notify(self, batch):
         pass
 
 
@@ -91,10 +91,15 @@ def test_the_first_weights_leave_shared_memory_and_a_resume_reads_them_from_stor
     spec, watcher = digits_spec(tmp_path, workers=1, model=LARGE, epochs=0.05, batch_size=15), FirstWeights(tmp_path)
     monkeypatch.setattr(lifecycle, "ThreadPoolExecutor", lambda *_, **__: nullcontext(SimpleNamespace(submit=run_now)))
     stopped = start(
-        spec, open_pool=partial(open_remote_pool, launcher=LocalProcesses(warm())), observers=[watcher], stop=watcher
+        spec,
+        open_pool=partial(open_remote_pool, launcher=LocalProcesses(get_fork_server())),
+        observers=[watcher],
+        stop=watcher,
     )
     assert stopped.outcome == "interrupted"
-    resumed = lifecycle.resume(stopped.folder, open_pool=partial(open_remote_pool, launcher=LocalProcesses(warm())))
+    resumed = lifecycle.resume(
+        stopped.folder, open_pool=partial(open_remote_pool, launcher=LocalProcesses(get_fork_server()))
+    )
     assert resumed.outcome == "done", resumed.reason
     assert resumed.weights_sha256 == replay(resumed.folder).weights_sha256
 

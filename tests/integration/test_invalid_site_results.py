@@ -31,23 +31,25 @@ from ripieno.protos import ripieno_pb2 as pb
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.contract.test_pools import History
 from tests.support.remote_pool import OwnedPool
-from tests.support.remote_worker import simple
+from tests.support.remote_worker import make_trivial_executor
 from tests.support.sessions import RawWorker, raw_worker
-from tests.support.sites import authority, channel_of, door_of, listed
+from tests.support.sites import load_credentials, make_authority, make_site_settings, open_channel
 from tests.unit.engine.test_result_validation import METRICS as FIGURES
 
-NOBODY = SessionCredentials(run="", secret="", socket="", folder="")
+NO_CREDENTIALS = SessionCredentials(run="", secret="", socket="", folder="")
 
 
 class Served:
     """A pool that serves sites: north, spoken by hand, and south, which does what it is asked."""
 
     def __init__(self, folder: Path) -> None:
-        self.certificates = authority(folder / "authority", "north", "south")
-        sites = listed(self.certificates, "north", "south")
+        self.certificates = make_authority(folder / "authority", "north", "south")
+        sites = make_site_settings(self.certificates, "north", "south")
         self.pool = OwnedPool(folder / "shared", sites=sites, heartbeat_s=30.0, inspect=self._inspect)
         self.history = History(self.pool)
-        self.south = WorkerSession(door_of(self.certificates, "south", self.pool.sites_at, folder / "memory"), "south")
+        self.south = WorkerSession(
+            load_credentials(self.certificates, "south", self.pool.sites_at, folder / "memory"), "south"
+        )
         self.working = Thread(target=self._work)
         self.working.start()
         self.next_id = 0
@@ -57,12 +59,12 @@ class Served:
         return make_result_validator(self.pool.folder)(work, result) if work.kind == "local_update" else ""
 
     def _work(self) -> None:
-        for _ in serve_work(self.south, simple(self.south.folder)):
+        for _ in serve_work(self.south, make_trivial_executor(self.south.folder)):
             pass
 
     def north(self) -> Any:
-        channel = channel_of(self.pool.sites_at, self.certificates, self.certificates / "site-north")
-        return raw_worker(NOBODY, channel, run="", secret="", worker="north")
+        channel = open_channel(self.pool.sites_at, self.certificates, self.certificates / "site-north")
+        return raw_worker(NO_CREDENTIALS, channel, run="", secret="", worker="north")
 
     def ask(self, worker: str) -> int:
         work = Work(self.next_id, 0, "noop", {}, {}, Place(worker))
@@ -96,7 +98,7 @@ def north(place: Served) -> Iterator[RawWorker]:
         yield worker
 
 
-def said(number: int, **changed: Any) -> pb.Result:
+def make_result(number: int, **changed: Any) -> pb.Result:
     return pb.Result(attempt=pb.Attempt(work_id=number, attempt=1), **changed)
 
 
@@ -118,7 +120,7 @@ def test_what_a_site_should_not_have_said_is_a_bad_reply(
 ) -> None:
     place.pool.folder.write("0.weights", [b"weights"])
     place.next_id = 1
-    north.say(result=said(place.ask("north"), **changed))
+    north.send(result=make_result(place.ask("north"), **changed))
     result = place.result(1)
     assert result.failure is not None
     assert (result.failure.cause, result.outputs, result.metrics) == (Cause.BAD_REPLY, {}, {})
@@ -130,14 +132,14 @@ def test_what_a_site_should_not_have_said_is_a_bad_reply(
 def test_a_site_cannot_have_worked_longer_than_it_had_its_work(
     place: Served, north: RawWorker, computed_s: float
 ) -> None:
-    north.say(result=said(place.ask("north"), computed_s=computed_s))
+    north.send(result=make_result(place.ask("north"), computed_s=computed_s))
     assert 0.0 <= place.result(0).computed_s < 60.0
 
 
 def test_cancelled_work_may_be_answered_so(place: Served, north: RawWorker) -> None:
     number = place.ask("north")
     place.pool.cancel([number])
-    north.say(result=said(number, failure=pb.Failure(cause="cancelled", message="before it was begun")))
+    north.send(result=make_result(number, failure=pb.Failure(cause="cancelled", message="before it was begun")))
     failure = place.result(number).failure
     assert failure is not None
     assert failure.cause is Cause.CANCELLED
@@ -197,17 +199,17 @@ def test_no_garbage_of_a_site_harms_its_own_work_or_anothers(shared_place: Serve
         ours, theirs = place.ask("north"), place.ask("south")
         for epoch, body in garbage:
             if body.get("chunk", pb.Chunk()).name != f"{ours}.out":  # which would spoil its own work, rightly
-                north.say(epoch=None if epoch == "own" else epoch, **body)
-        north.say(
+                north.send(epoch=None if epoch == "own" else epoch, **body)
+        north.send(
             chunk=pb.Chunk(name=f"{ours}.out", size_bytes=4, data=b"good", crc32=crc32(b"good")),
         )
-        north.say(result=said(ours, outputs={"out": f"{ours}.out"}))
+        north.send(result=make_result(ours, outputs={"out": f"{ours}.out"}))
         for number, value in ((ours, b"good"), (theirs, b"noop")):
             result = place.result(number)
             assert result.failure is None
             assert result.outputs == {"out": Ref(f"{number}.out")}
             assert bytes(place.pool.folder.read(f"{number}.out")) == value
-        north.say(goodbye=pb.Goodbye(reason="enough"))
+        north.send(goodbye=pb.Goodbye(reason="enough"))
         place.history.until(lambda: "north" not in place.history.free)
     kinds = [type(event) for event in place.history.events[seen:] if getattr(event, "worker", "") == "north"]
     assert kinds == [Joined, Result, Left]
@@ -217,18 +219,18 @@ def test_no_garbage_of_a_site_harms_its_own_work_or_anothers(shared_place: Serve
     place.pool.folder.remove(place.pool.folder.names())
 
 
-def mutated(message: bytes, chance: Random) -> bytes:
+def mutated(message: bytes, rng: Random) -> bytes:
     """A few bytes of it changed, put in, left out or doubled."""
     data = bytearray(message)
-    for _ in range(chance.randint(1, 4)):
-        at = chance.randrange(len(data) + 1)
-        match chance.randrange(4):
+    for _ in range(rng.randint(1, 4)):
+        at = rng.randrange(len(data) + 1)
+        match rng.randrange(4):
             case 0:
-                data[at : at + 1] = chance.randbytes(1)
+                data[at : at + 1] = rng.randbytes(1)
             case 1:
-                data[at:at] = chance.choice([b"\xed\xa0\x80", chance.randbytes(3), bytes(data[at : at + 20])])
+                data[at:at] = rng.choice([b"\xed\xa0\x80", rng.randbytes(3), bytes(data[at : at + 20])])
             case 2:
-                del data[at : at + chance.choice([1, 5])]
+                del data[at : at + rng.choice([1, 5])]
             case _:
                 data += data[at:]
     return bytes(data)
@@ -236,18 +238,20 @@ def mutated(message: bytes, chance: Random) -> bytes:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_no_bytes_of_a_site_harm_the_engine_or_another_site(shared_place: Served, seed: int) -> None:
-    place, chance = shared_place, Random(seed)
+    place, rng = shared_place, Random(seed)
     value = chunk("0.out")
-    result = said(0, outputs={"out": "0.out"}, metrics={"loss": 1.0}, failure=pb.Failure(cause="?", message="m" * 500))
+    result = make_result(
+        0, outputs={"out": "0.out"}, metrics={"loss": 1.0}, failure=pb.Failure(cause="?", message="m" * 500)
+    )
     bodies = [{"chunk": value}, {"result": result}, {"goodbye": pb.Goodbye(reason="r")}, {"heartbeat": pb.Heartbeat()}]
-    hello = pb.Hello(protocol=PROTOCOL, worker="north", process=chance.randbytes(8), role="worker", slots=1)
-    sent = [pb.FromWorker(hello=hello), *(pb.FromWorker(epoch=chance.choice([0, 1]), **body) for body in bodies)]
+    hello = pb.Hello(protocol=PROTOCOL, worker="north", process=rng.randbytes(8), role="worker", slots=1)
+    sent = [pb.FromWorker(hello=hello), *(pb.FromWorker(epoch=rng.choice([0, 1]), **body) for body in bodies)]
     messages = [message.SerializeToString() for message in sent]
-    first = messages[0] if chance.random() < 0.5 else mutated(messages[0], chance)
-    channel = channel_of(place.pool.sites_at, place.certificates, place.certificates / "site-north")
+    first = messages[0] if rng.random() < 0.5 else mutated(messages[0], rng)
+    channel = open_channel(place.pool.sites_at, place.certificates, place.certificates / "site-north")
     with channel:
         call = channel.stream_stream("/ripieno.v1.Sessions/Session")
-        said_to_it = iter([first, *(mutated(chance.choice(messages), chance) for _ in range(5))])
+        said_to_it = iter([first, *(mutated(rng.choice(messages), rng) for _ in range(5))])
         with suppress(grpc.RpcError):
             list(call(said_to_it, timeout=5.0))
     number = place.ask("south")
@@ -278,8 +282,8 @@ def test_the_reason_of_a_refusal_can_be_journalled_and_is_short(place: Served, n
     place.pool.submit([Assignment(work, "north", 1)])
     text = json.dumps(header).encode()
     for part in split("0.update", memoryview(struct.pack("<Q", len(text)) + text + bytes(16))):
-        north.say(chunk=part)
-    north.say(result=said(0, outputs={"update": "0.update"}, metrics=dict.fromkeys(FIGURES, 1.0)))
+        north.send(chunk=part)
+    north.send(result=make_result(0, outputs={"update": "0.update"}, metrics=dict.fromkeys(FIGURES, 1.0)))
     with capture_logs() as logs:
         result = place.result(0)
     assert result.failure is not None
@@ -291,16 +295,16 @@ def test_the_reason_of_a_refusal_can_be_journalled_and_is_short(place: Served, n
 def test_a_site_that_answers_too_late_leaves_nothing_in_memory(place: Served, north: RawWorker) -> None:
     work = Work(0, 0, "noop", {}, {}, Place("north"), timeout_s=0.2)
     place.pool.submit([Assignment(work, "north", 1)])
-    north.say(chunk=chunk("0.early"))
+    north.send(chunk=chunk("0.early"))
     failure = place.result(0).failure
     assert failure is not None
     assert failure.cause is Cause.TIMEOUT
-    north.say(chunk=chunk("0.late"))
-    north.say(result=said(0, outputs={"late": "0.late"}))
+    north.send(chunk=chunk("0.late"))
+    north.send(result=make_result(0, outputs={"late": "0.late"}))
     place.next_id = 1
-    asked = place.ask("north")
-    north.say(result=said(asked))
-    place.result(asked)
+    work_id = place.ask("north")
+    north.send(result=make_result(work_id))
+    place.result(work_id)
     assert place.pool.folder.names() == []
 
 

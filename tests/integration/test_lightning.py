@@ -21,7 +21,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context
 from ripieno.trainers.randomness import seed_rngs
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 RUN: dict[str, Any] = {
     "train": {"workers": 2, "batch_size": 50, "epochs": 1, "optimizer": {"name": "sgd", "lr": 0.1}},
@@ -33,7 +33,10 @@ QUIET: Any = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_b
 @pytest.mark.parametrize("wrapped", ["FromLightning", "FromFunctions"])
 def test_weights_and_figures_are_those_of_a_task_written_by_hand(tmp_path: Path, wrapped: str) -> None:
     outcomes = [
-        start(check({**RUN, "task": f"tests.support.lightning_tasks:{task}", "state": str(tmp_path)}), open_pool=inline)
+        start(
+            check({**RUN, "task": f"tests.support.lightning_tasks:{task}", "state": str(tmp_path)}),
+            open_pool=open_inline_pool,
+        )
         for task in (wrapped, "ByHand")
     ]
     ours, by_hand = outcomes
@@ -51,7 +54,7 @@ def test_weights_and_metrics_equal_those_of_the_trainer(tmp_path: Path) -> None:
 
     train = {**RUN["train"], "workers": 1, "batch_size": 200, "epochs": 3, "model": {"width": 8}}
     spec = {**RUN, "task": "tests.support.lightning_tasks:Sampled", "state": str(tmp_path), "train": train}
-    outcome = start(check({**spec, "evaluation_batch_size": 70}), open_pool=inline)
+    outcome = start(check({**spec, "evaluation_batch_size": 70}), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     assert replay(outcome.folder).same
 

@@ -21,9 +21,9 @@ from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.trainers import Split
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
@@ -41,7 +41,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def run(state: Path, name: str, **verb: Any) -> Outcome:
     spec = check({"task": TASK, "state": str(state), "tracking": {"experiment": "merge"}, **verb})
-    outcome = start(spec, open_pool=inline, name=name, fork_server=warm())
+    outcome = start(spec, open_pool=open_inline_pool, name=name, fork_server=get_fork_server())
     if not data_of(outcome):  # they come last, and a busy machine may be too slow for that
         assert sync_tracking(outcome.folder).complete
     return outcome

@@ -13,7 +13,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_export import NotExported, export
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from tests.support.digits_runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, open_inline_pool
 
 
 def test_adapters_are_federated_open_on_their_base_and_are_merged(
@@ -40,7 +40,7 @@ def test_adapters_are_federated_open_on_their_base_and_are_merged(
         "state": str(tmp_path / "runs"),
         "tracking": {"enabled": False},
     }
-    outcome = start(Spec.model_validate(spec), open_pool=inline, name="one")
+    outcome = start(Spec.model_validate(spec), open_pool=open_inline_pool, name="one")
     assert outcome.outcome == "done", outcome.reason
     trained = ripieno.load(outcome.run, state=tmp_path / "runs")
     export(outcome.run, tmp_path / "runs", tmp_path / "adapter")
@@ -52,10 +52,10 @@ def test_adapters_are_federated_open_on_their_base_and_are_merged(
             opened.get_base_model()(text).logits, AutoModelForCausalLM.from_pretrained(base)(text).logits
         )
     spec["federate"]["local"]["batch_size"] = 4
-    assert start(Spec.model_validate(spec), open_pool=inline, name="other").outcome == "done"
+    assert start(Spec.model_validate(spec), open_pool=open_inline_pool, name="other").outcome == "done"
     del spec["federate"]
     spec["merge"] = {"workers": 1, "sources": ["run:one", "run:other"], "method": "uniform", "metric": "loss"}
-    merged = start(check(spec), open_pool=inline)
+    merged = start(check(spec), open_pool=open_inline_pool)
     assert merged.outcome == "done", merged.reason
     losses = [
         ripieno.load(run, state=tmp_path / "runs")(text, labels=text).loss for run in ("one", "other", merged.run)
@@ -65,7 +65,7 @@ def test_adapters_are_federated_open_on_their_base_and_are_merged(
 
 
 def test_a_model_that_cannot_save_itself_is_told_where_it_is(tmp_path: Path) -> None:
-    outcome = start(digits_spec(tmp_path, epochs=0.1), open_pool=inline)
+    outcome = start(digits_spec(tmp_path, epochs=0.1), open_pool=open_inline_pool)
     with pytest.raises(NotExported, match=r"no save_pretrained.*model\.safetensors"):
         export(outcome.run, tmp_path, tmp_path / "new")
     assert not (tmp_path / "new").exists()

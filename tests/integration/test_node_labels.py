@@ -17,7 +17,7 @@ from ripieno.cluster.launchers import GPU_TYPE, Member, RayLauncher, ResourceReq
 from ripieno.cluster.launchers.resource_reservation import Placement, Reservation
 from ripieno.orchestrator.controller.node_pools import count_pools, make_label_selector, make_pool_name, match_pools
 from tests.support.ray_cluster import HEAD, NODE, drain
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 NODES = [
     {"num_cpus": 1},
@@ -46,12 +46,12 @@ def address(cluster: Cluster) -> str:
 @pytest.mark.filterwarnings("ignore")  # Ray's own
 def test_what_lies_in_a_part_of_a_cluster_lies_on_its_nodes(address: str) -> None:
     with connect_to_ray(address):
-        there = count_pools(list_nodes(address))
-        assert there == {"CPU": 1, "GPU": 0, "CPU zone=a": 5, "GPU H100 zone=a": 2, "GPU A100 zone=a": 1}
+        capacity = count_pools(list_nodes(address))
+        assert capacity == {"CPU": 1, "GPU": 0, "CPU zone=a": 5, "GPU H100 zone=a": 2, "GPU A100 zone=a": 1}
         labels = {node["NodeID"]: node["Labels"] for node in ray.nodes()}
-        wanted = match_pools("CPU", there) + match_pools("GPU zone=a", there)
+        wanted = match_pools("CPU", capacity) + match_pools("GPU zone=a", capacity)
         reservations = [
-            Reservation([ResourceRequest(0.2, part.startswith("GPU"), make_label_selector(part, there))])
+            Reservation([ResourceRequest(0.2, part.startswith("GPU"), make_label_selector(part, capacity))])
             for part in wanted
         ]
         assert all(reservation.wait(30) for reservation in reservations)
@@ -84,9 +84,10 @@ def test_each_member_sees_the_gpu_that_it_has_reserved(address: str, tmp_path: P
     try:
         one = ResourceRequest(0.1, 1, {GPU_TYPE: "H100"})
         launcher.set_members(
-            [Member(file.name, "tests.support.forked_entry_points:note_gpus", str(file), one) for file in files], Mock()
+            [Member(file.name, "tests.support.forked_entry_points:record_gpus", str(file), one) for file in files],
+            Mock(),
         )
-        until(lambda: all(file.exists() and file.read_text() for file in files))
+        wait_until(lambda: all(file.exists() and file.read_text() for file in files))
     finally:
         launcher.close()
     assert {file.read_text() for file in files} == {"0", "1"}
@@ -103,17 +104,17 @@ def test_a_member_that_died_twice_on_a_node_or_is_slow_there_is_started_on_anoth
     try:
         mortal = Member(
             "mortal",
-            "tests.support.forked_entry_points:note_and_die_twice",
+            "tests.support.forked_entry_points:record_and_die_twice",
             str(file),
             ResourceRequest(labels=node["labels"]),
         )
         launcher.set_members([mortal], Mock())
         (first,) = _granted()
-        until(lambda: file.exists() and file.read_text() == "begun " * 3, within_s=60)
+        wait_until(lambda: file.exists() and file.read_text() == "begun " * 3, within_s=60)
         (now,) = _granted()
         assert now != first
         launcher.avoid_node("mortal")
-        until(lambda: file.read_text() == "begun " * 4, within_s=60)
+        wait_until(lambda: file.read_text() == "begun " * 4, within_s=60)
         assert _granted() == {first}
     finally:
         launcher.close()
@@ -133,28 +134,28 @@ def test_members_leave_a_node_that_is_about_to_go_for_where_others_make_room(
     needed, other = (
         Member(
             name,
-            "tests.support.forked_entry_points:note_and_stay",
+            "tests.support.forked_entry_points:record_and_stay",
             str(tmp_path / name),
             ResourceRequest(labels=node["labels"]),
         )
         for name in ("needed", "other")
     )
 
-    def begun(member: Member, times: int) -> None:
+    def wait_for_starts(member: Member, times: int) -> None:
         file = Path(member.argument)
-        until(lambda: file.exists() and file.read_text() == "begun " * times, within_s=120)
+        wait_until(lambda: file.exists() and file.read_text() == "begun " * times, within_s=120)
 
     launcher, lost = RayLauncher(address), dict[str, bool]()
     watcher = Mock(died=lambda member, _: lost.update({member: launcher.is_node_lost(member)}))
     try:
         first = cluster.add_node(**node)
         launcher.set_members([needed], watcher)
-        begun(needed, 1)
+        wait_for_starts(needed, 1)
         cluster.add_node(**node)
         launcher.set_members([needed, replace(other, needed=False)], watcher)
-        begun(other, 1)
+        wait_for_starts(other, 1)
         drain(cluster, first)
-        begun(needed, 2)
+        wait_for_starts(needed, 2)
         assert lost == {"needed": True, "other": False}
         assert count_pools(list_nodes(address))["CPU zone=c"] == 1
     finally:

@@ -10,7 +10,7 @@ from ripieno.cluster.launchers.local_launcher import LocalProcesses
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.launch import open_remote_pool
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.search_objectives import read_notes
 
 SCRIPT = """
@@ -37,7 +37,7 @@ def search(tmp_path, monkeypatch):
     def run(section, **top):
         section = {"workers": 2, "metric": "loss", "method": "grid", **section}
         spec = Spec.model_validate({"search": section, "tracking": {"enabled": False}, **top})
-        outcome = start(spec, open_pool=lambda *given: open_remote_pool(*given, LocalProcesses(warm())))
+        outcome = start(spec, open_pool=lambda *given: open_remote_pool(*given, LocalProcesses(get_fork_server())))
         return outcome, pa.ipc.open_file(outcome.folder / "results" / "trials.arrow").read_all().to_pylist()
 
     return run

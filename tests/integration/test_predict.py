@@ -30,13 +30,13 @@ from ripieno.trainers import Context, run_kind
 from ripieno.trainers.tables.encoding import decode_table
 from ripieno.trainers.tasks.example_inputs import CallUnknown
 from tests.support import predict_tasks, standin
-from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.predict_tasks import KINDS, Returns, write_table
 
 DIGITS, TASKS = "tests.support.digits_task:Digits", predict_tasks.__name__
 TRAIN = {"workers": 2, "quorum": "full", "epochs": 2, "batch_size": 50, "optimizer": {"name": "adam", "lr": 0.03}}
-STORM = Faults(crash=0.1, back_s=1.5, lost=0.05, lost_after_s=4.0, duplicate=0.2, slow=0.1)
+FAULTS = Faults(crash=0.1, back_s=1.5, lost=0.05, lost_after_s=4.0, duplicate=0.2, slow=0.1)
 
 
 def make_spec(state, task=DIGITS, **sections):
@@ -61,7 +61,7 @@ def list_refused_keys(make):
 @pytest.fixture(scope="module")
 def state(tmp_path_factory):
     folder = tmp_path_factory.mktemp("runs")
-    start(digits_spec(folder, model={"width": 16}), open_pool=inline, name="trained")
+    start(digits_spec(folder, model={"width": 16}), open_pool=open_inline_pool, name="trained")
     return folder
 
 
@@ -70,12 +70,12 @@ def tables(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     write_table("own.csv", 200)
-    start(make_spec(tmp_path, f"{TASKS}:Table", train=TRAIN), open_pool=inline, name="trained")
+    start(make_spec(tmp_path, f"{TASKS}:Table", train=TRAIN), open_pool=open_inline_pool, name="trained")
     return tmp_path
 
 
 def test_each_sample_has_one_row_in_order_under_faults(state):
-    outcome = start(predict_spec(state, split="train", part_size=70), open_pool=virtual(STORM))
+    outcome = start(predict_spec(state, split="train", part_size=70), open_pool=make_virtual_opener(FAULTS))
     table, (images, labels) = read_predictions(outcome).to_pydict(), Digits().data(Split.TRAIN).tensors
     logits = ripieno.load("trained", state=state)(images).detach()
     assert outcome.faults.retried
@@ -98,21 +98,21 @@ def test_finished_parts_leave_memory_and_are_not_computed_again(state):
             parts.extend(one.work.params["start"] for one in actions.told if one.work.kind == "predict_rows")
 
     stop = Watcher(12)
-    assert start(spec, open_pool=inline, name="cut", stop=stop, observers=[stop]).outcome == "interrupted"
+    assert start(spec, open_pool=open_inline_pool, name="cut", stop=stop, observers=[stop]).outcome == "interrupted"
     assert 0 < len(parts) < 60
-    table = read_predictions(resume(state / "cut", open_pool=inline, observers=[Watcher(0)]))
+    table = read_predictions(resume(state / "cut", open_pool=open_inline_pool, observers=[Watcher(0)]))
     assert sorted(parts) == list(range(0, 1200, 20))
     assert 0 < max(counts) <= 9
-    assert table == read_predictions(start(spec, open_pool=inline))
+    assert table == read_predictions(start(spec, open_pool=open_inline_pool))
     RunFolder(state / "cut").predictions.write_bytes(b"damaged")
-    assert read_predictions(resume(state / "cut", open_pool=inline)) == table
+    assert read_predictions(resume(state / "cut", open_pool=open_inline_pool)) == table
 
 
 @pytest.mark.parametrize("label", ["", "kind", "other"])
 def test_new_files_are_read_like_the_training_table(tables, label):
     points = torch.cat([write_table(f"new-{number}.csv", 30, label=label, seed=number) for number in (1, 2)])
     spec = predict_spec(tables, f"{TASKS}:Table", files="new-*.csv", part_size=25)
-    table = read_predictions(start(spec, open_pool=inline)).to_pydict()
+    table = read_predictions(start(spec, open_pool=open_inline_pool)).to_pydict()
     expected = ripieno.load("trained", state=tables)(2 * points).softmax(1).detach()
     torch.testing.assert_close(torch.tensor(table["probabilities"]), expected)
     assert table["prediction"] == [KINDS[index] for index in expected.argmax(1)]
@@ -126,11 +126,11 @@ def test_new_files_are_read_like_the_training_table(tables, label):
 def test_a_resume_with_changed_files_fails_until_they_are_restored(tables):
     write_table("new.csv", 100)
     spec, stop = predict_spec(tables, f"{TASKS}:Table", files="new.csv", part_size=5, keep="a"), StopAfter(5)
-    cut = start(spec, open_pool=inline, stop=stop, observers=[stop])
+    cut = start(spec, open_pool=open_inline_pool, stop=stop, observers=[stop])
     write_table("new.csv", 100, seed=1)
-    assert resume(cut.folder, open_pool=inline).outcome == "failed"
+    assert resume(cut.folder, open_pool=open_inline_pool).outcome == "failed"
     points = write_table("new.csv", 100)
-    assert read_predictions(resume(cut.folder, open_pool=inline))["a"].to_pylist() == points[:, 0].tolist()
+    assert read_predictions(resume(cut.folder, open_pool=open_inline_pool))["a"].to_pylist() == points[:, 0].tolist()
     assert replay(cut.folder).same
     write_table("new.csv", 100, seed=1)
     assert replay(cut.folder).differing
@@ -179,7 +179,7 @@ def test_columns_may_be_text_nested_ragged_or_null_in_some_parts(state, monkeypa
 
     monkeypatch.setattr(Returns, "columns", columns)
     samples = len(Digits().data(Split.TEST))
-    table = read_predictions(start(predict_spec(state, f"{TASKS}:Returns", part_size=100), open_pool=inline))
+    table = read_predictions(start(predict_spec(state, f"{TASKS}:Returns", part_size=100), open_pool=open_inline_pool))
     assert table["late"].to_pylist() == [None] * (samples - samples % 100) + ["x"] * (samples % 100)
     assert table["boxes"][2].as_py() == {"box": [[1.0, 1.0]] * 2}
     assert table["wide"][-1].as_py() == [1.0] * (samples % 100)
@@ -202,7 +202,7 @@ def test_a_prediction_can_be_debugged(state):
 
 
 def run_stage(spec, run, parent):
-    return start(spec, open_pool=inline, name=run, parent=parent)
+    return start(spec, open_pool=open_inline_pool, name=run, parent=parent)
 
 
 def test_a_stage_reads_the_previous_table_and_model_from_its_own_copies(tmp_path):
@@ -214,13 +214,13 @@ def test_a_stage_reads_the_previous_table_and_model_from_its_own_copies(tmp_path
     assert replay_all(chain.folder).same
     train = student["train"]
     spec, stop = make_spec(tmp_path, student["task"], previous="run:c.2-predict", train=train), StopAfter(9)
-    cut = start(spec, open_pool=inline, stop=stop, observers=[stop])
+    cut = start(spec, open_pool=open_inline_pool, stop=stop, observers=[stop])
     RunFolder(tmp_path / "c.2-predict").predictions.write_bytes(b"changed")
     assert list_refused_keys(lambda: check(spec)) == [("previous",)]
     for stage in ("c.1-train", "c.2-predict"):
         shutil.rmtree(tmp_path / stage)
     assert cut.outcome == "interrupted"
-    assert resume(cut.folder, open_pool=inline).weights_sha256 == chain.weights_sha256
+    assert resume(cut.folder, open_pool=open_inline_pool).weights_sha256 == chain.weights_sha256
     assert replay(cut.folder).same
 
 
@@ -278,8 +278,8 @@ def count_previous_rows(state, run):
 @pytest.fixture
 def predicted(tmp_path):
     """A state folder whose last run has a table of the 397 test samples."""
-    start(make_spec(tmp_path, train=QUICK), open_pool=inline, name="trained")
-    start(predict_spec(tmp_path), open_pool=inline, name="z-predicted")
+    start(make_spec(tmp_path, train=QUICK), open_pool=open_inline_pool, name="trained")
+    start(predict_spec(tmp_path), open_pool=open_inline_pool, name="z-predicted")
     return tmp_path
 
 
@@ -298,7 +298,7 @@ def test_the_table_is_the_chains_latest_and_last_is_the_run_before_the_stage(pre
 
 def test_a_run_with_previous_can_be_repeated_and_outlives_that_run(predicted):
     spec = make_spec(predicted, train=QUICK, previous="run:z-pre")
-    folder = start(spec, open_pool=inline, name="second").folder
+    folder = start(spec, open_pool=open_inline_pool, name="second").folder
     assert find_existing_run(spec, "second") == folder
     with pytest.raises(SpecMismatch, match="previous"):
         find_existing_run(spec.model_copy(update={"previous": "run:trained"}), "second")
@@ -315,7 +315,7 @@ def test_lineage_and_the_leakage_check_see_the_data_that_previous_selects(predic
     with capture_logs() as logs:
         warn_about_leakage(spec, "trained")
     assert [log["event"] for log in logs] == ["data_leakage"]
-    folder = start(spec, open_pool=inline).folder
+    folder = start(spec, open_pool=open_inline_pool).folder
     shutil.rmtree(predicted / "z-predicted")
     (used,) = _describe_datasets(read_run(folder).started, folder, ["test"], {})
     assert json.loads(used.dataset.profile) == {"num_rows": 1200}

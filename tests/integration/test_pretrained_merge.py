@@ -19,10 +19,21 @@ def test_a_published_fine_tune_drawn_back_to_its_base_still_classifies(tmp_path:
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
     out = str(tmp_path / "out")
-    ask = ["--keep-heads", "--base", BASE, "--option", "alpha=0.8", "--option", "density=0.9", "--out", out, FILMS]
-    assert run_merge_command(["dare_ties", *ask]) == 0
+    arguments = [
+        "--keep-heads",
+        "--base",
+        BASE,
+        "--option",
+        "alpha=0.8",
+        "--option",
+        "density=0.9",
+        "--out",
+        out,
+        FILMS,
+    ]
+    assert run_merge_command(["dare_ties", *arguments]) == 0
     model, tokenizer = AutoModelForSequenceClassification.from_pretrained(out), AutoTokenizer.from_pretrained(out)
-    said = tokenizer(["A warm, funny film.", "I want my two hours back."], padding=True, return_tensors="pt")
+    encoded = tokenizer(["A warm, funny film.", "I want my two hours back."], padding=True, return_tensors="pt")
     with torch.no_grad():
-        classes = model(**said).logits.argmax(1).tolist()
+        classes = model(**encoded).logits.argmax(1).tolist()
     assert [model.config.id2label[number] for number in classes] == ["POSITIVE", "NEGATIVE"]

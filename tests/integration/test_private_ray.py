@@ -7,19 +7,21 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.fork_server import warm
-from tests.support.remote_worker import until
+from tests.support.fork_server import get_fork_server
+from tests.support.remote_worker import wait_until
 
 
 def test_it_starts_actors_without_the_processes_of_its_pages_and_goes_with_a_killed_driver(tmp_path: Path) -> None:
     file = tmp_path / "processes"
-    with warm().fork("tests.support.forked_entry_points:have_a_ray", str(file), path=sys.path) as driver:
-        until(file.exists, within_s=120)
+    with get_fork_server().fork(
+        "tests.support.forked_entry_points:start_private_ray", str(file), path=sys.path
+    ) as driver:
+        wait_until(file.exists, within_s=120)
         processes = [psutil.Process(int(pid)) for pid in file.read_text().split()]
         names = [process.name() for process in processes]
         driver.kill()
     assert sorted(names) == ["cat", "cat", "gcs_server", "ray::Counter", "raylet"]
-    until(lambda: not any(map(_alive, processes)), within_s=60)
+    wait_until(lambda: not any(map(_alive, processes)), within_s=60)
 
 
 def _alive(process: psutil.Process) -> bool:

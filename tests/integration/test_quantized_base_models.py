@@ -19,9 +19,9 @@ from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 from tests.support.compression_model import MODEL, compress_digits, measure_distortion, run_operation, train_digits
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.quantized_task import FORMATS, Quantized
 from tests.zoo.test_gangs import ENGINES, Pair
 
@@ -57,7 +57,7 @@ def test_gradients_are_the_plain_loops_also_when_the_weights_bring_another_base(
 def test_a_run_learns_and_its_file_scores_what_it_reported(tmp_path, quantization):
     train = {"workers": 1, "epochs": 1, "batch_size": 64, "optimizer": {"name": "adamw", "lr": 0.02}}
     spec = {"task": TASK, "train": {**train, "model": {"quantization": quantization}}, "state": str(tmp_path)}
-    outcome = start(Spec.model_validate({**spec, "tracking": {"enabled": False}}), open_pool=inline)
+    outcome = start(Spec.model_validate({**spec, "tracking": {"enabled": False}}), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     torch.manual_seed(99)  # the base must come from the file
     model, context = ripieno.load(outcome.run, state=tmp_path), Context(Quantized(), 0)
@@ -73,7 +73,7 @@ def pair(tmp_path_factory):
         pytest.MonkeyPatch.context() as patch,
         closing(SharedFolder(tmp_path_factory.mktemp("gang") / "values", create=True)) as folder,
     ):
-        patch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+        patch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
         pair = Pair(folder)
         with closing(gang := Gang(TaskSettings(TASK, 0, ranks=2), folder.path)):
             pair.gang = gang

@@ -13,14 +13,14 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.workers.ray_prestart import Prestart
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 begin = Prestart.begin  # tests have another one
 SPEC = {"task": "tests.support.digits_task:Digits", "train": {"workers": 1, "optimizer": {"name": "sgd", "lr": 0.1}}}
 pytestmark = pytest.mark.filterwarnings("ignore")  # Ray's own
 
 
-def gone(fork_server: ForkServer) -> bool:
+def has_exited(fork_server: ForkServer) -> bool:
     return not (Path(gettempdir()) / f"ripieno-zygote-{fork_server.name}").exists()
 
 
@@ -35,19 +35,22 @@ def test_it_is_connected_and_forks_what_workers_import_and_ends_with_its_block(r
         ) as child:
             child.wait(120)
     assert not ray.is_initialized()
-    until(lambda: ahead.fork_server is not None and gone(ahead.fork_server), within_s=120)
+    wait_until(lambda: ahead.fork_server is not None and has_exited(ahead.fork_server), within_s=120)
 
 
 def test_a_gate_that_refuses_leaves_nothing_of_it(ray_cluster: str) -> None:
     ahead = Prestart(ray_cluster)
     with pytest.raises(SpecInvalid, match="module 'nowhere'"), ahead:
         check({**SPEC, "task": "nowhere:Task"}, prestart=lambda spec: begin(ahead, spec))
-    until(lambda: ahead.fork_server is not None and gone(ahead.fork_server) and not ray.is_initialized(), within_s=120)
+    wait_until(
+        lambda: ahead.fork_server is not None and has_exited(ahead.fork_server) and not ray.is_initialized(),
+        within_s=120,
+    )
 
 
 @pytest.mark.parametrize("wrong", [{"seed": -1}, {"train": {**SPEC["train"], "quorum": {"static": {"k": 9}}}}])  # type: ignore[dict-item]
 def test_it_is_not_begun_for_a_spec_that_is_wrong_in_itself(wrong: dict[str, object]) -> None:
-    begun: list[Spec] = []
+    started: list[Spec] = []
     with pytest.raises(SpecInvalid):
-        check({**SPEC, **wrong}, prestart=begun.append)
-    assert not begun
+        check({**SPEC, **wrong}, prestart=started.append)
+    assert not started

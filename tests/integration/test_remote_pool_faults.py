@@ -21,9 +21,9 @@ from ripieno.orchestrator.pools import outstanding_assignments
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 from ripieno.protos import ripieno_pb2 as pb
 from tests.contract.test_pools import History
-from tests.support.fork_server import warm
-from tests.support.remote_pool import OwnedPool, Workplace, members
-from tests.support.remote_worker import until
+from tests.support.fork_server import get_fork_server
+from tests.support.remote_pool import OwnedPool, PoolHarness, members
+from tests.support.remote_worker import wait_until
 from tests.support.sessions import raw_worker
 
 NAMES = ["worker-0", "worker-1"]
@@ -31,19 +31,19 @@ NAMES = ["worker-0", "worker-1"]
 
 @pytest.fixture
 def launcher() -> LocalProcesses:
-    return LocalProcesses(warm())
+    return LocalProcesses(get_fork_server())
 
 
 @pytest.fixture
-def place(tmp_path: Path, launcher: LocalProcesses) -> Iterator[Workplace]:
-    place = Workplace(tmp_path / "shared", NAMES, launcher=launcher, heartbeat_s=1.0)
+def place(tmp_path: Path, launcher: LocalProcesses) -> Iterator[PoolHarness]:
+    place = PoolHarness(tmp_path / "shared", NAMES, launcher=launcher, heartbeat_s=1.0)
     yield place
     place.pool.close()
 
 
 @pytest.fixture(params=[True, False], ids=["shared memory", "other hosts"])
-def any_place(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Workplace]:
-    place = Workplace(tmp_path / "shared", NAMES, share=request.param)
+def any_place(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[PoolHarness]:
+    place = PoolHarness(tmp_path / "shared", NAMES, share=request.param)
     yield place
     place.pool.close()
 
@@ -52,7 +52,7 @@ def causes(results: list[Result]) -> list[Cause | None]:
     return [result.failure.cause if result.failure else None for result in results]
 
 
-def test_values_pass_from_worker_to_worker(any_place: Workplace) -> None:
+def test_values_pass_from_worker_to_worker(any_place: PoolHarness) -> None:
     size = 3 * CHUNK_BYTES + 1
     any_place.ask(0, "worker-0", "make", size=size)
     any_place.ask(1, "worker-1", "make", size=5)
@@ -64,17 +64,17 @@ def test_values_pass_from_worker_to_worker(any_place: Workplace) -> None:
     assert bytes(any_place.pool.folder.read("2.out")) == value[:5] + value + value[:3]
 
 
-def test_work_whose_input_is_nowhere_fails_and_its_worker_goes_on(any_place: Workplace) -> None:
+def test_work_whose_input_is_nowhere_fails_and_its_worker_goes_on(any_place: PoolHarness) -> None:
     any_place.ask(0, "worker-0", "join", inputs=["7.out"])
     any_place.ask(1, "worker-0")
     assert causes(any_place.results(0, 1)) == [Cause.BAD_REPLY, None]
 
 
 def test_work_that_is_cancelled_while_it_is_done_stops_and_says_how_long_it_took(
-    any_place: Workplace, tmp_path: Path
+    any_place: PoolHarness, tmp_path: Path
 ) -> None:
     any_place.ask(0, "worker-0", "wait", file=str(tmp_path / "never"))
-    until((tmp_path / "never.begun").exists)
+    wait_until((tmp_path / "never.begun").exists)
     any_place.pool.cancel([0])
     (stopped,) = any_place.results(0)
     assert causes([stopped]) == [Cause.CANCELLED]
@@ -84,11 +84,11 @@ def test_work_that_is_cancelled_while_it_is_done_stops_and_says_how_long_it_took
 
 
 def test_a_killed_worker_loses_its_work_leaves_and_is_back(
-    place: Workplace, launcher: LocalProcesses, tmp_path: Path
+    place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
     place.ask(1, "worker-0")
-    until((tmp_path / "go.begun").exists)
+    wait_until((tmp_path / "go.begun").exists)
     os.kill(launcher.pids()["worker-0"], signal.SIGKILL)
     left = place.event(Left)
     lost = place.results(0, 1)
@@ -98,10 +98,10 @@ def test_a_killed_worker_loses_its_work_leaves_and_is_back(
 
 
 def test_what_a_lost_worker_left_behind_is_not_in_the_way_of_who_does_its_work(
-    place: Workplace, launcher: LocalProcesses, tmp_path: Path
+    place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
-    until((tmp_path / "go.begun").exists)
+    wait_until((tmp_path / "go.begun").exists)
     place.pool.folder.write("0.out", [b"written by the one that died, and other bytes"])
     os.kill(launcher.pids()["worker-0"], signal.SIGKILL)
     place.event(Left)
@@ -112,10 +112,10 @@ def test_what_a_lost_worker_left_behind_is_not_in_the_way_of_who_does_its_work(
 
 
 def test_what_a_killed_worker_was_writing_is_gone_with_it(
-    place: Workplace, launcher: LocalProcesses, tmp_path: Path
+    place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "draft", size=1 << 20, file=str(tmp_path / "go"))
-    until((tmp_path / "go.begun").exists)
+    wait_until((tmp_path / "go.begun").exists)
     before = unfinished(place)
     os.kill(launcher.pids()["worker-0"], signal.SIGKILL)
     place.event(Left)
@@ -124,11 +124,11 @@ def test_what_a_killed_worker_was_writing_is_gone_with_it(
 
 def test_a_killed_worker_on_another_host_leaves_no_shared_memory(launcher: LocalProcesses) -> None:
     memory = Path(f"/dev/shm/test-{secrets.token_hex(4)}")
-    place = Workplace(memory, ["worker-0"], launcher=launcher, share=False)
+    place = PoolHarness(memory, ["worker-0"], launcher=launcher, share=False)
     try:
         (own,) = memory.parent.glob(f"{memory.name}-*")
         launcher.set_members([], place.pool)  # kills it, and starts no successor that would clean up
-        until(lambda: not own.exists())
+        wait_until(lambda: not own.exists())
     finally:
         place.pool.close()
 
@@ -137,19 +137,19 @@ def test_a_worker_removes_what_crashed_runs_left_on_its_host(tmp_path: Path) -> 
     left = tmp_path / f"{SHARED_PREFIX}crashed"
     left.mkdir()
     (left / OWNER).touch()
-    Workplace(tmp_path / "shared", ["worker-0"], share=False).pool.close()
+    PoolHarness(tmp_path / "shared", ["worker-0"], share=False).pool.close()
     assert not left.exists()
 
 
-def unfinished(place: Workplace) -> list[Path]:
+def unfinished(place: PoolHarness) -> list[Path]:
     return [file for file in place.pool.folder.path.glob(".*-*") if file.stat().st_size == 1 << 20]
 
 
 def test_a_stopped_worker_is_noticed_within_two_heartbeats_and_joins_again_when_it_goes_on(
-    place: Workplace, launcher: LocalProcesses, tmp_path: Path
+    place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
-    until((tmp_path / "go.begun").exists)
+    wait_until((tmp_path / "go.begun").exists)
     stopped = psutil.Process(launcher.pids()["worker-0"])
     before_s = place.history.wakes[-1].now_s
     stopped.suspend()
@@ -163,7 +163,7 @@ def test_a_stopped_worker_is_noticed_within_two_heartbeats_and_joins_again_when_
     assert causes(place.results(0, 1)) == [Cause.LOST_WORKER, None]
 
 
-def test_a_process_that_hangs_is_ended_and_another_one_takes_its_place(any_place: Workplace, tmp_path: Path) -> None:
+def test_a_process_that_hangs_is_ended_and_another_one_takes_its_place(any_place: PoolHarness, tmp_path: Path) -> None:
     any_place.ask(0, "worker-0", "pid")
     hung = psutil.Process(int(any_place.results(0)[0].metrics["pid"]))
     any_place.ask(1, "worker-0", "wait", file=str(tmp_path / "never"), timeout_s=0.5)
@@ -173,24 +173,24 @@ def test_a_process_that_hangs_is_ended_and_another_one_takes_its_place(any_place
     assert (left, causes(ended)) == (Left("worker-0", Cause.TIMEOUT), [Cause.TIMEOUT, Cause.PREEMPTED])
     assert any_place.history.events.index(left) > max(map(any_place.history.events.index, ended))
     assert any_place.event(Joined).worker == "worker-0"
-    until(lambda: not hung.is_running())
+    wait_until(lambda: not hung.is_running())
     any_place.ask(3, "worker-0")
     assert causes(any_place.results(3)) == [None]
 
 
 def test_the_time_of_work_counts_from_when_its_worker_has_done_what_it_was_given_before(
-    place: Workplace, tmp_path: Path
+    place: PoolHarness, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
     place.ask(1, "worker-0", "wait", file=str(tmp_path / "go"), timeout_s=0.5)
-    until((tmp_path / "go.begun").exists)
+    wait_until((tmp_path / "go.begun").exists)
     assert place.pool.wait(place.history.wakes[-1].now_s + 1).events == ()
     (tmp_path / "go").touch()
     assert causes(place.results(0, 1)) == [None, None]
 
 
 def test_the_launcher_hears_whose_node_seems_slow(
-    place: Workplace, launcher: LocalProcesses, monkeypatch: pytest.MonkeyPatch
+    place: PoolHarness, launcher: LocalProcesses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow = set[str]()
     monkeypatch.setattr(launcher, "avoid_node", slow.add)
@@ -202,7 +202,7 @@ def test_the_launcher_hears_whose_node_seems_slow(
 
 
 def test_work_that_never_ends_is_ended_though_it_was_given_before_anybody_had_answered(
-    place: Workplace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    place: PoolHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outstanding_assignments, "MIN_TIMEOUT_S", 0.05)
     (tmp_path / "go").touch()
@@ -220,7 +220,7 @@ def test_a_worker_that_nobody_launched_goes_on_and_its_late_answer_is_dropped(
     history.until(lambda: "worker-0" in history.free)
     wait = Work(0, 0, "wait", {}, {"file": str(tmp_path / "go")}, Place("worker-0"), timeout_s=0.1)
     pool.submit([Assignment(wait, "worker-0", 1)])
-    until((tmp_path / "go.begun").exists)
+    wait_until((tmp_path / "go.begun").exists)
     history.until(lambda: bool(history.results))
     (tmp_path / "go").touch()
     pool.submit([Assignment(Work(1, 0, "noop", {}, {}, Place("worker-0")), "worker-0", 1)])
@@ -231,7 +231,7 @@ def test_a_worker_that_nobody_launched_goes_on_and_its_late_answer_is_dropped(
     launcher.close()
 
 
-def test_a_wait_can_be_interrupted_by_a_signal_handler(place: Workplace) -> None:
+def test_a_wait_can_be_interrupted_by_a_signal_handler(place: PoolHarness) -> None:
     before = signal.signal(signal.SIGALRM, lambda number, frame: place.pool.interrupt())
     signal.setitimer(signal.ITIMER_REAL, 0.2)
     try:
@@ -240,15 +240,15 @@ def test_a_wait_can_be_interrupted_by_a_signal_handler(place: Workplace) -> None
         signal.signal(signal.SIGALRM, before)
 
 
-def test_closing_leaves_no_process_no_value_and_no_socket(tmp_path: Path, any_place: Workplace) -> None:
+def test_closing_leaves_no_process_no_value_and_no_socket(tmp_path: Path, any_place: PoolHarness) -> None:
     any_place.ask(0, "worker-0", "make", size=10)
     any_place.ask(1, "worker-0", "pid")
     any_place.ask(2, "worker-1", "pid")
     any_place.results(0)
-    children = [psutil.Process(int(said.metrics["pid"])) for said in any_place.results(1, 2)]
+    children = [psutil.Process(int(reported.metrics["pid"])) for reported in any_place.results(1, 2)]
     assert {child.name() for child in children} == {*NAMES}
     any_place.pool.close()
-    until(lambda: not any(child.is_running() for child in children))
+    wait_until(lambda: not any(child.is_running() for child in children))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -260,16 +260,16 @@ def test_closing_leaves_no_process_no_value_and_no_socket(tmp_path: Path, any_pl
     ],
 )
 def test_code_that_ends_its_process_has_raised_something_and_does_it_nowhere_else_again(
-    place: Workplace, kind: str, params: dict[str, int], end: str
+    place: PoolHarness, kind: str, params: dict[str, int], end: str
 ) -> None:
     place.ask(0, "worker-0", kind, **params)
     place.ask(1, "worker-1", kind, **params)
-    said = [result.failure for result in place.results(0, 1)]
-    assert [failure.cause for failure in said if failure] == [Cause.USER_ERROR] * 2
-    assert {failure.message for failure in said if failure} == {f"process exit: the worker process {end}"}
+    reported = [result.failure for result in place.results(0, 1)]
+    assert [failure.cause for failure in reported if failure] == [Cause.USER_ERROR] * 2
+    assert {failure.message for failure in reported if failure} == {f"process exit: the worker process {end}"}
 
 
-def test_of_the_work_that_a_process_had_only_what_it_was_at_is_to_blame_for_its_end(place: Workplace) -> None:
+def test_of_the_work_that_a_process_had_only_what_it_was_at_is_to_blame_for_its_end(place: PoolHarness) -> None:
     place.pool.submit(
         [
             Assignment(Work(number, 0, kind, {}, {"status": 3}), "worker-0", 1)
@@ -288,7 +288,7 @@ def test_a_worker_whose_memory_is_full_ends_the_engine_and_not_the_run(tmp_path:
         history.until(lambda: "raw-0" in history.free)
         pool.submit([Assignment(Work(0, 0, "noop", {}, {}), "raw-0", 1)])
         full = pb.Failure(cause=Cause.NO_ROOM, message="/dev/shm/r needs 9.8 kB.")
-        worker.say(result=pb.Result(attempt=pb.Attempt(work_id=0, attempt=1), failure=full))
+        worker.send(result=pb.Result(attempt=pb.Attempt(work_id=0, attempt=1), failure=full))
         with pytest.raises(NoRoom, match=r"9.8 kB.*ripieno resume r-test"):
             pool.wait(None)
     pool.close()

@@ -24,35 +24,35 @@ from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.orchestrator.core.records import Cause, Joined, Left
 from ripieno.orchestrator.workers.launch import find_own_host
 from tests.contract.test_launchers import LauncherContract
-from tests.support.remote_pool import Workplace
-from tests.support.remote_worker import until
+from tests.support.remote_pool import PoolHarness
+from tests.support.remote_worker import wait_until
 
 NAMES = ["worker-0", "worker-1"]
 pytestmark = pytest.mark.filterwarnings("ignore")  # Ray's own
 
 
 @pytest.fixture(scope="module")
-def place(ray_cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workplace]:
-    place = Workplace(tmp_path_factory.mktemp("ray") / "shared", NAMES, launcher=RayLauncher(ray_cluster))
+def place(ray_cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoolHarness]:
+    place = PoolHarness(tmp_path_factory.mktemp("ray") / "shared", NAMES, launcher=RayLauncher(ray_cluster))
     yield place
     place.pool.close()
 
 
-def pid_of(place: Workplace, worker: str, number: int) -> int:
+def pid_of(place: PoolHarness, worker: str, number: int) -> int:
     place.ask(number, worker, "pid")
     return int(place.results(number)[0].metrics["pid"])
 
 
-def test_each_worker_does_its_work_in_a_process_of_its_own(place: Workplace) -> None:
+def test_each_worker_does_its_work_in_a_process_of_its_own(place: PoolHarness) -> None:
     pids = {pid_of(place, name, number) for number, name in enumerate(NAMES)}
     assert len(pids) == len(NAMES)
     assert os.getpid() not in pids
 
 
-def test_a_killed_actor_loses_its_work_and_is_back_under_its_name(place: Workplace, tmp_path: Path) -> None:
+def test_a_killed_actor_loses_its_work_and_is_back_under_its_name(place: PoolHarness, tmp_path: Path) -> None:
     pid = pid_of(place, "worker-1", 10)
     place.ask(11, "worker-1", "wait", file=str(tmp_path / "go"))
-    until((tmp_path / "go.begun").exists)
+    wait_until((tmp_path / "go.begun").exists)
     os.kill(pid, signal.SIGKILL)
     assert place.event(Left).worker == "worker-1"
     failure = place.results(11)[0].failure
@@ -66,7 +66,7 @@ class TestRayLauncher(LauncherContract):
     """Beside the workers above, on a cluster with room for eight: who is to come again needs what was let go."""
 
     @pytest.fixture
-    def launcher(self, place: Workplace, ray_cluster: str) -> Launcher:
+    def launcher(self, place: PoolHarness, ray_cluster: str) -> Launcher:
         return RayLauncher(ray_cluster)
 
 
@@ -74,7 +74,7 @@ class TestSharedActors(LauncherContract):
     """As in a Ray of our own, whose members have one actor together; this process is connected already."""
 
     @pytest.fixture
-    def launcher(self, place: Workplace) -> Launcher:
+    def launcher(self, place: PoolHarness) -> Launcher:
         return RayLauncher(None)
 
 
@@ -89,7 +89,7 @@ def test_a_node_that_does_not_see_the_users_folder_gets_a_copy(
     launcher = RayLauncher(ray_cluster, code={"/nowhere/project": files.getvalue()})
     try:
         launcher.set_members([Member("far", "far:go", str(tmp_path / "there"))], Mock())
-        until((tmp_path / "there").exists)
+        wait_until((tmp_path / "there").exists)
     finally:
         launcher.close()
     assert (tmp_path / "there").read_text() == "a file beside it"
@@ -110,7 +110,7 @@ def test_a_node_that_cannot_connect_to_the_engine_is_named_with_the_address(
             message = str(raised.value)
         else:
             launcher.set_members(members, watcher)
-            until(lambda: watcher.died.called)
+            wait_until(lambda: watcher.died.called)
             message = watcher.died.call_args.args[1]
     assert engine in message
     assert socket.gethostname() in message
@@ -143,9 +143,9 @@ class Engine:
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self.process.stdout is not None
         lines = iter(self.process.stdout.readline, "")
-        said = next((line for line in lines if line.startswith("{")), None)
-        assert said is not None, f"the engine ended with {self.process.wait()}"
-        self.workers = [psutil.Process(pid) for pid in json.loads(said)["pids"]]
+        reported = next((line for line in lines if line.startswith("{")), None)
+        assert reported is not None, f"the engine ended with {self.process.wait()}"
+        self.workers = [psutil.Process(pid) for pid in json.loads(reported)["pids"]]
         self.below = psutil.Process(self.process.pid).children(recursive=True)
 
     def gone(self) -> bool:
@@ -164,7 +164,7 @@ def test_a_killed_engine_takes_its_actors_along_and_the_next_one_clears_its_fold
 ) -> None:
     engine = Engine(tmp_path, ray_cluster)
     engine.process.kill()
-    until(engine.gone)
+    wait_until(engine.gone)
     assert reap(tmp_path, "shared") == [tmp_path / "shared"]
     assert not (tmp_path / "shared").exists()
 
@@ -182,7 +182,7 @@ def test_an_engine_with_a_ray_of_its_own_leaves_no_process(how: str, tmp_path: P
     else:
         assert engine.process.stdin is not None
         engine.process.stdin.close()
-    until(engine.gone)
+    wait_until(engine.gone)
     engine.process.wait(10)
     if how == "closed":
         assert not (tmp_path / "shared").exists()

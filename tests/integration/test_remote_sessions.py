@@ -21,8 +21,8 @@ from ripieno.cluster.sessions.server import MAX_MISSED_HEARTBEATS, SessionServer
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.faulty_tcp_proxy import Proxy
-from tests.support.remote_worker import until
-from tests.support.sessions import Came, Recorder, Said, Went, assignment, raw_worker
+from tests.support.remote_worker import wait_until
+from tests.support.sessions import PeerAnswered, PeerJoined, PeerLeft, Recorder, assignment, raw_worker
 
 HEARTBEAT_S = 1.0
 
@@ -35,13 +35,13 @@ def folder(tmp_path: Path) -> Iterator[SharedFolder]:
 
 
 @pytest.fixture
-def heard() -> Recorder:
+def events() -> Recorder:
     return Recorder()
 
 
 @pytest.fixture
-def server(tmp_path: Path, folder: SharedFolder, heard: Recorder) -> Iterator[SessionServer]:
-    server = SessionServer("r-test", tmp_path / "shared", heard, heartbeat_s=HEARTBEAT_S, host="127.0.0.1")
+def server(tmp_path: Path, folder: SharedFolder, events: Recorder) -> Iterator[SessionServer]:
+    server = SessionServer("r-test", tmp_path / "shared", events, heartbeat_s=HEARTBEAT_S, host="127.0.0.1")
     yield server
     server.close()
 
@@ -84,14 +84,14 @@ def answer(session: WorkerSession, given: ReceivedWork, *outputs: str) -> None:
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
 def test_who_does_not_belong_here_is_turned_away_and_the_log_says_why(
-    server: SessionServer, heard: Recorder, wrong: dict[str, Any], reason: str
+    server: SessionServer, events: Recorder, wrong: dict[str, Any], reason: str
 ) -> None:
     with capture_logs() as logs, raw_worker(server.endpoint, **wrong) as worker:
-        assert worker.hear() is None
+        assert worker.receive() is None
         assert worker.error is not None
         assert worker.error.code() is grpc.StatusCode.PERMISSION_DENIED
     assert [log["event"] for log in logs if re.search(reason, str(log.get("reason")))] == ["session_refused"]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 def test_a_worker_that_is_turned_away_does_not_try_again(server: SessionServer) -> None:
@@ -106,32 +106,32 @@ def test_an_engine_with_another_certificate_is_not_spoken_to(server: SessionServ
     """A wrong secret would be a refusal; here no secret is even said."""
     impostor = replace(server.endpoint, address=proxy.address, certificate=make_certificate(SERVER_NAME)[1].decode())
     with capture_logs() as logs, WorkerSession(impostor, "worker-0", share=False):
-        until(lambda: proxy.accepted >= 2)  # so the first attempt has failed
+        wait_until(lambda: proxy.accepted >= 2)  # so the first attempt has failed
     assert logs == []
 
 
-def test_messages_of_another_epoch_are_ignored_and_counted(server: SessionServer, heard: Recorder) -> None:
+def test_messages_of_another_epoch_are_ignored_and_counted(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint) as worker:
         assert not worker.welcome().resumed
-        heard.next().peer.assign([assignment(1)])
-        worker.hear()
+        events.next().peer.assign([assignment(1)])
+        worker.receive()
         foreign = pb.Result(attempt=pb.Attempt(work_id=1, attempt=1), computed_s=1.0)
         own = pb.Result(attempt=pb.Attempt(work_id=1, attempt=1), computed_s=2.0)
-        worker.say(epoch=worker.epoch - 1, result=foreign)
-        worker.say(epoch=worker.epoch + 1, result=foreign)
-        worker.say(result=own)
-        assert heard.next().result == own
+        worker.send(epoch=worker.epoch - 1, result=foreign)
+        worker.send(epoch=worker.epoch + 1, result=foreign)
+        worker.send(result=own)
+        assert events.next().result == own
     assert server.foreign == 2
 
 
-def test_answers_to_nothing_and_repeats_are_dropped(server: SessionServer, heard: Recorder) -> None:
+def test_answers_to_nothing_and_repeats_are_dropped(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint) as worker:
         worker.welcome()
-        heard.next().peer.assign([assignment(1), assignment(2)])
+        events.next().peer.assign([assignment(1), assignment(2)])
         for number in (7, 1, 1, 2):
-            worker.say(result=pb.Result(attempt=pb.Attempt(work_id=number, attempt=1)))
-        assert [heard.next().result.attempt.work_id for _ in range(2)] == [1, 2]
-        assert heard.quiet()
+            worker.send(result=pb.Result(attempt=pb.Attempt(work_id=number, attempt=1)))
+        assert [events.next().result.attempt.work_id for _ in range(2)] == [1, 2]
+        assert events.is_empty()
 
 
 @pytest.mark.parametrize(
@@ -146,18 +146,18 @@ def test_answers_to_nothing_and_repeats_are_dropped(server: SessionServer, heard
     ids=["changed", "lost its beginning", "too long", "far too long", "never came"],
 )
 def test_a_damaged_value_spoils_the_result_that_names_it_and_nothing_else(
-    server: SessionServer, heard: Recorder, folder: SharedFolder, damaged: dict[str, Any], reason: str
+    server: SessionServer, events: Recorder, folder: SharedFolder, damaged: dict[str, Any], reason: str
 ) -> None:
     chunk: dict[str, Any] = {"name": "1.out", "offset": 0, "size_bytes": 5, "data": b"value", "crc32": crc32(b"value")}
     with raw_worker(server.endpoint) as worker:
         worker.welcome()
-        heard.next().peer.assign([assignment(1), assignment(2)])
-        worker.say(chunk=pb.Chunk(**{**chunk, **damaged}))
-        worker.say(result=pb.Result(attempt=pb.Attempt(work_id=1, attempt=1), outputs={"out": "1.out"}))
-        worker.say(chunk=pb.Chunk(**{**chunk, "name": "2.out"}))
-        worker.say(result=pb.Result(attempt=pb.Attempt(work_id=2, attempt=1), outputs={"out": "2.out"}))
-        assert reason in heard.next().damage
-        assert heard.next().damage == ""
+        events.next().peer.assign([assignment(1), assignment(2)])
+        worker.send(chunk=pb.Chunk(**{**chunk, **damaged}))
+        worker.send(result=pb.Result(attempt=pb.Attempt(work_id=1, attempt=1), outputs={"out": "1.out"}))
+        worker.send(chunk=pb.Chunk(**{**chunk, "name": "2.out"}))
+        worker.send(result=pb.Result(attempt=pb.Attempt(work_id=2, attempt=1), outputs={"out": "2.out"}))
+        assert reason in events.next().damage
+        assert events.next().damage == ""
     assert bytes(folder.read("2.out")) == b"value"
     assert "1.out" not in folder
 
@@ -180,109 +180,109 @@ def test_a_damaged_value_spoils_the_result_that_names_it_and_nothing_else(
     ids=["a path", "a path as an output", "an input", "another name", "not there", "too long"],
 )
 def test_what_is_no_value_of_its_work_is_refused_even_of_who_knows_the_secret(
-    server: SessionServer, heard: Recorder, folder: SharedFolder, output: str, value: str, reason: str, shares: bool
+    server: SessionServer, events: Recorder, folder: SharedFolder, output: str, value: str, reason: str, shares: bool
 ) -> None:
     folder.write("given.start", [b"start"])
     token = (folder.path / TOKEN_FILE).read_bytes() if shares else b""
     with raw_worker(server.endpoint, host_token=token) as worker:
         worker.welcome()
-        heard.next().peer.assign([assignment(1)])
-        worker.say(result=pb.Result(attempt=pb.Attempt(work_id=1, attempt=1), outputs={output: value}))
-        assert heard.next().damage.startswith(reason)
-        worker.say(goodbye=pb.Goodbye(reason="x" * 100_000))
-        assert len(heard.next().reason) < 2000
+        events.next().peer.assign([assignment(1)])
+        worker.send(result=pb.Result(attempt=pb.Attempt(work_id=1, attempt=1), outputs={output: value}))
+        assert events.next().damage.startswith(reason)
+        worker.send(goodbye=pb.Goodbye(reason="x" * 100_000))
+        assert len(events.next().reason) < 2000
 
 
-def test_a_worker_that_is_silent_for_too_long_is_let_go(server: SessionServer, heard: Recorder) -> None:
+def test_a_worker_that_is_silent_for_too_long_is_let_go(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint) as worker:
         worker.welcome()
-        heard.next()
-        went = heard.next()
-    assert re.search(f"heartbeat.* {MAX_MISSED_HEARTBEATS * HEARTBEAT_S:g} s$", went.reason)
+        events.next()
+        left = events.next()
+    assert re.search(f"heartbeat.* {MAX_MISSED_HEARTBEATS * HEARTBEAT_S:g} s$", left.reason)
 
 
 def test_a_cut_stream_that_heals_in_time_loses_and_repeats_nothing(
-    server: SessionServer, heard: Recorder, proxy: Proxy, folder: SharedFolder
+    server: SessionServer, events: Recorder, proxy: Proxy, folder: SharedFolder
 ) -> None:
     folder.write("0.weights", [bytes(1 << 20)])
     endpoint = replace(server.endpoint, address=proxy.address)
     with WorkerSession(endpoint, "site-0", share=False) as session:
-        peer = heard.next().peer
+        peer = events.next().peer
         peer.assign([assignment(number, weights="0.weights") for number in (1, 2)])
         done_meanwhile, done_later = take(session, 1), take(session, 2)
         for name in ("1.out", "2.out"):
             session.folder.write(name, [name.encode()])
         proxy.cut()
-        until(lambda: peer.stream is None)
+        wait_until(lambda: peer.stream is None)
         peer.assign([assignment(3, weights="0.weights")])  # given while it is away
         answer(session, done_meanwhile, "1.out")
         proxy.heal()
-        said = heard.next()
-        assert isinstance(said, Said), "not gone, not joined again"
-        assert (said.peer, said.damage) == (peer, "")
+        answered = events.next()
+        assert isinstance(answered, PeerAnswered), "not gone, not joined again"
+        assert (answered.peer, answered.damage) == (peer, "")
         given = take(session, 3)
         assert bytes(session.folder.read("0.weights")) == bytes(1 << 20)
         answer(session, done_later, "2.out")
-        assert heard.next().damage == ""
+        assert events.next().damage == ""
         assert [bytes(folder.read(name)) for name in ("1.out", "2.out")] == [b"1.out", b"2.out"]
         answer(session, given)
-        assert heard.next().result.attempt.work_id == 3
-        assert heard.quiet()
+        assert events.next().result.attempt.work_id == 3
+        assert events.is_empty()
 
 
 def test_a_cut_stream_that_does_not_heal_in_time_is_the_end_of_its_worker(
-    server: SessionServer, heard: Recorder, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+    server: SessionServer, events: Recorder, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ripieno.cluster.sessions.server.GRACE_S", 0.3)
     with WorkerSession(replace(server.endpoint, address=proxy.address), "site-0", share=False) as session:
-        first = heard.next().peer
+        first = events.next().peer
         first.assign([assignment(1)])
         forgotten = take(session, 1)
         proxy.cut()
-        assert "within 0.3 s" in heard.next().reason
+        assert "within 0.3 s" in events.next().reason
         proxy.heal()
-        second = heard.next().peer
+        second = events.next().peer
         assert second is not first
         answer(session, forgotten)
         second.assign([assignment(1, attempt=2)])
         answer(session, take(session, 1))
-        assert heard.next().result.attempt.attempt == 2
+        assert events.next().result.attempt.attempt == 2
 
 
 @pytest.mark.parametrize("left", ["nothing", "another engine's", "another user's"])
 def test_a_folder_of_the_same_name_is_not_the_engines_shared_memory(
-    server: SessionServer, heard: Recorder, tmp_path: Path, left: str
+    server: SessionServer, events: Recorder, tmp_path: Path, left: str
 ) -> None:
     """As an engine that was killed leaves it on its host, when the run goes on from another one."""
     if left == "another user's" and os.geteuid() != 0:
         pytest.skip("only root can give files away")
-    there = tmp_path / "there"
+    existing = tmp_path / "there"
     if left != "nothing":
-        there.mkdir(mode=0o700)
+        existing.mkdir(mode=0o700)
         token = Path(server.endpoint.folder, TOKEN_FILE).read_bytes()
-        (there / TOKEN_FILE).write_bytes(b"of another" if left == "another engine's" else token)
+        (existing / TOKEN_FILE).write_bytes(b"of another" if left == "another engine's" else token)
         if left == "another user's":
-            os.chown(there, 12345, 12345)
-    with WorkerSession(replace(server.endpoint, folder=str(there)), "worker-0") as session:
-        assert heard.next().peer.shares is False
-        assert session.folder.path != there
+            os.chown(existing, 12345, 12345)
+    with WorkerSession(replace(server.endpoint, folder=str(existing)), "worker-0") as session:
+        assert events.next().peer.shares is False
+        assert session.folder.path != existing
 
 
-def test_a_new_engine_wants_nothing_of_what_the_old_one_gave(server: SessionServer, heard: Recorder) -> None:
+def test_a_new_engine_wants_nothing_of_what_the_old_one_gave(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint, last_epoch=12345, held=[pb.Attempt(work_id=9, attempt=1)]) as worker:
         assert not worker.welcome().resumed
-        worker.say(result=pb.Result(attempt=pb.Attempt(work_id=9, attempt=1)))
-        heard.next().peer.assign([assignment(9, attempt=2)])
-        worker.say(result=pb.Result(attempt=pb.Attempt(work_id=9, attempt=2)))
-        assert heard.next().result.attempt.attempt == 2
+        worker.send(result=pb.Result(attempt=pb.Attempt(work_id=9, attempt=1)))
+        events.next().peer.assign([assignment(9, attempt=2)])
+        worker.send(result=pb.Result(attempt=pb.Attempt(work_id=9, attempt=2)))
+        assert events.next().result.attempt.attempt == 2
 
 
-def test_a_stale_process_does_not_push_out_its_successor(server: SessionServer, heard: Recorder) -> None:
+def test_a_stale_process_does_not_push_out_its_successor(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint), raw_worker(server.endpoint) as newer:
         newer.welcome()
-        assert [type(heard.next()) for _ in range(3)] == [Came, Went, Came]
+        assert [type(events.next()) for _ in range(3)] == [PeerJoined, PeerLeft, PeerJoined]
         with raw_worker(server.endpoint, last_epoch=12345) as stale:
-            assert stale.hear() is None
+            assert stale.receive() is None
             assert stale.error is not None
             assert re.search("newer process.* raw-0", stale.error.details())
-        assert heard.quiet()
+        assert events.is_empty()

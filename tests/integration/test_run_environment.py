@@ -12,8 +12,8 @@ from ripieno.orchestrator.environment import packages
 from ripieno.orchestrator.environment.activation import activate_environment, deactivate_afterwards
 from ripieno.orchestrator.environment.packages import PackagesNotInstalled, install_packages
 from ripieno.orchestrator.spec import Spec
-from tests.support.forked_command import command
-from tests.support.ray_cluster import ray_cluster_of
+from tests.support.forked_command import start_command
+from tests.support.ray_cluster import start_ray_cluster
 from tests.support.user_projects import build_wheel, write_files
 
 PATIENCE_S = 240.0
@@ -46,8 +46,8 @@ def run_command(folder, environment, words, address=""):
     spec["environment"] = {"variables": {"COLOR": "red"}, "secrets": ["TOKEN"], **environment}
     write_files(folder, {"spec.json": json.dumps(spec), "show.py": SHOW})
     variables = {"TOKEN": SECRET, "RAY_ADDRESS": address}
-    with command("run", "spec.json", said=folder / "out", folder=folder, environment=variables) as process:
-        return process.wait(PATIENCE_S), process.said()
+    with start_command("run", "spec.json", output=folder / "out", folder=folder, environment=variables) as process:
+        return process.wait(PATIENCE_S), process.read_output()
 
 
 def test_only_missing_packages_are_installed_and_a_rebuilt_wheel_is_installed_again(tmp_path, monkeypatch):
@@ -92,7 +92,7 @@ def test_nodes_get_packages_and_images_through_ray_but_no_secrets(tmp_path, monk
     (tmp_path / "bin" / "podman").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin{os.pathsep}{os.environ['PATH']}")
     wheel = build_wheel(tmp_path / "a", "shown", SHOW)
-    with ray_cluster_of(2) as cluster:
+    with start_ray_cluster(2) as cluster:
         code, output = run_command(tmp_path / "a", {"packages": [wheel.name]}, ["shown"], cluster.address)
         assert (code, f"seen red {SECRET[::-1]} None" in output, "py_modules_files" in output) == (0, True, True), (
             output

@@ -11,7 +11,7 @@ from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from tests.support import standin
 from tests.support.device_tasks import KILL_ENGINE, LOG
-from tests.support.ray_cluster import NODE, ray_cluster_of
+from tests.support.ray_cluster import NODE, start_ray_cluster
 
 GPU = "Test GPU"
 NO_GPU = {"CUDA_VISIBLE_DEVICES": ""}
@@ -53,7 +53,7 @@ class Project:
         options = {"output": self.folder / "killed", "folder": self.folder, "model_name": GPU}
         with standin.start_ripieno("run", "spec.yaml", "--name", name, env={KILL_ENGINE: str(pid)}, **options) as run:
             pid.write_text(str(run.pid))
-            assert run.wait() == -9, run.said()
+            assert run.wait() == -9, run.read_output()
 
     def find(self, event):
         """Return the (role of the process, device) pairs of the last command."""
@@ -72,8 +72,8 @@ def test_only_workers_build_and_run_the_model_and_a_replay_needs_their_device(tm
 
     assert project.replay("r")["weights_sha256"] == project.get_hash("r")
     assert {device for _, device in project.find("pass")} == {standin.NAME}
-    for elsewhere in ({"env": NO_GPU}, {"gpu": "Other GPU"}):
-        replayed = project.replay("r", **elsewhere)
+    for environment in ({"env": NO_GPU}, {"gpu": "Other GPU"}):
+        replayed = project.replay("r", **environment)
         assert (replayed["exact"], replayed["differing"], project.find("pass")) == (False, [], set())
         assert GPU in replayed["unmade"]
 
@@ -116,7 +116,7 @@ def test_a_resume_gives_the_same_weights_or_says_that_the_device_has_changed(exc
 def test_a_head_without_a_gpu_checks_runs_saves_and_replays_on_the_cluster(tmp_path, monkeypatch):
     project = Project(tmp_path, TRAIN, tracking={"enabled": True})
     monkeypatch.setenv(LOG, str(project.log))  # workers get the environment of their node
-    with ray_cluster_of(cpus=0) as cluster:
+    with start_ray_cluster(cpus=0) as cluster:
         cluster.add_node(**{**NODE, "num_cpus": 4, "num_gpus": 2})
         head = {"RAY_ADDRESS": cluster.address, **NO_GPU}
 

@@ -32,9 +32,9 @@ from ripieno.orchestrator.workers.launch import open_remote_pool
 from ripieno.orchestrator.workers.pool_interface import OpenPool
 from ripieno.orchestrator.workers.worker import WorkerSettings
 from ripieno.protos.ripieno_pb2 import Chunk
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.digits_task import Digits
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 STEPS = 6  # before something happens
 
@@ -48,9 +48,9 @@ class Saboteur:
         self.came: list[str] = []
         self.went: list[str] = []
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
-        self.came += [event.worker for event in wake.events if isinstance(event, Joined)]
-        self.went += [event.worker for event in wake.events if isinstance(event, Left)]
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
+        self.came += [event.worker for event in batch.events if isinstance(event, Joined)]
+        self.went += [event.worker for event in batch.events if isinstance(event, Left)]
         self.rounds += len(actions.closed)
         if self.rounds >= STEPS and self.victim:
             os.kill(self.processes.pids()[self.victim], signal.SIGKILL)
@@ -59,7 +59,7 @@ class Saboteur:
 
 @pytest.fixture
 def processes() -> LocalProcesses:
-    return LocalProcesses(warm())
+    return LocalProcesses(get_fork_server())
 
 
 @pytest.fixture
@@ -97,14 +97,14 @@ class OtherHosts(LocalProcesses):
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
         apart = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
         super().set_members(
-            [replace(member, argument=told) for member, told in zip(members, apart, strict=True)], watcher
+            [replace(member, argument=settings) for member, settings in zip(members, apart, strict=True)], watcher
         )
 
 
 @pytest.mark.soak
 def test_what_workers_of_other_hosts_remember_stays_with_them_and_the_run_is_still_its_replay(tmp_path: Path) -> None:
     """Also where one dies, and what it had left unsaid is lost."""
-    processes = OtherHosts(warm())
+    processes = OtherHosts(get_fork_server())
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
         return open_remote_pool(started, spec, values, processes, host="127.0.0.1")
@@ -113,9 +113,9 @@ def test_what_workers_of_other_hosts_remember_stays_with_them_and_the_run_is_sti
     outcome = start(spec, open_pool=open_pool, observers=[Saboteur(processes, "worker-1")])
     require_the_bits_of_its_replay(outcome)
     results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
-    lacking = [result for result in results if "lacked.residual" in result.metrics]
-    assert [result.worker for result in lacking] == ["worker-1"]
-    assert "lacked.inner" in lacking[0].metrics
+    missing = [result for result in results if "lacked.residual" in result.metrics]
+    assert [result.worker for result in missing] == ["worker-1"]
+    assert "lacked.inner" in missing[0].metrics
 
 
 @pytest.mark.parametrize("compression", [None, pytest.param("int8", marks=pytest.mark.soak)])
@@ -123,7 +123,7 @@ def test_ways_that_are_still_on_other_hosts_are_lost_with_the_engine_and_the_run
     tmp_path: Path, compression: str | None
 ) -> None:
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-        return open_remote_pool(started, spec, values, OtherHosts(warm()), host="127.0.0.1")
+        return open_remote_pool(started, spec, values, OtherHosts(get_fork_server()), host="127.0.0.1")
 
     spec = digits_spec(tmp_path, workers=2, epochs=5, compression=compression, local_steps=2, overlap=True)
     stop = StopAfter(40)
@@ -139,7 +139,7 @@ def test_inner_optimizers_stay_on_other_hosts_and_a_resume_has_their_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-        return open_remote_pool(started, spec, values, OtherHosts(warm()), host="127.0.0.1")
+        return open_remote_pool(started, spec, values, OtherHosts(get_fork_server()), host="127.0.0.1")
 
     async def note(peer: Peer, stream: Stream, chunk: Chunk) -> None:
         if chunk.name.endswith(".inner") and chunk.size_bytes > 1000:
@@ -166,7 +166,7 @@ def test_inner_optimizers_stay_on_other_hosts_and_a_resume_has_their_state(
 def test_optimizer_state_stays_on_a_remote_aggregator_and_is_recomputed_when_it_dies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, object]
 ) -> None:
-    processes = OtherHosts(warm())
+    processes = OtherHosts(get_fork_server())
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
         return open_remote_pool(started, spec, values, processes, host="127.0.0.1")
@@ -195,7 +195,7 @@ def test_a_resume_recomputes_on_the_workers_and_the_engine_never_builds_the_mode
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-        return open_remote_pool(started, spec, values, LocalProcesses(warm()))
+        return open_remote_pool(started, spec, values, LocalProcesses(get_fork_server()))
 
     spec = digits_spec(tmp_path, workers=2, epochs=2, quorum="full", checkpoints={"every": {"epochs": 1}})
     stop = StopAfter(20)
@@ -232,7 +232,7 @@ def test_what_a_killed_worker_had_in_shared_memory_goes_with_the_run(tmp_path: P
         own.append(values.path.with_name(f"{values.path.name}-worker-1-5e55"))
         subprocess.run([sys.executable, "-c", program, str(own[0])])
         assert own[0].exists()
-        return inline(started, spec, values)
+        return open_inline_pool(started, spec, values)
 
     assert start(digits_spec(tmp_path, epochs=1), open_pool=open_pool).outcome == "done"
     assert not own[0].exists()
@@ -252,7 +252,7 @@ class SlowDisk:
 
         monkeypatch.setattr(Storage, "write", write_late)
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.rounds += len(actions.closed) * self.writing.is_set()
         if self.rounds >= STEPS:
             self.free.set()
@@ -275,6 +275,9 @@ def test_rounds_go_on_while_a_snapshot_is_written_and_a_resume_loses_none(
     for record in later:
         if record.file != first.file:
             (folder / "snapshots" / record.file).unlink(missing_ok=True)
-    done = resume(folder, open_pool=inline)
+    done = resume(folder, open_pool=open_inline_pool)
     assert replay(folder).same
-    assert done.weights_sha256 == start(spec.model_copy(update={"times": Times()}), open_pool=inline).weights_sha256
+    assert (
+        done.weights_sha256
+        == start(spec.model_copy(update={"times": Times()}), open_pool=open_inline_pool).weights_sha256
+    )

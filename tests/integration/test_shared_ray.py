@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from ripieno.cluster.launchers import use_shared_ray
-from tests.support.fork_server import warm
-from tests.support.remote_worker import until
+from tests.support.fork_server import get_fork_server
+from tests.support.remote_worker import wait_until
 
 
 def test_it_outlives_who_had_it_started_while_a_driver_is_connected_and_no_longer(tmp_path: Path) -> None:
@@ -16,7 +16,7 @@ def test_it_outlives_who_had_it_started_while_a_driver_is_connected_and_no_longe
     held, hold = os.pipe()
     with use_shared_ray(file) as environment:
         reached = environment()
-        driver = warm().fork(  # a driver may have imported Ray before
+        driver = get_fork_server().fork(  # a driver may have imported Ray before
             "tests.support.forked_entry_points:stay_connected",
             reached["RAY_ADDRESS"],
             path=sys.path,
@@ -28,4 +28,4 @@ def test_it_outlives_who_had_it_started_while_a_driver_is_connected_and_no_longe
         os.close(hold)
         driver.wait(120)
     os.close(held)
-    until(lambda: not file.stat().st_size, within_s=120)
+    wait_until(lambda: not file.stat().st_size, within_s=120)

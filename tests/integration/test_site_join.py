@@ -28,11 +28,11 @@ from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.contract.test_pools import History
 from tests.support.faulty_tcp_proxy import Proxy
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.remote_pool import OwnedPool
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 from tests.support.site_task import OwnDigits
-from tests.support.sites import HOST, authority, listed
+from tests.support.sites import HOST, make_authority, make_site_settings
 
 OWN = "tests.support.site_task:OwnDigits"
 UPDATE: dict[str, Any] = {
@@ -47,7 +47,7 @@ UPDATE: dict[str, Any] = {
 
 @pytest.fixture
 def certificates(tmp_path: Path) -> Path:
-    return authority(tmp_path / "authority", "north", "stranger")
+    return make_authority(tmp_path / "authority", "north", "stranger")
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ class Served:
 
     def __init__(self, folder: Path, certificates: Path, task: str = OWN, port: int = 0) -> None:
         settings = TaskSettings(task, seed=0).for_sites()
-        identity = listed(certificates).identity
+        identity = make_site_settings(certificates).identity
         sites = Sites(Address(HOST, port), identity, frozenset({"north"}), settings)
         shutil.rmtree(folder, ignore_errors=True)
         self.pool = OwnedPool(folder, sites=sites, heartbeat_s=5.0)
@@ -132,7 +132,7 @@ def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
 def test_a_site_may_be_several_processes_which_the_server_need_not_know(
     served: Served, certificates: Path, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     joining = Joining(site(served, certificates, data, processes=2))
     for number, more in ((1, {}), (2, {"compression": {"name": "int8"}}), (3, {"proximal": 0.1})):
         result = served.update(number, **more)
@@ -162,7 +162,7 @@ def test_after_a_run_a_site_waits_for_the_next_one_at_the_address(
     joining = Joining(site(first, certificates, data, once=False, patience_s=3.0))
     first.update(1)
     first.pool.close()
-    until(lambda: "waiting up to 3 s" in joining.said[-1])
+    wait_until(lambda: "waiting up to 3 s" in joining.said[-1])
     second = Served(tmp_path / "second", certificates, port=address.port)
     assert second.update(1).failure is None
     second.pool.close()

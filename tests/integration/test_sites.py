@@ -28,12 +28,12 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.http_connect_proxy import connect_proxy
-from tests.support.remote_worker import until
-from tests.support.sessions import Came, RawWorker, Recorder, Went, assignment, raw_worker
-from tests.support.sites import HOST, authority, channel_of, door_of, listed
+from tests.support.remote_worker import wait_until
+from tests.support.sessions import PeerJoined, PeerLeft, RawWorker, Recorder, assignment, raw_worker
+from tests.support.sites import HOST, load_credentials, make_authority, make_site_settings, open_channel
 
 Log: TypeAlias = Sequence[MutableMapping[str, Any]]
-NOBODY = SessionCredentials(run="", secret="", socket="", folder="")
+NO_CREDENTIALS = SessionCredentials(run="", secret="", socket="", folder="")
 SITE = {"run": "", "secret": "", "worker": "north"}
 
 
@@ -45,33 +45,37 @@ def folder(tmp_path: Path) -> Iterator[SharedFolder]:
 
 
 @pytest.fixture
-def heard() -> Recorder:
+def events() -> Recorder:
     return Recorder()
 
 
 @pytest.fixture
 def certificates(tmp_path: Path) -> Path:
-    return authority(tmp_path / "authority", "north", "south", "stranger")
+    return make_authority(tmp_path / "authority", "north", "south", "stranger")
 
 
 @pytest.fixture
-def told() -> dict[str, str]:
+def rejections() -> dict[str, str]:
     """Who was not let in, and why, for whoever runs the server."""
     return {}
 
 
 @pytest.fixture
-def server(folder: SharedFolder, heard: Recorder, certificates: Path, told: dict[str, str]) -> Iterator[SessionServer]:
-    sites = listed(certificates, "north", "south", refused=told.__setitem__)
-    server = SessionServer("r-test", folder.path, heard, heartbeat_s=1.0, sites=sites)
+def server(
+    folder: SharedFolder, events: Recorder, certificates: Path, rejections: dict[str, str]
+) -> Iterator[SessionServer]:
+    sites = make_site_settings(certificates, "north", "south", refused=rejections.__setitem__)
+    server = SessionServer("r-test", folder.path, events, heartbeat_s=1.0, sites=sites)
     yield server
     server.close()
 
 
 @pytest.fixture
-def north(server: SessionServer, heard: Recorder, certificates: Path) -> Iterator[RawWorker]:
+def north(server: SessionServer, events: Recorder, certificates: Path) -> Iterator[RawWorker]:
     """A site of that name, spoken by hand, that was let in."""
-    with raw_worker(NOBODY, channel_of(server.sites_at, certificates, certificates / "site-north"), **SITE) as worker:
+    with raw_worker(
+        NO_CREDENTIALS, open_channel(server.sites_at, certificates, certificates / "site-north"), **SITE
+    ) as worker:
         worker.welcome()
         yield worker
 
@@ -82,62 +86,62 @@ def refusals(logs: Log) -> list[str]:
 
 def turned_away(server: SessionServer, channel: grpc.Channel, **hello: Any) -> tuple[grpc.StatusCode, list[str]]:
     """What such a site sees, and what the server's log says."""
-    with capture_logs() as logs, raw_worker(NOBODY, channel, **{**SITE, **hello}) as worker:
-        assert worker.hear() is None
+    with capture_logs() as logs, raw_worker(NO_CREDENTIALS, channel, **{**SITE, **hello}) as worker:
+        assert worker.receive() is None
         assert worker.error is not None
-        until(lambda: refusals(logs) != [])
+        wait_until(lambda: refusals(logs) != [])
         return worker.error.code(), refusals(logs)
 
 
 def test_a_site_without_a_certificate_is_turned_away(
-    server: SessionServer, heard: Recorder, certificates: Path, told: dict[str, str]
+    server: SessionServer, events: Recorder, certificates: Path, rejections: dict[str, str]
 ) -> None:
-    code, reasons = turned_away(server, channel_of(server.sites_at, certificates, None))
+    code, reasons = turned_away(server, open_channel(server.sites_at, certificates, None))
     assert code is grpc.StatusCode.UNAVAILABLE
-    assert reasons[0] == told[HOST]
+    assert reasons[0] == rejections[HOST]
     assert "no certificate" in reasons[0]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 def test_a_site_of_another_authority_is_turned_away(
-    server: SessionServer, heard: Recorder, certificates: Path, tmp_path: Path
+    server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
-    other = authority(tmp_path / "other", "north")
-    code, reasons = turned_away(server, channel_of(server.sites_at, certificates, other / "site-north"))
+    other = make_authority(tmp_path / "other", "north")
+    code, reasons = turned_away(server, open_channel(server.sites_at, certificates, other / "site-north"))
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "certificate is invalid" in reasons[0]
     assert "different CA" in reasons[0]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 def test_a_site_whose_certificate_has_expired_is_turned_away(
-    server: SessionServer, heard: Recorder, certificates: Path
+    server: SessionServer, events: Recorder, certificates: Path
 ) -> None:
-    authority(certificates, "old", days=-1)
+    make_authority(certificates, "old", days=-1)
     code, reasons = turned_away(
-        server, channel_of(server.sites_at, certificates, certificates / "site-old"), worker="old"
+        server, open_channel(server.sites_at, certificates, certificates / "site-old"), worker="old"
     )
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "expired" in reasons[0]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
-def test_a_servers_certificate_is_no_sites(server: SessionServer, heard: Recorder, certificates: Path) -> None:
-    code, reasons = turned_away(server, channel_of(server.sites_at, certificates, certificates / "server"))
+def test_a_servers_certificate_is_no_sites(server: SessionServer, events: Recorder, certificates: Path) -> None:
+    code, reasons = turned_away(server, open_channel(server.sites_at, certificates, certificates / "server"))
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "certificate purpose" in reasons[0]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 def test_a_site_that_is_not_on_the_list_is_turned_away_and_told_why(
-    server: SessionServer, heard: Recorder, certificates: Path, told: dict[str, str]
+    server: SessionServer, events: Recorder, certificates: Path, rejections: dict[str, str]
 ) -> None:
-    channel = channel_of(server.sites_at, certificates, certificates / "site-stranger")
+    channel = open_channel(server.sites_at, certificates, certificates / "site-stranger")
     code, reasons = turned_away(server, channel, worker="stranger")
     assert code is grpc.StatusCode.PERMISSION_DENIED
-    assert reasons == [told["stranger"]]
+    assert reasons == [rejections["stranger"]]
     assert "list of sites" in reasons[0]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 @pytest.mark.parametrize(
@@ -155,90 +159,92 @@ def test_a_site_that_is_not_on_the_list_is_turned_away_and_told_why(
     ids=["another site", "the aggregator", "role", "many slots", "no slots", "labels", "values", "protocol"],
 )
 def test_a_site_is_who_its_certificate_says_and_does_a_sites_work(
-    server: SessionServer, heard: Recorder, certificates: Path, hello: dict[str, Any], reason: str
+    server: SessionServer, events: Recorder, certificates: Path, hello: dict[str, Any], reason: str
 ) -> None:
-    channel = channel_of(server.sites_at, certificates, certificates / "site-north")
+    channel = open_channel(server.sites_at, certificates, certificates / "site-north")
     code, reasons = turned_away(server, channel, **hello)
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert reason in reasons[0]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 def test_a_site_that_comes_and_goes_without_end_has_to_wait_and_others_have_not(
-    server: SessionServer, heard: Recorder, certificates: Path, monkeypatch: pytest.MonkeyPatch
+    server: SessionServer, events: Recorder, certificates: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limit, "BURST", 3)
     monkeypatch.setattr(rate_limit, "REFILL_S", 1e6)
     with ExitStack() as stack:
         for site in ("north", "north", "north", "north", "south"):
-            channel = channel_of(server.sites_at, certificates, certificates / f"site-{site}")
-            stack.enter_context(raw_worker(NOBODY, channel, **{**SITE, "worker": site}))
-        came: list[str] = []
-        while "south" not in came:
-            news = heard.next()
-            came += [news.peer.worker] if isinstance(news, Came) else []
-    assert came.count("north") <= 3
+            channel = open_channel(server.sites_at, certificates, certificates / f"site-{site}")
+            stack.enter_context(raw_worker(NO_CREDENTIALS, channel, **{**SITE, "worker": site}))
+        joined: list[str] = []
+        while "south" not in joined:
+            event = events.next()
+            joined += [event.peer.worker] if isinstance(event, PeerJoined) else []
+    assert joined.count("north") <= 3
 
 
 def test_a_launched_workers_name_cannot_be_taken_by_a_site_nor_the_other_way_round(
-    server: SessionServer, heard: Recorder, certificates: Path, north: RawWorker
+    server: SessionServer, events: Recorder, certificates: Path, north: RawWorker
 ) -> None:
-    heard.next()
+    events.next()
     with raw_worker(server.endpoint, worker="south"), raw_worker(server.endpoint, worker="north") as launched:
-        assert launched.hear() is None
-        assert isinstance(heard.next(), Came)
-        channel = channel_of(server.sites_at, certificates, certificates / "site-south")
+        assert launched.receive() is None
+        assert isinstance(events.next(), PeerJoined)
+        channel = open_channel(server.sites_at, certificates, certificates / "site-south")
         code, reasons = turned_away(server, channel, worker="south")
     assert (code, ["south is in use" in reason for reason in reasons]) == (grpc.StatusCode.PERMISSION_DENIED, [True])
 
 
-def test_one_site_cannot_take_up_all_connections(server: SessionServer, heard: Recorder, certificates: Path) -> None:
+def test_one_site_cannot_take_up_all_connections(server: SessionServer, events: Recorder, certificates: Path) -> None:
     def channel() -> grpc.Channel:
-        return channel_of(server.sites_at, certificates, certificates / "site-north")
+        return open_channel(server.sites_at, certificates, certificates / "site-north")
 
     with ExitStack() as stack:
         for _ in range(MAX_SITE_CONNECTIONS):
-            worker = stack.enter_context(raw_worker(NOBODY, channel(), **SITE, process=b"the same"))
+            worker = stack.enter_context(raw_worker(NO_CREDENTIALS, channel(), **SITE, process=b"the same"))
             worker.welcome()
         code, reasons = turned_away(server, channel(), process=b"the same")
         assert code is grpc.StatusCode.UNAVAILABLE
         assert "'north'" in reasons[0]
         assert "8 connections" in reasons[0]
-        south = channel_of(server.sites_at, certificates, certificates / "site-south")
-        with raw_worker(NOBODY, south, **{**SITE, "worker": "south"}) as other:
+        south = open_channel(server.sites_at, certificates, certificates / "site-south")
+        with raw_worker(NO_CREDENTIALS, south, **{**SITE, "worker": "south"}) as other:
             other.welcome()
 
 
-@pytest.mark.parametrize("said", [b"GET / HTTP/1.1\r\n\r\n", secrets.token_bytes(500), b""], ids=["http", "noise", "-"])
-def test_who_speaks_no_tls_is_turned_away(server: SessionServer, heard: Recorder, said: bytes) -> None:
+@pytest.mark.parametrize(
+    "reply", [b"GET / HTTP/1.1\r\n\r\n", secrets.token_bytes(500), b""], ids=["http", "noise", "-"]
+)
+def test_who_speaks_no_tls_is_turned_away(server: SessionServer, events: Recorder, reply: bytes) -> None:
     where = Address.from_text(server.sites_at)
     with capture_logs() as logs, socket.create_connection((where.host, where.port)) as stranger:
-        stranger.sendall(said)
+        stranger.sendall(reply)
         stranger.shutdown(socket.SHUT_WR)
-        until(lambda: refusals(logs) != [])
+        wait_until(lambda: refusals(logs) != [])
     assert "TLS handshake failed" in refusals(logs)[0] or "disconnected" in refusals(logs)[0]
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 def test_a_crowd_of_strangers_that_say_nothing_keeps_no_site_out(
-    server: SessionServer, heard: Recorder, certificates: Path
+    server: SessionServer, events: Recorder, certificates: Path
 ) -> None:
     where = Address.from_text(server.sites_at)
     with ExitStack() as stack, capture_logs() as logs:
         crowd = [
             stack.enter_context(socket.create_connection((where.host, where.port))) for _ in range(MAX_HANDSHAKES + 20)
         ]
-        until(lambda: len(refusals(logs)) == MAX_HANDSHAKES + 20 - MAX_PER_ORIGIN)
+        wait_until(lambda: len(refusals(logs)) == MAX_HANDSHAKES + 20 - MAX_PER_ORIGIN)
         assert {"TLS handshakes" in reason for reason in refusals(logs)} == {True}
         for stranger in crowd:
             stranger.setblocking(False)
         assert [hung_up(stranger) for stranger in crowd] == [True] * (MAX_HANDSHAKES + 20 - MAX_PER_ORIGIN) + [
             False
         ] * MAX_PER_ORIGIN
-        channel = channel_of(server.sites_at, certificates, certificates / "site-north")
-        with raw_worker(NOBODY, channel, **SITE) as worker:
+        channel = open_channel(server.sites_at, certificates, certificates / "site-north")
+        with raw_worker(NO_CREDENTIALS, channel, **SITE) as worker:
             assert worker.welcome().run == "r-test"
-            assert isinstance(heard.next(), Came)
+            assert isinstance(events.next(), PeerJoined)
 
 
 def hung_up(stranger: socket.socket) -> bool:
@@ -248,19 +254,19 @@ def hung_up(stranger: socket.socket) -> bool:
         return False
 
 
-def test_the_unix_socket_still_wants_the_secret(server: SessionServer, heard: Recorder) -> None:
+def test_the_unix_socket_still_wants_the_secret(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint, None, **SITE) as worker:
-        assert worker.hear() is None
-    assert heard.quiet()
+        assert worker.receive() is None
+    assert events.is_empty()
 
 
 def test_a_site_does_not_speak_to_a_server_of_another_authority_or_name(
-    server: SessionServer, heard: Recorder, certificates: Path, tmp_path: Path
+    server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
-    other = authority(tmp_path / "other", "north")
+    other = make_authority(tmp_path / "other", "north")
     impostors = [
-        channel_of(server.sites_at, other, other / "site-north"),
-        channel_of(
+        open_channel(server.sites_at, other, other / "site-north"),
+        open_channel(
             server.sites_at,
             certificates,
             certificates / "site-north",
@@ -268,22 +274,22 @@ def test_a_site_does_not_speak_to_a_server_of_another_authority_or_name(
         ),
     ]
     for channel in impostors:
-        with raw_worker(NOBODY, channel, **SITE) as worker:
-            assert worker.hear() is None
+        with raw_worker(NO_CREDENTIALS, channel, **SITE) as worker:
+            assert worker.receive() is None
             assert worker.error is not None
             assert worker.error.code() is grpc.StatusCode.UNAVAILABLE
-    assert heard.quiet()
+    assert events.is_empty()
 
 
 def test_a_refused_session_says_so_and_one_that_finds_nobody_is_patient(
     server: SessionServer, certificates: Path, tmp_path: Path
 ) -> None:
-    stranger = door_of(certificates, "stranger", server.sites_at, tmp_path / "memory")
+    stranger = load_credentials(certificates, "stranger", server.sites_at, tmp_path / "memory")
     with WorkerSession(stranger, "stranger") as session, pytest.raises(Refused, match="list of sites"):
         session.welcome()
     with socket.create_server((HOST, 0)) as free:
-        nobody = f"{HOST}:{free.getsockname()[1]}"
-    north = door_of(certificates, "north", nobody, tmp_path / "memory")
+        closed_address = f"{HOST}:{free.getsockname()[1]}"
+    north = load_credentials(certificates, "north", closed_address, tmp_path / "memory")
     with (
         WorkerSession(north, "north", patience_s=0.5) as session,
         pytest.raises(EngineGone, match=r"0\.5 s"),
@@ -292,7 +298,7 @@ def test_a_refused_session_says_so_and_one_that_finds_nobody_is_patient(
 
 
 def test_a_site_waits_for_the_next_engine_at_the_same_address(
-    folder: SharedFolder, heard: Recorder, certificates: Path, tmp_path: Path
+    folder: SharedFolder, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     """Behind a proxy that is cut, an engine ends as if it were killed: its goodbye is not heard."""
     address = Address(HOST, 0)
@@ -300,41 +306,44 @@ def test_a_site_waits_for_the_next_engine_at_the_same_address(
     with ExitStack() as stack:
         for attempt in range(1, 4):
             sites = Sites(address, load_server(certificates / "server", HOST), frozenset({"north"}))
-            server = SessionServer("r-test", folder.path, heard, heartbeat_s=1.0, sites=sites)
+            server = SessionServer("r-test", folder.path, events, heartbeat_s=1.0, sites=sites)
             stack.callback(server.close)
             if proxy is None:
                 address, proxy = Address.from_text(server.sites_at), Proxy(server.sites_at)
                 stack.callback(proxy.close)
-                endpoint = door_of(certificates, "north", proxy.address, tmp_path / "memory")
+                endpoint = load_credentials(certificates, "north", proxy.address, tmp_path / "memory")
                 session = stack.enter_context(WorkerSession(endpoint, "north", patience_s=60))
             proxy.heal()
-            heard.next().peer.assign([assignment(5, attempt)])
+            events.next().peer.assign([assignment(5, attempt)])
             given = session.take()
             assert given is not None
             session.answer(given, pb.Result(attempt=given.assignment.attempt))
-            assert heard.next().result.attempt.attempt == attempt
+            assert events.next().result.attempt.attempt == attempt
             proxy.cut()
             server.close()
-            assert isinstance(heard.next(), Went)
+            assert isinstance(events.next(), PeerLeft)
 
 
 def test_a_site_that_is_waited_for_is_gone_when_the_engine_ends(
-    server: SessionServer, heard: Recorder, certificates: Path, tmp_path: Path
+    server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     proxy = Proxy(server.sites_at)
-    with closing(proxy), WorkerSession(door_of(certificates, "north", proxy.address, tmp_path / "memory"), "north"):
-        peer = heard.next().peer
+    with (
+        closing(proxy),
+        WorkerSession(load_credentials(certificates, "north", proxy.address, tmp_path / "memory"), "north"),
+    ):
+        peer = events.next().peer
         proxy.cut()
-        until(lambda: peer.stream is None)
-        assert heard.quiet()
+        wait_until(lambda: peer.stream is None)
+        assert events.is_empty()
         server.close()
-        assert heard.next() == Went(peer, "the engine has shut down")
+        assert events.next() == PeerLeft(peer, "the engine has shut down")
 
 
 def test_an_engine_that_ends_says_goodbye_to_its_sites(
     server: SessionServer, certificates: Path, tmp_path: Path
 ) -> None:
-    endpoint = door_of(certificates, "north", server.sites_at, tmp_path / "memory")
+    endpoint = load_credentials(certificates, "north", server.sites_at, tmp_path / "memory")
     with WorkerSession(endpoint, "north") as session:
         assert session.welcome() is not None
         server.close()
@@ -343,57 +352,59 @@ def test_an_engine_that_ends_says_goodbye_to_its_sites(
 
 
 def test_a_cut_stream_of_a_site_heals(
-    server: SessionServer, heard: Recorder, certificates: Path, tmp_path: Path
+    server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     proxy = Proxy(server.sites_at)
     try:
-        with WorkerSession(door_of(certificates, "north", proxy.address, tmp_path / "memory"), "north") as session:
-            peer = heard.next().peer
+        with WorkerSession(
+            load_credentials(certificates, "north", proxy.address, tmp_path / "memory"), "north"
+        ) as session:
+            peer = events.next().peer
             peer.assign([assignment(1)])
             given = session.take()
             assert given is not None
             session.folder.write("1.out", [bytes(3 * CHUNK_BYTES)])
             proxy.cut()
-            until(lambda: peer.stream is None)
+            wait_until(lambda: peer.stream is None)
             session.answer(given, pb.Result(attempt=given.assignment.attempt, outputs={"out": "1.out"}))
             proxy.heal()
-            said = heard.next()
-            assert (said.peer, said.damage) == (peer, "")
+            reply = events.next()
+            assert (reply.peer, reply.damage) == (peer, "")
     finally:
         proxy.close()
 
 
 def test_certificates_that_are_replaced_are_those_of_the_next_connection(
-    server: SessionServer, heard: Recorder, certificates: Path, tmp_path: Path
+    server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     """By those of another authority, so that neither end can have gone on with what it had."""
     proxy = Proxy(server.sites_at)
-    endpoint = door_of(certificates, "north", proxy.address, tmp_path / "memory")
+    endpoint = load_credentials(certificates, "north", proxy.address, tmp_path / "memory")
     with closing(proxy), WorkerSession(endpoint, "north") as session:
-        peer = heard.next().peer
+        peer = events.next().peer
         peer.assign([assignment(1)])
         given = session.take()
         assert given is not None
         proxy.cut()
         certificates.rename(tmp_path / "former")
-        until(lambda: peer.stream is None)
-        authority(certificates, "north")
+        wait_until(lambda: peer.stream is None)
+        make_authority(certificates, "north")
         proxy.heal()
         session.answer(given, pb.Result(attempt=given.assignment.attempt))
-        said = heard.next()
-        assert (said.peer, said.damage) == (peer, "")
-        former = channel_of(server.sites_at, certificates, tmp_path / "former" / "site-north")
+        reply = events.next()
+        assert (reply.peer, reply.damage) == (peer, "")
+        former = open_channel(server.sites_at, certificates, tmp_path / "former" / "site-north")
         assert "different CA" in turned_away(server, former)[1][0]
 
 
 def test_while_new_certificates_will_not_do_the_former_ones_are_shown(
-    server: SessionServer, heard: Recorder, certificates: Path, tmp_path: Path
+    server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     """As while the first of two files has been replaced."""
-    other = authority(tmp_path / "other", "north")
+    other = make_authority(tmp_path / "other", "north")
     shutil.copy(other / "server" / "cert.pem", certificates / "server")
-    channel = channel_of(server.sites_at, certificates, certificates / "site-north")
-    with capture_logs() as logs, raw_worker(NOBODY, channel, **SITE) as worker:
+    channel = open_channel(server.sites_at, certificates, certificates / "site-north")
+    with capture_logs() as logs, raw_worker(NO_CREDENTIALS, channel, **SITE) as worker:
         assert worker.welcome().run == "r-test"
     assert ["cert.pem" in log["reason"] for log in logs] == [True]
 
@@ -410,10 +421,12 @@ def test_a_site_goes_by_the_proxy_that_its_environment_names(
     with connect_proxy() as proxy:
         monkeypatch.setenv("http_proxy", f"http://clinic:secret@{proxy.address}")
         monkeypatch.setenv("no_proxy", exempt)
-        with WorkerSession(door_of(certificates, "north", server.sites_at, tmp_path / "memory"), "north") as session:
+        with WorkerSession(
+            load_credentials(certificates, "north", server.sites_at, tmp_path / "memory"), "north"
+        ) as session:
             assert session.welcome() is not None
     as_clinic = f"Basic {b64encode(b'clinic:secret').decode()}"
-    assert proxy.asked == [(server.sites_at, as_clinic)] * by_proxy
+    assert proxy.requests == [(server.sites_at, as_clinic)] * by_proxy
 
 
 def chunk(name: str, data: bytes = b"value", **changed: Any) -> pb.Chunk:
@@ -443,107 +456,109 @@ def answer(number: int, **outputs: str) -> pb.Result:
     ],
 )
 def test_a_site_writes_outputs_of_its_own_work_only(
-    north: RawWorker, heard: Recorder, folder: SharedFolder, name: str
+    north: RawWorker, events: Recorder, folder: SharedFolder, name: str
 ) -> None:
     folder.write("0.weights", [b"weights"])
-    heard.next().peer.assign([assignment(7)])
-    north.say(chunk=chunk(name))
-    north.say(result=answer(7, out=name))
-    damage = heard.next().damage
+    events.next().peer.assign([assignment(7)])
+    north.send(chunk=chunk(name))
+    north.send(result=answer(7, out=name))
+    damage = events.next().damage
     assert "not an output" in damage or "before uploading" in damage
     assert folder.names() == ["0.weights"]
     assert bytes(folder.read("0.weights")) == b"weights"
 
 
 def test_a_value_that_is_counted_cannot_be_changed_after_it(
-    north: RawWorker, heard: Recorder, folder: SharedFolder
+    north: RawWorker, events: Recorder, folder: SharedFolder
 ) -> None:
-    heard.next().peer.assign([assignment(7), assignment(8)])
-    north.say(chunk=chunk("7.out", b"first"))
-    north.say(result=answer(7, out="7.out"))
-    assert heard.next().damage == ""
-    north.say(chunk=chunk("7.out", b"later"))
-    north.say(result=answer(7, out="7.out"))
-    north.say(result=answer(8))
-    assert heard.next().result.attempt.work_id == 8
+    events.next().peer.assign([assignment(7), assignment(8)])
+    north.send(chunk=chunk("7.out", b"first"))
+    north.send(result=answer(7, out="7.out"))
+    assert events.next().damage == ""
+    north.send(chunk=chunk("7.out", b"later"))
+    north.send(result=answer(7, out="7.out"))
+    north.send(result=answer(8))
+    assert events.next().result.attempt.work_id == 8
     assert bytes(folder.read("7.out")) == b"first"
 
 
-def test_what_a_result_does_not_name_is_let_go(north: RawWorker, heard: Recorder, folder: SharedFolder) -> None:
-    heard.next().peer.assign([assignment(7), assignment(8)])
+def test_what_a_result_does_not_name_is_let_go(north: RawWorker, events: Recorder, folder: SharedFolder) -> None:
+    events.next().peer.assign([assignment(7), assignment(8)])
     for name in ("7.out", "7.more", "8.out"):
-        north.say(chunk=chunk(name))
-    north.say(result=answer(7, out="7.out"))
+        north.send(chunk=chunk(name))
+    north.send(result=answer(7, out="7.out"))
     failed = pb.Result(attempt=pb.Attempt(work_id=8, attempt=1), outputs={"out": "8.out"}, failure=pb.Failure())
-    north.say(result=failed)
-    assert [heard.next().damage for _ in range(2)] == ["", ""]
+    north.send(result=failed)
+    assert [events.next().damage for _ in range(2)] == ["", ""]
     assert folder.names() == ["7.out"]
 
 
-def test_a_site_cannot_fill_the_memory(north: RawWorker, heard: Recorder, folder: SharedFolder) -> None:
-    heard.next().peer.assign([assignment(7), assignment(8)])
-    north.say(chunk=chunk("7.out", size_bytes=MIN_QUOTA_BYTES + 1))
-    north.say(result=answer(7, out="7.out"))
-    assert "17 MB" in heard.next().damage
+def test_a_site_cannot_fill_the_memory(north: RawWorker, events: Recorder, folder: SharedFolder) -> None:
+    events.next().peer.assign([assignment(7), assignment(8)])
+    north.send(chunk=chunk("7.out", size_bytes=MIN_QUOTA_BYTES + 1))
+    north.send(result=answer(7, out="7.out"))
+    assert "17 MB" in events.next().damage
     for number in range(100):
-        north.say(chunk=chunk(f"8.{number}"))
-    north.say(result=answer(8, out="8.99"))
-    assert "64 outputs" in heard.next().damage
+        north.send(chunk=chunk(f"8.{number}"))
+    north.send(result=answer(8, out="8.99"))
+    assert "64 outputs" in events.next().damage
     assert folder.names() == []
 
 
 def test_a_message_that_is_too_large_ends_its_stream_and_nothing_else(
-    north: RawWorker, server: SessionServer, heard: Recorder, certificates: Path
+    north: RawWorker, server: SessionServer, events: Recorder, certificates: Path
 ) -> None:
-    heard.next()
+    events.next()
     with raw_worker(
-        NOBODY, channel_of(server.sites_at, certificates, certificates / "site-south"), **{**SITE, "worker": "south"}
+        NO_CREDENTIALS,
+        open_channel(server.sites_at, certificates, certificates / "site-south"),
+        **{**SITE, "worker": "south"},
     ) as south:
         south.welcome()
-        peer = heard.next().peer
-        north.say(chunk=chunk("7.out", bytes(5 << 20)))
-        assert north.hear() is None
+        peer = events.next().peer
+        north.send(chunk=chunk("7.out", bytes(5 << 20)))
+        assert north.receive() is None
         peer.assign([assignment(1)])
-        south.hear()
-        south.say(result=answer(1))
-        assert heard.next().result.attempt.work_id == 1
+        south.receive()
+        south.send(result=answer(1))
+        assert events.next().result.attempt.work_id == 1
 
 
-def test_a_result_that_is_too_large_counts_as_damaged(north: RawWorker, heard: Recorder) -> None:
-    heard.next().peer.assign([assignment(7)])
+def test_a_result_that_is_too_large_counts_as_damaged(north: RawWorker, events: Recorder) -> None:
+    events.next().peer.assign([assignment(7)])
     result = answer(7)
     result.failure.traceback = "x" * 300_000
-    north.say(result=result)
-    assert "262,144" in heard.next().damage
+    north.send(result=result)
+    assert "262,144" in events.next().damage
 
 
 def test_messages_without_sense_are_passed_over_until_there_are_too_many(
-    north: RawWorker, server: SessionServer, heard: Recorder
+    north: RawWorker, server: SessionServer, events: Recorder
 ) -> None:
-    heard.next().peer.assign([assignment(7)])
-    nonsense: list[dict[str, Any]] = [
+    events.next().peer.assign([assignment(7)])
+    invalid: list[dict[str, Any]] = [
         {"hello": pb.Hello(worker="south")},
         {},
         {"result": answer(99)},
         {"chunk": chunk("99.out")},
         {"epoch": 12345, "result": answer(7)},
     ]
-    for message in nonsense:
-        north.say(**message)
-    north.say(result=answer(7))
-    assert heard.next().result == answer(7)
+    for message in invalid:
+        north.send(**message)
+    north.send(result=answer(7))
+    assert events.next().result == answer(7)
     assert server.foreign == 1
     for _ in range(MAX_UNEXPECTED):
-        north.say(result=answer(99))
-    assert north.hear() is not None  # the assignment of the beginning
-    assert north.hear() is None
+        north.send(result=answer(99))
+    assert north.receive() is not None  # the assignment of the beginning
+    assert north.receive() is None
 
 
 def test_a_site_gets_no_memory_of_the_engines_by_knowing_its_token(
-    server: SessionServer, heard: Recorder, folder: SharedFolder, certificates: Path
+    server: SessionServer, events: Recorder, folder: SharedFolder, certificates: Path
 ) -> None:
     token = (folder.path / ".host-token").read_bytes()
-    channel = channel_of(server.sites_at, certificates, certificates / "site-north")
-    with raw_worker(NOBODY, channel, **SITE, host_token=token) as worker:
+    channel = open_channel(server.sites_at, certificates, certificates / "site-north")
+    with raw_worker(NO_CREDENTIALS, channel, **SITE, host_token=token) as worker:
         worker.welcome()
-        assert not heard.next().peer.shares
+        assert not events.next().peer.shares

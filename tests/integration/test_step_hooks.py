@@ -26,10 +26,10 @@ from ripieno.trainers.randomness import derive_seed
 from tests.integration.test_collective_processes import Watcher, Workers
 from tests.simulation.test_collective_exchange import World
 from tests.support import standin
-from tests.support.digits_runs import StopAfter, inline, virtual
+from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.hook_tasks import ACTIVE, Hooked
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 HOOKED, DROPPING, DIGITS = (
     f"tests.support.{n}" for n in ("hook_tasks:Hooked", "hook_tasks:Dropping", "digits_task:Digits")
@@ -69,7 +69,7 @@ class Rows(list):
         return [row.metrics[name] for row in self if name in row.metrics]
 
 
-def run(state, task=HOOKED, open_pool=inline, name=None, **keys):
+def run(state, task=HOOKED, open_pool=open_inline_pool, name=None, **keys):
     """Return the outcome, the model's tensors and the logged rows."""
     rows = Rows()
     outcome = start(make_spec(state, task, **keys), open_pool=open_pool, observers=[rows], name=name)
@@ -146,7 +146,7 @@ def test_sparse_equals_a_plain_loop_of_rigl(tmp_path, exchange):
 def test_four_workers_replay_under_faults_and_averages_keep_the_mask(tmp_path, options):
     faults = Faults(crash=0.03, aggregator_crash=0.03, lost=0.02, duplicate=0.05)
     train = {**TRAIN, "workers": 4, "batch_size": 30, **options}
-    outcome, found, rows = run(tmp_path, DROPPING, virtual(faults), train=train)
+    outcome, found, rows = run(tmp_path, DROPPING, make_virtual_opener(faults), train=train)
     assert replay(outcome.folder).weights_sha256 == outcome.weights_sha256
     assert found["0.mask"].sum() == ACTIVE
     assert 0.5 * ACTIVE < found["0.weight"].count_nonzero() == (found["0.weight"] * found["0.mask"]).count_nonzero()
@@ -155,7 +155,7 @@ def test_four_workers_replay_under_faults_and_averages_keep_the_mask(tmp_path, o
     assert rows.get("hook/progress")[-1] == 1
 
 
-@pytest.mark.parametrize("options", [{"quorum": "dynamic"}, *seldom({"local_steps": 2, "batch_size": 50})])
+@pytest.mark.parametrize("options", [{"quorum": "dynamic"}, *soak_only({"local_steps": 2, "batch_size": 50})])
 def test_newcomers_and_snapshots_of_replicas_have_the_memory(options):
     train = {**TRAIN, "workers": 4, "epochs": 3, "exchange": "collective", **options}
     sparse = {**SPARSE, "grow": "exploration", "parameters": ["4.weight"]}
@@ -196,9 +196,9 @@ def test_replicas_in_processes_stay_equal_with_late_gradients_and_a_kill(tmp_pat
 def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, section):
     whole, _, _ = run(tmp_path, **section)
     stop = StopAfter(12)
-    cut = start(make_spec(tmp_path, **section), open_pool=inline, stop=stop, observers=[stop])
+    cut = start(make_spec(tmp_path, **section), open_pool=open_inline_pool, stop=stop, observers=[stop])
     assert cut.outcome == "interrupted"
-    assert resume(cut.folder, open_pool=inline).weights_sha256 == whole.weights_sha256
+    assert resume(cut.folder, open_pool=open_inline_pool).weights_sha256 == whole.weights_sha256
 
 
 class Counting(Digits):
@@ -255,7 +255,7 @@ LOCAL = {
 }
 
 
-@pytest.mark.parametrize("case", ["local steps", "fedavg", "fedbuff", *seldom("scaffold", "private")])
+@pytest.mark.parametrize("case", ["local steps", "fedavg", "fedbuff", *soak_only("scaffold", "private")])
 def test_hooks_follow_local_and_outer_steps(tmp_path, case):
     outcome, _, rows = run(tmp_path, f"{__name__}:Local", **LOCAL[case])
     assert rows.get("hook/number") == [1, 2, 3, 4]
@@ -270,7 +270,7 @@ class Failing(Digits):
 @pytest.mark.parametrize("exchange", ["central", "collective"])
 def test_an_error_in_a_later_step_ends_the_run_with_its_message(tmp_path, exchange):
     spec = make_spec(tmp_path, f"{__name__}:Failing", train={**TRAIN, "workers": 2, "exchange": exchange})
-    outcome = start(spec, open_pool=inline)
+    outcome = start(spec, open_pool=open_inline_pool)
     assert outcome.outcome == "failed"
     assert "the third step" in outcome.reason
 
@@ -297,7 +297,7 @@ def test_sparse_keeps_its_budget_and_moves_weights(tmp_path, grow, section):
     assert {round(first * 2048 + second * 320) for first, second in densities} == {BUDGET}
 
 
-@pytest.mark.parametrize("method", ["uniform", {"atlas": {"steps": 2}}, *seldom("iso_c", "git_re_basin")])
+@pytest.mark.parametrize("method", ["uniform", {"atlas": {"steps": 2}}, *soak_only("iso_c", "git_re_basin")])
 def test_a_merge_is_as_sparse_as_its_sources(tmp_path, method):
     parents = {"count": 2, "batch_size": 100, "start_epochs": 0.5, "epochs": 1}
     merge = {"workers": 1, "parents": parents, "method": [method]}

@@ -20,7 +20,7 @@ from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.randomness import derive_seed
 from tests.support import standin
-from tests.support.digits_runs import StopAfter, inline, virtual
+from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 
 ACTIVATIONS = {"none": nn.Identity, "relu": nn.ReLU}
 SPACE = {"model.width": {"choice": [1, 16]}, "model.activation": {"choice": list(ACTIVATIONS)}}
@@ -69,7 +69,7 @@ class Recorder:
         return steps + sum(trials) / 16
 
 
-def search(spec, open_pool=inline):
+def search(spec, open_pool=open_inline_pool):
     outcome = start(spec, open_pool=open_pool, observers=[recorder := Recorder()])
     assert outcome.outcome == "done", outcome
     return outcome, recorder
@@ -110,7 +110,7 @@ def test_layers_before_different_activations_share_weights_and_add_their_own_off
     ],
 )
 def test_the_search_finds_the_only_good_architecture_within_its_budget(autohas, keys, budget, tmp_path):
-    outcome, recorder = search(make_spec(tmp_path, autohas, **keys), virtual())
+    outcome, recorder = search(make_spec(tmp_path, autohas, **keys), make_virtual_opener())
     assert recorder.list_params("trial")[0]["model"] == {"width": 16, "activation": "relu"}
     assert load_file(outcome.folder / "model.safetensors")["0.weight"].shape == (16, 2)
     assert recorder.count_steps() == pytest.approx(budget, rel=0.03)
@@ -150,14 +150,14 @@ def test_no_finalist_exceeds_a_cost_limit_however_small_the_penalty(variant, tmp
 
 def test_a_cost_limit_that_nothing_keeps_fails_the_search(tmp_path):
     spec = make_spec(tmp_path, {"trainings": 2, "cost": {"parameters": 2, "limit": True}})
-    assert start(spec, open_pool=inline).outcome == "failed"
+    assert start(spec, open_pool=open_inline_pool).outcome == "failed"
 
 
 def test_a_resumed_search_ends_with_the_same_model(tmp_path):
     spec, stop = make_spec(tmp_path, {"trainings": 2}), StopAfter(100)
-    cut = start(spec, open_pool=inline, stop=stop, observers=[stop])
+    cut = start(spec, open_pool=open_inline_pool, stop=stop, observers=[stop])
     assert cut.outcome == "interrupted"
-    resume(cut.folder, open_pool=inline)
+    resume(cut.folder, open_pool=open_inline_pool)
     models = [load_file(outcome.folder / "model.safetensors") for outcome in (cut, search(spec)[0])]
     torch.testing.assert_close(*models, rtol=0, atol=0)
 

@@ -12,7 +12,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers import temporary_worker
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.orchestrator.workers.temporary_worker import launch_single_worker
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 SPEC = {"task": "tests.support.digits_task:Digits", "train": {"workers": 1}, "threads": 1}
 
@@ -38,7 +38,7 @@ def crash(folder) -> None:
 def test_calls_on_a_worker_without_shared_memory(monkeypatch, capsys):
     monkeypatch.setattr(temporary_worker, "WorkerSettings", partial(temporary_worker.WorkerSettings, share=False))
     cluster, content = Prestart(None), bytes(range(256)) * 20_000
-    cluster.fork_server = warm()
+    cluster.fork_server = get_fork_server()
     with launch_single_worker(Spec.model_validate(SPEC), cluster) as worker:
         worker.folder.write("given.bytes", [content])
         assert worker.call(reverse, "printed", inputs=["given.bytes"], work_id=7) != os.getpid()

@@ -18,7 +18,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.support.faulty_tcp_proxy import Proxy
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 from tests.support.sessions import Recorder, assignment, raw_worker
 
 SIZE = 8 << 20
@@ -40,8 +40,8 @@ class Link:
         return given
 
     def break_halfway(self, receiver: ChunkAssembler) -> None:
-        until(lambda: any(progress.offset > SIZE / 2 for progress in receiver.progress))
-        until(lambda: self.proxy._stalled)
+        wait_until(lambda: any(progress.offset > SIZE / 2 for progress in receiver.progress))
+        wait_until(lambda: self.proxy._stalled)
         self.proxy.cut()
         self.proxy.heal()
 
@@ -62,19 +62,19 @@ def folder(tmp_path: Path) -> Iterator[SharedFolder]:
 
 
 @pytest.fixture
-def heard() -> Recorder:
+def events() -> Recorder:
     return Recorder()
 
 
 @pytest.fixture
-def server(folder: SharedFolder, heard: Recorder) -> Iterator[SessionServer]:
-    server = SessionServer("r-test", folder.path, heard, heartbeat_s=4.0, host="127.0.0.1")
+def server(folder: SharedFolder, events: Recorder) -> Iterator[SessionServer]:
+    server = SessionServer("r-test", folder.path, events, heartbeat_s=4.0, host="127.0.0.1")
     yield server
     server.close()
 
 
 @pytest.fixture
-def dial(server: SessionServer, heard: Recorder) -> Iterator[Callable[[str], Link]]:
+def dial(server: SessionServer, events: Recorder) -> Iterator[Callable[[str], Link]]:
     with ExitStack() as stack:
 
         def dial(worker: str) -> Link:
@@ -84,7 +84,7 @@ def dial(server: SessionServer, heard: Recorder) -> Iterator[Callable[[str], Lin
                 WorkerSession(replace(server.endpoint, address=proxy.address), worker, share=False)
             )
             stack.callback(proxy.heal)
-            return Link(session, heard.next().peer, proxy)
+            return Link(session, events.next().peer, proxy)
 
         yield dial
 
@@ -103,27 +103,27 @@ def test_an_interrupted_download_resumes(link: Link) -> None:
     assert link.proxy.carried_bytes[DOWN] < 1.5 * SIZE  # from byte 0 it would be 1.75
 
 
-def test_an_interrupted_upload_resumes(link: Link, heard: Recorder, folder: SharedFolder) -> None:
+def test_an_interrupted_upload_resumes(link: Link, events: Recorder, folder: SharedFolder) -> None:
     link.peer.assign([assignment(1)])
     link.proxy.stall_after(SIZE * 3 // 4)
     link.answer(link.take(), VALUE)
     link.break_halfway(link.peer._joiner)
-    assert heard.next().damage == ""
+    assert events.next().damage == ""
     assert folder.read("1.out") == VALUE
     assert link.proxy.carried_bytes[UP] < 1.5 * SIZE
 
 
 @pytest.mark.soak
-def test_a_slow_link_on_which_bytes_arrive_is_not_taken_for_a_dead_one(link: Link, heard: Recorder) -> None:
+def test_a_slow_link_on_which_bytes_arrive_is_not_taken_for_a_dead_one(link: Link, events: Recorder) -> None:
     link.proxy.slow(0.07)  # the value takes more than two heartbeats each way, and a ping would wait behind it
     link.peer.assign([assignment(1, weights="0.weights")])
     link.answer(link.take(), VALUE)
-    until(lambda: link.proxy.carried_bytes[UP] > SIZE)
-    assert heard.next().damage == ""
+    wait_until(lambda: link.proxy.carried_bytes[UP] > SIZE)
+    assert events.next().damage == ""
     assert link.proxy.accepted == 1
 
 
-def test_control_work_passes_a_download(link: Link, heard: Recorder, folder: SharedFolder) -> None:
+def test_control_work_passes_a_download(link: Link, events: Recorder, folder: SharedFolder) -> None:
     folder.write("1.weights", [VALUE] * 4)  # more than sockets buffer
     link.proxy.slow(0.01)
     link.peer.assign([assignment(2, weights="1.weights")])
@@ -131,27 +131,27 @@ def test_control_work_passes_a_download(link: Link, heard: Recorder, folder: Sha
     control = assignment(3)
     control.control = True
     link.peer.assign([control])
-    assert heard.next().result.attempt.work_id == 3
+    assert events.next().result.attempt.work_id == 3
     assert "1.weights" not in link.session.folder
     link.proxy.heal()
     link.take()
     assert link.session.folder.size_bytes("1.weights") == 4 * SIZE
 
 
-def test_small_results_pass_an_upload_and_none_is_lost_if_the_stream_then_breaks(link: Link, heard: Recorder) -> None:
+def test_small_results_pass_an_upload_and_none_is_lost_if_the_stream_then_breaks(link: Link, events: Recorder) -> None:
     link.peer.assign([assignment(number) for number in (1, 2, 3)])
     large, small, bare = link.take(), link.take(), link.take()
     link.proxy.slow(0.01)
     link.answer(large, VALUE * 4)
     link.answer(small, b"a mark")
     link.answer(bare)
-    assert [heard.next().result.attempt.work_id for _ in range(2)] == [2, 3]
+    assert [events.next().result.attempt.work_id for _ in range(2)] == [2, 3]
     link.peer.assign([assignment(4)])  # acknowledges those two
     link.take()
     link.proxy.cut()
     link.proxy.heal()
-    said = heard.next()
-    assert (said.result.attempt.work_id, said.damage) == (1, "")
+    answered = events.next()
+    assert (answered.result.attempt.work_id, answered.damage) == (1, "")
 
 
 def test_workers_of_one_host_share_one_copy(dial: Callable[[str], Link]) -> None:
@@ -165,11 +165,11 @@ def test_workers_of_one_host_share_one_copy(dial: Callable[[str], Link]) -> None
     assert sum(link.proxy.carried_bytes[DOWN] for link in links) < 1.1 * SIZE
 
 
-def test_an_output_does_not_come_back_to_the_host_that_made_it(dial: Callable[[str], Link], heard: Recorder) -> None:
+def test_an_output_does_not_come_back_to_the_host_that_made_it(dial: Callable[[str], Link], events: Recorder) -> None:
     maker, reader = dial("worker-0"), dial("aggregator-0")
     maker.peer.assign([assignment(1)])
     maker.answer(maker.take(), VALUE)
-    heard.next()
+    events.next()
     reader.peer.assign([assignment(2, gradient="1.out")])
     reader.take()
     assert reader.session.folder.read("1.out") == VALUE
@@ -191,25 +191,27 @@ def test_a_value_is_fetched_from_the_engine_if_the_neighbour_is_stuck(
 def test_only_inputs_of_a_workers_own_work_can_be_fetched(server: SessionServer) -> None:
     with raw_worker(server.endpoint, interleaves=True) as worker:
         worker.welcome()
-        worker.say(fetch=pb.Fetch(name="0.weights"))
-        reply = worker.hear()
+        worker.send(fetch=pb.Fetch(name="0.weights"))
+        reply = worker.receive()
         assert reply is not None
         assert reply.release.names == ["0.weights"]
 
 
-def test_a_worker_of_an_earlier_release_gets_its_inputs_before_its_work(server: SessionServer, heard: Recorder) -> None:
+def test_a_worker_of_an_earlier_release_gets_its_inputs_before_its_work(
+    server: SessionServer, events: Recorder
+) -> None:
     with raw_worker(server.endpoint) as worker:
         assert not worker.welcome().interleaves
-        heard.next().peer.assign([assignment(1, weights="0.weights")])
+        events.next().peer.assign([assignment(1, weights="0.weights")])
         data = b""
-        while (message := worker.hear()) is not None and message.HasField("chunk"):
+        while (message := worker.receive()) is not None and message.HasField("chunk"):
             data += message.chunk.data
         assert data == VALUE
         assert message is not None
         assert len(message.assignments.items) == 1
 
 
-def test_frozen_parameters_cross_a_link_once(link: Link, heard: Recorder, folder: SharedFolder) -> None:
+def test_frozen_parameters_cross_a_link_once(link: Link, events: Recorder, folder: SharedFolder) -> None:
     def make_weights(version: int) -> bytes:
         return b"".join(encode({"parameters": torch.full((9,), float(version)), "frozen.base": base}))
 
@@ -220,43 +222,43 @@ def test_frozen_parameters_cross_a_link_once(link: Link, heard: Recorder, folder
         given = link.take()
         assert link.session.folder.read(f"{version}.weights") == make_weights(version)
         link.answer(given, make_weights(version + 1))
-        assert heard.next().damage == ""
+        assert events.next().damage == ""
         assert folder.read(f"{version + 1}.out") == make_weights(version + 1)
         folder.remove([f"{version}.weights", f"{version + 1}.out"])
     assert sum(link.proxy.carried_bytes.values()) < 1.1 * SIZE
 
 
-def test_a_late_gradient_is_answered_and_not_sent(link: Link, heard: Recorder, folder: SharedFolder) -> None:
+def test_a_late_gradient_is_answered_and_not_sent(link: Link, events: Recorder, folder: SharedFolder) -> None:
     link.peer.assign([assignment(1), assignment(2)])
     link.answer(link.take(), VALUE)  # the first upload shows how long one takes
-    heard.next()
+    events.next()
     late = link.take()
     link.peer.discard([(2, 1)])
     link.peer.assign([assignment(3)])
     link.take()  # so the worker has been told
     link.answer(late, VALUE)
-    said = heard.next()
-    assert (said.result.attempt.work_id, said.damage, said.result.unsent_bytes) == (2, "", SIZE)
-    assert not said.result.outputs
-    assert not said.result.HasField("failure")
-    until(lambda: "2.out" not in link.session.folder)
+    answered = events.next()
+    assert (answered.result.attempt.work_id, answered.damage, answered.result.unsent_bytes) == (2, "", SIZE)
+    assert not answered.result.outputs
+    assert not answered.result.HasField("failure")
+    wait_until(lambda: "2.out" not in link.session.folder)
     assert "2.out" not in folder
     assert link.proxy.carried_bytes[UP] < 1.1 * SIZE
 
 
-def defer(link: Link, heard: Recorder) -> None:
+def defer(link: Link, events: Recorder) -> None:
     link.peer.assign([assignment(1)])
     given = link.take()
     link.session.folder.write("1.inner", [VALUE])
     result = pb.Result(attempt=given.assignment.attempt, outputs={"inner": "1.inner"}, deferred=["1.inner"])
     link.session.answer(given, result, {"1.inner": b"a mark"})
-    assert heard.next().damage == ""
+    assert events.next().damage == ""
 
 
 def test_a_deferred_output_travels_when_it_is_collected_and_only_once(
-    link: Link, heard: Recorder, server: SessionServer, folder: SharedFolder
+    link: Link, events: Recorder, server: SessionServer, folder: SharedFolder
 ) -> None:
-    defer(link, heard)
+    defer(link, events)
     assert bytes(folder.read("1.inner")) == b"a mark"
     link.proxy.cut()
     link.proxy.heal()
@@ -267,10 +269,10 @@ def test_a_deferred_output_travels_when_it_is_collected_and_only_once(
 
 
 def test_collecting_ends_with_the_placeholder_if_the_worker_is_lost(
-    link: Link, heard: Recorder, server: SessionServer, folder: SharedFolder, monkeypatch: pytest.MonkeyPatch
+    link: Link, events: Recorder, server: SessionServer, folder: SharedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ripieno.cluster.sessions.server.GRACE_S", 0.3)
-    defer(link, heard)
+    defer(link, events)
     link.proxy.cut()
     server.collect({"1.inner"})
     assert bytes(folder.read("1.inner")) == b"a mark"

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from benchmarks.testbed import Host, Hosts, find_missing_requirement
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 pytestmark = pytest.mark.skipif(bool(find_missing_requirement()), reason=find_missing_requirement())
 
@@ -41,7 +41,7 @@ def hosts() -> Iterator[Hosts]:
     with Hosts(2) as hosts:
         log = hosts.folder / "server.log"
         hosts[1].start(["python", "-c", SERVER], log=log)
-        until(lambda: "ready" in log.read_text(), within_s=60)
+        wait_until(lambda: "ready" in log.read_text(), within_s=60)
         yield hosts
 
 

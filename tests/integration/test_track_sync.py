@@ -22,8 +22,8 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking import load_final, writer_connection
 from ripieno.orchestrator.verbs.core_factory import build_core
-from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
-from tests.support.tracked_runs import only_run, points_of, sqlite_uri, stored_points
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
+from tests.support.tracked_runs import expected_points, only_run, sqlite_uri, stored_points
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 
@@ -65,7 +65,7 @@ def unheard(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of a run whose writer could not be started."""
     state = tmp_path_factory.mktemp("state") / "runs"
     with no_writers():
-        outcome = start(tracked(state), open_pool=inline, name="r-1")
+        outcome = start(tracked(state), open_pool=open_inline_pool, name="r-1")
     assert (outcome.outcome, outcome.mlflow_run_id) == ("done", "")
     return outcome.folder
 
@@ -84,10 +84,10 @@ def test_a_run_that_mlflow_never_heard_of_is_sent_whole(unheard: Path) -> None:
     assert {"results/timing.png", "results/workers.arrow"} <= {
         file.path for file in client.list_artifacts(run.info.run_id, "results")
     }
-    figures = load_final(unheard)
-    assert figures is not None
-    assert figures.figures["run/goodput"] == 1.0
-    assert figures.figures.items() <= run.data.metrics.items()
+    metrics = load_final(unheard)
+    assert metrics is not None
+    assert metrics.figures["run/goodput"] == 1.0
+    assert metrics.figures.items() <= run.data.metrics.items()
 
 
 def test_a_run_that_was_stopped_and_resumed_while_mlflow_was_away_is_sent_part_by_part_and_nothing_twice(
@@ -95,14 +95,16 @@ def test_a_run_that_was_stopped_and_resumed_while_mlflow_was_away_is_sent_part_b
 ) -> None:
     with no_writers():
         stop = StopAfter(60)
-        stopped = start(tracked(tmp_path / "runs"), open_pool=virtual(), observers=[stop], stop=stop, name="r-1")
+        stopped = start(
+            tracked(tmp_path / "runs"), open_pool=make_virtual_opener(), observers=[stop], stop=stop, name="r-1"
+        )
     assert stopped.outcome == "interrupted"
     first = sync_tracking(stopped.folder)
     assert first.complete, first.message
     client = MlflowClient(sqlite_uri(tmp_path))
     assert only_run(client, "digits").info.status == "KILLED"
     with no_writers():
-        assert resume(stopped.folder, open_pool=virtual()).outcome == "done"
+        assert resume(stopped.folder, open_pool=make_virtual_opener()).outcome == "done"
     assert sync_tracking(stopped.folder).complete
     assert only_run(client, "digits").info.run_id == first.mlflow_run_id
     require_whole(client, stopped.folder)
@@ -111,8 +113,10 @@ def test_a_run_that_was_stopped_and_resumed_while_mlflow_was_away_is_sent_part_b
 def test_a_run_that_is_resumed_once_mlflow_is_back_sends_what_it_missed_before(tmp_path: Path) -> None:
     with no_writers():
         stop = StopAfter(60)
-        stopped = start(tracked(tmp_path / "runs"), open_pool=virtual(), observers=[stop], stop=stop, name="r-1")
-    done = resume(stopped.folder, open_pool=virtual())
+        stopped = start(
+            tracked(tmp_path / "runs"), open_pool=make_virtual_opener(), observers=[stop], stop=stop, name="r-1"
+        )
+    done = resume(stopped.folder, open_pool=make_virtual_opener())
     assert (done.outcome, [row for row in done.rows if row[0] == "not recorded"]) == ("done", [])
     require_whole(MlflowClient(sqlite_uri(tmp_path)), stopped.folder)
 
@@ -124,7 +128,7 @@ def require_whole(client: MlflowClient, folder: Path) -> None:
     spec = tracked(folder.parent)
     journal = JournalReader(RunFolder(folder).journal, "r-1")
     history = list(replay_actions(build_core(spec), journal.records(), get_code_version()))
-    of_rounds = {(point.key, point.step, point.value) for point in points_of(history)}
+    of_rounds = {(point.key, point.step, point.value) for point in expected_points(history)}
     stored = [(point.key, point.step, point.value) for point in stored_points(client, run.info.run_id)]
     assert of_rounds <= set(stored)
     assert len(stored) == len(set(stored))

@@ -133,19 +133,19 @@ def test_a_stage_is_nested_in_its_chain_whichever_of_them_mlflow_hears_of_first(
     stage = Tracker.start(started("stage"), folder / "stage", of_stage)
     chain = Tracker.start(started("chain"), folder / "chain", destination)
     track(stage, plain_rounds(1, 3))
-    said = stage.finish(FinalRecord("done"), PATIENCE_S)
-    assert said.complete, said.message
+    report = stage.finish(FinalRecord("done"), PATIENCE_S)
+    assert report.complete, report.message
     whole = chain.finish(FinalRecord("done", tags={"ripieno.stages": "stage"}), PATIENCE_S)
     assert whole.complete, whole.message
     client = MlflowClient(destination.uri)
-    assert client.get_run(str(said.mlflow_run_id)).data.tags["mlflow.parentRunId"] == whole.mlflow_run_id
-    told = client.get_run(str(whole.mlflow_run_id))
-    assert told.data.tags["ripieno.stages"] == "stage"
+    assert client.get_run(str(report.mlflow_run_id)).data.tags["mlflow.parentRunId"] == whole.mlflow_run_id
+    mlflow_run = client.get_run(str(whole.mlflow_run_id))
+    assert mlflow_run.data.tags["ripieno.stages"] == "stage"
     kept = load_final(folder / "chain")
     assert kept is not None
     again = Tracker.catch_up(started("chain"), folder / "chain", destination, PATIENCE_S).finish(kept, PATIENCE_S)
     assert again == whole
-    assert client.get_run(told.info.run_id).info.end_time == told.info.end_time == kept.ended_ms
+    assert client.get_run(mlflow_run.info.run_id).info.end_time == mlflow_run.info.end_time == kept.ended_ms
 
 
 def test_a_stage_whose_chain_is_not_in_mlflow_says_which_to_send_first(folder: Path, state: Path) -> None:

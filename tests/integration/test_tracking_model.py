@@ -87,7 +87,7 @@ def record(folder: Path, files: ModelFiles, experiment: str) -> tuple[TrackingRe
     tracker = Tracker.start(started(), folder, destination)
     history = training(seed=1, stormy=False)
     track(tracker, history)
-    rows = [(wake.now_s, row) for wake, actions in history for row in actions.rows]
+    rows = [(batch.now_s, row) for batch, actions in history for row in actions.rows]
     metrics = {name: value for _, row in rows for name, value in row.metrics.items() if name.endswith("accuracy")}
     measured = {name: (now_s, row.step) for now_s, row in rows for name in row.metrics}
     assert metrics.keys() == {"validation_accuracy", "test_accuracy"}

@@ -22,7 +22,16 @@ from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from ripieno.orchestrator.tracking.tracker import HAND_OVER_ENTRIES, LOG
 from tests.support.mlflow_server import MlflowServer
-from tests.support.tracked_runs import History, only_run, plain_rounds, points_of, started, stored_points, track, until
+from tests.support.tracked_runs import (
+    History,
+    expected_points,
+    only_run,
+    plain_rounds,
+    started,
+    stored_points,
+    track,
+    until,
+)
 
 PATIENCE_S = 100.0  # of each wait; machines may be busy
 
@@ -77,7 +86,7 @@ def test_a_server_may_be_absent_hang_die_and_come_back(tmp_path: Path, folder: P
         run = only_run(client, "experiment")
         assert run.info.run_id == report.mlflow_run_id
         assert run.info.status == "FINISHED"
-        expected = [point for part in range(3) for point in points_of(rounds(part))]
+        expected = [point for part in range(3) for point in expected_points(rounds(part))]
         assert stored_points(client, run.info.run_id) == sorted(expected)
     finally:
         server.stop()

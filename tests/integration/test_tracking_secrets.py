@@ -12,7 +12,7 @@ from ripieno.orchestrator.running import outcome_reporting
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.run_plan import plan_run
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.digits_runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, open_inline_pool
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 
@@ -26,7 +26,7 @@ def test_a_password_lies_in_the_spec_and_the_journal_and_nowhere_else(
     spec = spec.model_copy(update={"tracking": tracking})
     assert plan_run(spec, None).tracking_uri == "http://127.0.0.1:1"
     with capture_logs() as logs:
-        outcome = start(spec, open_pool=inline)
+        outcome = start(spec, open_pool=open_inline_pool)
     assert outcome.tracking_uri == "http://127.0.0.1:1"
     assert load_outcome(outcome.folder) == outcome
     assert "http://127.0.0.1:1" in str(logs)

@@ -15,12 +15,12 @@ from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
 from ripieno.orchestrator.tracking.queue_time_tags import VARIABLE, encode_queue_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command
 from tests.support.tracked_runs import (
+    expected_points,
     only_run,
     plain_rounds,
-    points_of,
     sqlite_uri,
     started,
     stored_points,
@@ -73,18 +73,18 @@ def test_a_run_is_recorded_whole_and_goes_on_after_a_resume(
     assert run.data.tags["ripieno.outcome"] == "done"
     assert run.data.tags["ripieno.dirty"] == "true"
     assert run.data.tags["ripieno.commits"] == f"{started().commit} {'f' * 40}"
-    told = [
+    logged = [
         run.data.tags[name]
         for name in ("mlflow.user", *(f"ripieno.{name}" for name in ("waited_s", "evictions", "placed_on")))
     ]
-    assert told == ["ann", "2.5", "1", "GPU H100"], "as its queue said"
+    assert logged == ["ann", "2.5", "1", "GPU H100"], "as its queue said"
     assert run.data.params["train.optimizer.lr"] == "0.05"
     assert run.data.params["storage"] == "s3://bucket"
     assert "secret" not in mlflow.artifacts.load_text(f"{run.info.artifact_uri}/spec.json")
     assert [file.path for file in client.list_artifacts(run.info.run_id)] == ["spec.json"]
     assert run.info.artifact_uri.startswith((folder.parent.parent / "mlartifacts").as_uri())
     stored = stored_points(client, run.info.run_id)
-    whole = set(points_of(history))
+    whole = set(expected_points(history))
     missing = whole - set(stored)
     assert set(stored) - whole == {point for point in stored if point.key == "goodput"}
     assert len({point.step for point in missing}) <= 2  # spans that nobody saw all of
@@ -120,7 +120,7 @@ def test_runs_that_start_at_once_on_no_database_share_one(tmp_path: Path, destin
     client = MlflowClient(destination.uri)
     for report in reports:
         assert report.mlflow_run_id is not None
-        assert stored_points(client, report.mlflow_run_id) == sorted(points_of(plain_rounds(1, 3)))
+        assert stored_points(client, report.mlflow_run_id) == sorted(expected_points(plain_rounds(1, 3)))
 
 
 def test_catching_up_sends_what_is_missing_and_nothing_twice(folder: Path, destination: Destination) -> None:
@@ -136,13 +136,13 @@ def test_catching_up_sends_what_is_missing_and_nothing_twice(folder: Path, desti
     client = MlflowClient(destination.uri)
     run = only_run(client, "experiment")
     assert run.info.status == "FINISHED"
-    assert stored_points(client, run.info.run_id) == sorted(points_of(history))
+    assert stored_points(client, run.info.run_id) == sorted(expected_points(history))
 
 
 def engine(argument: str) -> None:
     """That neither ends nor has any more to say. argument: the run's folder and MLflow's address, as JSON."""
     folder, uri = json.loads(argument)
-    tracker = Tracker.start(started(), Path(folder), Destination(uri, "experiment"), warm())
+    tracker = Tracker.start(started(), Path(folder), Destination(uri, "experiment"), get_fork_server())
     track(tracker, plain_rounds(1, 1000))
     print("seen", flush=True)
     signal.pause()
@@ -150,14 +150,14 @@ def engine(argument: str) -> None:
 
 def test_when_the_engine_is_killed_what_it_handed_over_is_recorded(folder: Path, destination: Destination) -> None:
     argument = json.dumps([str(folder), destination.uri])
-    with Command(f"{__name__}:engine", argument, said=folder / "said", folder=folder) as killed:
-        until(lambda: killed.said() == "seen\n", PATIENCE_S)
+    with Command(f"{__name__}:engine", argument, output=folder / "said", folder=folder) as killed:
+        until(lambda: killed.read_output() == "seen\n", PATIENCE_S)
         until(lambda: load_identity(folder, destination.uri), PATIENCE_S)
     client = MlflowClient(destination.uri)
     run_id = load_identity(folder, destination.uri)
     until(lambda: client.get_run(run_id).info.status == "KILLED", PATIENCE_S)
     assert client.get_run(run_id).data.tags["ripieno.outcome"] == "abandoned"
-    assert stored_points(client, run_id) == sorted(points_of(plain_rounds(1, 1000)))
+    assert stored_points(client, run_id) == sorted(expected_points(plain_rounds(1, 1000)))
 
 
 def test_a_run_that_was_deleted_in_mlflow_is_said_to_be_missing(folder: Path, destination: Destination) -> None:

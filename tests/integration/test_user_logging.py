@@ -19,8 +19,8 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.running import lifecycle
 from ripieno.orchestrator.spec import SpecInvalid
-from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
-from tests.support.forked_command import command
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
+from tests.support.forked_command import start_command
 from tests.support.tracked_runs import only_run, sqlite_uri
 
 MODULE = "tests.support.logging_task"
@@ -48,16 +48,18 @@ def make_spec(verb, task="Buggy", **more):
 
 
 def test_workers_print_and_log_to_their_run(tmp_path):
-    uri, said = sqlite_uri(tmp_path), tmp_path / "said"
+    uri, log_file = sqlite_uri(tmp_path), tmp_path / "said"
     train = {"workers": 2, "epochs": 9, "quorum": "full"}
     spec = {"task": f"{MODULE}:Logs", "train": train, "callbacks": [f"{MODULE}:StopsAtOnce"]}
     Path("spec.json").write_text(json.dumps(spec))
     environment = {"TOKEN": "s3cr3t", SECRETS_ENV: "TOKEN"}
-    with command("run", "spec.json", "--name", "a", said=said, folder=tmp_path, environment=environment) as run:
-        assert run.wait(200) == 0, run.said()
+    with start_command(
+        "run", "spec.json", "--name", "a", output=log_file, folder=tmp_path, environment=environment
+    ) as run:
+        assert run.wait(200) == 0, run.read_output()
     assert "(worker-1) loading train ***" in invoke("logs", "a").stdout
-    assert "loading train ***" in said.read_text()
-    assert "s3cr3t" not in said.read_text()
+    assert "loading train ***" in log_file.read_text()
+    assert "s3cr3t" not in log_file.read_text()
     logged, client = Path("runs/a/logged.jsonl").read_text(), MlflowClient(uri)
     assert ripieno.replay("a").same
     assert Path("runs/a/logged.jsonl").read_text() == logged
@@ -111,8 +113,8 @@ def test_a_stop_request_outlives_its_engine(tmp_path):
     recorder, stop = Recorder(), StopAfter(10**6)
     recorder.on_evaluation = lambda run, metrics: (run.stop(), setattr(stop, "left", 2))
     spec = digits_spec(tmp_path, epochs=9)
-    first = lifecycle.start(spec, open_pool=inline, observers=[stop], stop=stop, callbacks=[recorder])
-    resumed = lifecycle.resume(first.folder, open_pool=inline)
+    first = lifecycle.start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop, callbacks=[recorder])
+    resumed = lifecycle.resume(first.folder, open_pool=open_inline_pool)
     assert (first.outcome, resumed.outcome) == ("interrupted", "done")
     assert resumed.done < 2
 
@@ -185,13 +187,13 @@ def test_an_unfinished_run_exports_its_newest_weights(tmp_path, source):
     """The reference is a finished run with the same steps, which saves every version."""
     exchange = "collective" if source == "replicas" else "central"
     every = digits_spec(tmp_path, exchange=exchange, checkpoints={"every": {"rounds": 1}, "keep": 99})
-    reference = lifecycle.start(every, open_pool=virtual())
+    reference = lifecycle.start(every, open_pool=make_virtual_opener())
     spec = digits_spec(
         tmp_path, exchange=exchange, checkpoints={"every": {"rounds": 3}} if source == "checkpoint" else {}
     )
     stop = StopAfter(150 if source == "replicas" else 45)
     spec = spec.model_copy(update={"times": spec.times.model_copy(update={"snapshot_s": 5.0})})
-    outcome = lifecycle.start(spec, open_pool=virtual(), observers=[stop], stop=stop)
+    outcome = lifecycle.start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop)
     assert outcome.outcome == "interrupted"
     for snapshot in (outcome.folder / "snapshots").iterdir() if source == "checkpoint" else ():
         snapshot.unlink()
@@ -205,7 +207,7 @@ def test_an_unfinished_run_exports_its_newest_weights(tmp_path, source):
 
 def test_a_run_without_trained_weights_exports_nothing(tmp_path):
     stop = StopAfter(1)
-    outcome = lifecycle.start(digits_spec(tmp_path / "runs"), open_pool=inline, observers=[stop], stop=stop)
+    outcome = lifecycle.start(digits_spec(tmp_path / "runs"), open_pool=open_inline_pool, observers=[stop], stop=stop)
     result = invoke("export", outcome.run, "out")
     assert (result.exit_code, "train.checkpoints" in result.stderr) == (2, True)
     assert [path.name for path in tmp_path.iterdir()] == ["runs"]

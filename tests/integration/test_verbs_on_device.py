@@ -8,7 +8,7 @@ from torch.utils.data import TensorDataset
 from ripieno.trainers import KINDS, Context, Each, Split, Task, make_deterministic, run_kind
 from ripieno.trainers.operations.model_file import describe_weights
 from tests.support import standin
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 from tests.support.standin.cpu_comparison import compare_with_cpu, run_in_process
 
 pytestmark = pytest.mark.standin(cpu_rng=True)
@@ -105,7 +105,7 @@ COLLECTIVE = {"abort", "connect", "export", "join", "load", "measure_link", "red
 """These need real workers; see test_runs_on_device.py."""
 
 
-@pytest.mark.parametrize("name", [*OFTEN, *seldom(*sorted(set(RUNS) - set(OFTEN)))])
+@pytest.mark.parametrize("name", [*OFTEN, *soak_only(*sorted(set(RUNS) - set(OFTEN)))])
 def test_a_run_gives_the_values_of_the_cpu(name):
     task, verb, section, kinds = RUNS[name]
     assert compare_with_cpu(task, verb, section) >= set(kinds.split())

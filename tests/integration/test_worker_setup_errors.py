@@ -11,7 +11,7 @@ from ripieno.orchestrator.core.records import Cause, Place
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker import ENTRY, WorkerSettings
 from tests.contract.test_pools import History, work
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.remote_pool import OwnedPool
 
 
@@ -26,7 +26,7 @@ def test_why_a_worker_cannot_train_is_told_as_the_failure_of_each_work(
     tmp_path: Path, device: str, message: str, where: str
 ) -> None:
     (tmp_path / "broken_task.py").write_text("import torch\nWIDTH = {}['width']\n")
-    pool = OwnedPool(tmp_path / "shared", launcher=LocalProcesses(warm()))
+    pool = OwnedPool(tmp_path / "shared", launcher=LocalProcesses(get_fork_server()))
     training = TaskSettings("broken_task:Task", seed=0, folders=(str(tmp_path),), device=device)
     settings = WorkerSettings(pool.endpoint, "worker-0", training=training)
     pool.want([Member("worker-0", ENTRY, settings.to_json(), environment={"CUDA_VISIBLE_DEVICES": ""})])

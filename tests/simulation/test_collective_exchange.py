@@ -33,7 +33,7 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import fingerprint
 from tests.support.digits_runs import digits_spec
-from tests.support.invariant_checking_core import CheckedCore, by_snapshot
+from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 
 SILENCE = Failure(Cause.SILENT, "injected")
 QUICK = ("abort", "connect", "evaluate", "export", "init", "join", "load", "measure_link", "step", "transfer", "verify")
@@ -98,23 +98,23 @@ class World:
     def run(self, through_snapshots=False):
         while not self.core.finished:
             assert self.core.state.wakes < 20_000
-            wake = self.pool.wait(self.core.deadline_s)
-            wake = wake._replace(events=tuple(map(self._label, wake.events)))
-            for event in wake.events:
+            batch = self.pool.wait(self.core.deadline_s)
+            batch = batch._replace(events=tuple(map(self._label, batch.events)))
+            for event in batch.events:
                 self.silences += isinstance(event, Result) and event.failure == SILENCE
                 if isinstance(event, Left):
                     self.replicas.pop(event.worker, None)
                     self.own.pop(event.worker, None)
             if through_snapshots:
-                self.core = by_snapshot(self.core, self.make_core())
-            actions = self.core.handle(wake)
-            self.lineage.record_results(wake.events)
+                self.core = copy_by_snapshot(self.core, self.make_core())
+            actions = self.core.handle(batch)
+            self.lineage.record_results(batch.events)
             self.lineage.record_work(assignment.work for assignment in actions.submit)
             self.rows += actions.rows
             self.pool.submit(actions.submit)
             self.pool.cancel(actions.cancel)
-            made = {ref for event in wake.events if isinstance(event, Result) for ref in event.outputs.values()}
-            self._alive |= made
+            produced = {ref for event in batch.events if isinstance(event, Result) for ref in event.outputs.values()}
+            self._alive |= produced
             self.values.release(self._alive - (needed := find_live_refs(self.core)))
             self._alive &= needed
         return self
@@ -208,10 +208,13 @@ def test_one_worker_gives_the_bits_of_the_central_exchange():
 def test_after_losing_every_replica_workers_compute_only_the_steps_since_the_snapshot_again():
     workers = [f"worker-{number}" for number in range(4)]
     faults = Faults(leaves=[(20.0, worker) for worker in workers], joins=[(21.0, worker) for worker in workers])
-    disturbed, calm = World(make_spec(epochs=6), 0, faults).run().require_sound(), World(make_spec(epochs=6)).run()
-    assert disturbed.weights == calm.weights
+    disturbed, undisturbed = (
+        World(make_spec(epochs=6), 0, faults).run().require_sound(),
+        World(make_spec(epochs=6)).run(),
+    )
+    assert disturbed.weights == undisturbed.weights
     assert disturbed.kinds["load"] == 2
-    assert 0 <= disturbed.kinds["step"] - calm.kinds["step"] <= 3 * 4
+    assert 0 <= disturbed.kinds["step"] - undisturbed.kinds["step"] <= 3 * 4
 
 
 def test_auto_switches_when_a_worker_on_another_host_joins():
@@ -229,8 +232,8 @@ def spoil(kind, worker, change, times=math.inf):
         if work.kind == "join":
             metrics = {"machine.torch version": 1.0}
         seen[work.kind] += work.place.worker == worker
-        spoilt = (work.kind, work.place.worker) == (kind, worker) and seen[kind] <= times
-        return {**metrics, **change} if spoilt else metrics
+        corrupt = (work.kind, work.place.worker) == (kind, worker) and seen[kind] <= times
+        return {**metrics, **change} if corrupt else metrics
 
     return interfere
 

@@ -18,7 +18,7 @@ from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import MemoryFiles, PersistedValues
 from tests.support.invariant_checking_core import CheckedCore
-from tests.support.toy_problems.train import strategy, toy
+from tests.support.toy_problems.train import make_toy_executor, strategy
 
 LEAST, MOST = 2, 6
 GRADIENT_S, STEP_S = 1.0, 0.125  # powers of two: times add up without rounding
@@ -40,7 +40,7 @@ class Run:
         self.core = CheckedCore(
             strategy(quorum), make_quorum(quorum, **options), min_workers=LEAST, workers=LEAST, patience_s=PATIENCE_S
         )
-        execute = toy(MemoryValues(PersistedValues(MemoryFiles())), train_samples=10 * BLOCKS)
+        execute = make_toy_executor(MemoryValues(PersistedValues(MemoryFiles())), train_samples=10 * BLOCKS)
         latency = Latency(Constant(GRADIENT_S), factors=factors, by_kind=QUICK)
         faults = Faults(joins=joins, leaves=leaves)
         self.pool = VirtualPool(LEAST, execute, latency=latency, faults=faults)
@@ -52,11 +52,11 @@ class Run:
 
     def _steps(self) -> Iterator[tuple[EventBatch, Actions]]:
         while not self.core.finished:
-            wake = self.pool.wait(self.core.deadline_s)
-            actions = self.core.handle(wake)
+            batch = self.pool.wait(self.core.deadline_s)
+            actions = self.core.handle(batch)
             self.pool.submit(actions.submit)
             self.pool.cancel(actions.cancel)
-            yield wake, actions
+            yield batch, actions
 
     @property
     def closed(self) -> Sequence[ClosedRound]:
@@ -102,10 +102,10 @@ def test_a_newcomer_is_used_at_once(joins: Times, leaves: Times) -> None:
     came_s: dict[str, float] = {}  # of those who wait
     answered: set[str] = set()  # in this step
     given: set[tuple[object, object]] = set()  # blocks of data
-    for wake, actions in Run("full", joins, leaves).steps:
-        for event in wake.events:
+    for batch, actions in Run("full", joins, leaves).steps:
+        for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER and event.worker not in answered:
-                came_s[event.worker] = wake.now_s
+                came_s[event.worker] = batch.now_s
             elif isinstance(event, Left):
                 came_s.pop(event.worker, None)
             elif isinstance(event, Result) and event.failure is None:
@@ -118,7 +118,7 @@ def test_a_newcomer_is_used_at_once(joins: Times, leaves: Times) -> None:
                 given.add((assignment.work.params["epoch"], assignment.work.params["block"]))
         if len(given) >= EPOCHS * BLOCKS:
             return
-        assert all(wake.now_s < since_s + STEP_S for since_s in came_s.values())
+        assert all(batch.now_s < since_s + STEP_S for since_s in came_s.values())
 
 
 def test_twice_the_workers_take_a_little_more_than_half_the_time() -> None:
@@ -133,10 +133,10 @@ def test_below_the_minimum_no_step_is_taken_and_the_reason_is_printed(left_s: fl
     left_s += GRADIENT_S / 2
     back_s = left_s + away_s
     run = Run("static", joins=[(back_s, "worker-1")], leaves=[(left_s, "worker-1")], k=1)
-    for wake, actions in run.steps:
-        below = left_s <= wake.now_s < back_s
+    for batch, actions in run.steps:
+        below = left_s <= batch.now_s < back_s
         waits = actions.waiting == f"1 of at least {LEAST} workers are connected"
-        assert waits == below or wake.now_s < STEP_S
+        assert waits == below or batch.now_s < STEP_S
     assert not [closed for closed in run.closed if left_s < closed.met_s < back_s]
 
 

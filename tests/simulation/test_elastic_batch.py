@@ -21,7 +21,7 @@ from ripieno.orchestrator.verbs.train.strategy import GlobalBatch
 from ripieno.orchestrator.verbs.train.strategy.elastic_batch import NoiseScale
 from ripieno.orchestrator.verbs.train.strategy.learning_rate import scale_lr_by_gain
 from tests.support.invariant_checking_core import CheckedCore
-from tests.support.toy_problems.train import strategy, toy
+from tests.support.toy_problems.train import make_toy_executor, strategy
 
 Times = Sequence[tuple[float, str]]
 MOST = 9
@@ -35,7 +35,7 @@ class Run:
         self.strategy, values = strategy(shared=shared, **more), MemoryValues()
         core = CheckedCore(self.strategy, make_quorum("full"))
         latency, faults = Latency(ShiftedExponential()), Faults(joins=joins, leaves=leaves)
-        pool = VirtualPool(workers, toy(values), latency=latency, faults=faults)
+        pool = VirtualPool(workers, make_toy_executor(values), latency=latency, faults=faults)
         self.rows: list[Row] = [row for _, actions in run_event_loop(core, pool) for row in actions.rows]
         assert self.strategy.model is not None
         self.weights = values.get(self.strategy.model.weights)["w"].tolist()

@@ -5,20 +5,27 @@ from __future__ import annotations
 from pathlib import Path
 
 from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from tests.support.resumable_scenario import CALM, Knife, World, end_of, engine_of, weights_of
+from tests.support.resumable_scenario import (
+    NO_FAULTS,
+    CrashInjector,
+    Scenario,
+    create_engine,
+    hash_weights,
+    replay_outcome,
+)
 from tests.support.toy_problems.registry import CASES
 
 
 def test_what_absent_clients_remember_lies_in_storage_only(tmp_path: Path) -> None:
-    world = World(tmp_path, CASES["federate scaffold static"], CALM, seed=7)
-    engine = engine_of(world, Knife(), [])
+    world = Scenario(tmp_path, CASES["federate scaffold static"], NO_FAULTS, seed=7)
+    engine = create_engine(world, CrashInjector(), [])
     most_resting = 0
     while not engine.run(stop=lambda: True):
         assert isinstance(engine.core.strategy, Federation)
-        remembered = engine.core.strategy.state.memory.values()
-        resting = [ref for ref in remembered if ref not in engine.values._carrier]  # type: ignore[attr-defined]
+        states = engine.core.strategy.state.memory.values()
+        resting = [ref for ref in states if ref not in engine.values._carrier]  # type: ignore[attr-defined]
         assert all(ref in engine.values for ref in resting)
         most_resting = max(most_resting, len(resting))
     engine.journal.close()
     assert most_resting > 0
-    assert weights_of(engine.core, engine.values) == end_of(world).weights
+    assert hash_weights(engine.core, engine.values) == replay_outcome(world).weights

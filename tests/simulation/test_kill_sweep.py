@@ -16,20 +16,28 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.resumable_scenario import CALM, STORM, End, Knife, World, end_of, run_to_end
+from tests.support.resumable_scenario import (
+    MANY_FAULTS,
+    NO_FAULTS,
+    CrashInjector,
+    Outcome,
+    Scenario,
+    replay_outcome,
+    run_to_end,
+)
 from tests.support.toy_problems.registry import CASES
 
 INSTANTS = ("before append", "appended", "handled", "in snapshot", "in rotation", "in resume")
 SOAK = os.environ.get("SOAK", "")
 """Seed of a soak; "": the positions of every `make test`."""
 
-MakeWorld = Callable[[], World]
+MakeWorld = Callable[[], Scenario]
 
 
 class Uninterrupted(NamedTuple):
     """What the run comes to when nobody kills it, and how often it passes each instant."""
 
-    end: End
+    end: Outcome
     passed: Mapping[str, int]
 
 
@@ -46,12 +54,12 @@ def case(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.fixture(params=[CALM, STORM], ids=["calm", "storm"])
+@pytest.fixture(params=[NO_FAULTS, MANY_FAULTS], ids=["calm", "storm"])
 def make_world(request: pytest.FixtureRequest, case: str, folder: Path) -> MakeWorld:
     numbers = count()
 
-    def make() -> World:
-        world = World(folder / str(next(numbers)), CASES[case], request.param, seed=7)
+    def make() -> Scenario:
+        world = Scenario(folder / str(next(numbers)), CASES[case], request.param, seed=7)
         world.folder.mkdir()
         return world
 
@@ -60,18 +68,18 @@ def make_world(request: pytest.FixtureRequest, case: str, folder: Path) -> MakeW
 
 @pytest.fixture
 def uninterrupted(make_world: MakeWorld) -> Uninterrupted:
-    world, knife = make_world(), Knife()
-    _, weights = run_to_end(world, knife, survives=True, torn=None)
-    end = end_of(world)
+    world, injector = make_world(), CrashInjector()
+    _, weights = run_to_end(world, injector, survives=True, torn=None)
+    end = replay_outcome(world)
     assert end.weights == weights
-    return Uninterrupted(end, knife.passed)
+    return Uninterrupted(end, injector.passed)
 
 
-def positions(case: str, stormy: bool) -> Sequence[int]:
+def positions(case: str, faulty: bool) -> Sequence[int]:
     """One for each case, and another for it in the storm, so that every instant is struck in many cases of both."""
     if SOAK:
         return range(14 * len(INSTANTS))
-    return [(list(CASES).index(case) + 3 * stormy) % len(INSTANTS)]
+    return [(list(CASES).index(case) + 3 * faulty) % len(INSTANTS)]
 
 
 def cuts(draw: random.Random, position: int, passed: Mapping[str, int]) -> list[tuple[str, int]]:
@@ -87,15 +95,15 @@ def test_a_killed_run_resumes_to_what_it_would_have_been(
     make_world: MakeWorld, uninterrupted: Uninterrupted, case: str
 ) -> None:
     """Sometimes the pool survives its engine, and sometimes all in flight is lost."""
-    for position in positions(case, make_world().faults is STORM):
+    for position in positions(case, make_world().faults is MANY_FAULTS):
         world = make_world()
-        seed = f"{case} {position} {'storm' if world.faults is STORM else 'calm'} {SOAK}"
+        seed = f"{case} {position} {'storm' if world.faults is MANY_FAULTS else 'calm'} {SOAK}"
         draw = random.Random(seed)
         planned = cuts(draw, position, uninterrupted.passed)
         survives, torn = draw.random() < 0.5, draw if draw.randrange(3) == 0 else None
-        kills, weights = run_to_end(world, Knife(list(planned)), survives=survives, torn=torn)
+        kills, weights = run_to_end(world, CrashInjector(list(planned)), survives=survives, torn=torn)
         assert kills == len(planned), f"the knife missed: {seed} {planned}"
-        end = end_of(world)
+        end = replay_outcome(world)
         assert weights == end.weights, f"the run and the replay of its journal differ: {seed} {planned}"
         if survives:
             assert end == uninterrupted.end, f"the resumed run is not the uninterrupted one: {seed} {planned}"

@@ -24,12 +24,12 @@ from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.testing.search_spaces import TRAINING
-from tests.support.resumable_scenario import RUN, STORM, Knife, World, end_of, run_to_end
-from tests.support.soak_marks import seldom
+from tests.support.resumable_scenario import MANY_FAULTS, RUN, CrashInjector, Scenario, replay_outcome, run_to_end
+from tests.support.soak_marks import soak_only
 from tests.support.toy_problems.search import KINDS, strategy, trial
 from tests.support.toy_problems.toy_problem import Answer, Case
 
-COURSE = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "accuracy", every=9.0)
+PLAN = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "accuracy", every=9.0)
 MEAN_S, SLOTS = 30.0, 256
 QUICK = {"init": Constant(0.1), "evaluate": Constant(0.1)}
 
@@ -48,7 +48,7 @@ def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
 
 
 def core_of(method: str, trials: int) -> Core:
-    settings = SearchSettings(COURSE, trials, epochs=9.0, top=0, seeds=0)
+    settings = SearchSettings(PLAN, trials, epochs=9.0, top=0, seeds=0)
     return Core(Trials(settings, SEARCHERS[method](Scope(TRAINING, 0, trials, 9.0))), First(), independent=True)
 
 
@@ -62,10 +62,10 @@ class Run:
 
     def go(self) -> Run:
         while not self.core.finished:
-            wake = self.pool.wait(self.core.deadline_s)
-            actions = self.core.handle(wake)
+            batch = self.pool.wait(self.core.deadline_s)
+            actions = self.core.handle(batch)
             self.pool.submit(actions.submit)
-            self.steps.append((wake, actions))
+            self.steps.append((batch, actions))
         return self
 
     @property
@@ -74,20 +74,22 @@ class Run:
         return self.core.strategy
 
 
-@pytest.mark.parametrize("method", ["asha", *seldom("random")])
+@pytest.mark.parametrize("method", ["asha", *soak_only("random")])
 def test_ten_thousand_trials_of_any_length_keep_all_slots_busy_until_the_last_one_begins(method: str) -> None:
     pool = VirtualPool(SLOTS, execute, latency=Latency(ShiftedExponential(1.0, MEAN_S), by_kind=QUICK))
     run = Run(core_of(method, 10_000), pool).go()
-    told = [told for _, actions in run.steps for told in actions.told if told.work.kind == "trial"]
+    completed = [completed for _, actions in run.steps for completed in actions.told if completed.work.kind == "trial"]
     trials = run.trials.table.trials.values()
     last_s = max(trial.began_s for trial in trials)
-    busy_s = sum(min(one.result.received_s, last_s) - one.dispatched_s for one in told if one.dispatched_s < last_s)
+    busy_s = sum(
+        min(one.result.received_s, last_s) - one.dispatched_s for one in completed if one.dispatched_s < last_s
+    )
     assert len(trials) == 10_000
     assert busy_s / (SLOTS * last_s) >= 0.99
 
 
 @pytest.mark.parametrize("workers", [1, 3, 8])
-@pytest.mark.parametrize("method", ["asha", "tpe", *seldom("cma_es", "hyperband", "median", "nsga2", "random")])
+@pytest.mark.parametrize("method", ["asha", "tpe", *soak_only("cma_es", "hyperband", "median", "nsga2", "random")])
 def test_a_seed_gives_one_search_for_each_number_of_workers_however_unequal(method: str, workers: int) -> None:
     """The same again from its wakes alone. And no configuration is proposed twice."""
 
@@ -97,22 +99,22 @@ def test_a_seed_gives_one_search_for_each_number_of_workers_however_unequal(meth
 
     run, replay = again(), core_of(method, 40)
     assert again().steps == run.steps
-    assert [replay.handle(wake) for wake, _ in run.steps] == [actions for _, actions in run.steps]
+    assert [replay.handle(batch) for batch, _ in run.steps] == [actions for _, actions in run.steps]
     configs = [repr(sorted(trial.config.items())) for trial in run.trials.table.trials.values()]
     assert len(set(configs)) == len(configs) == 40
 
 
 def test_a_search_of_three_hundred_trials_that_is_killed_ten_times_ends_as_if_it_never_was(tmp_path: Path) -> None:
-    def world(name: str) -> World:
+    def world(name: str) -> Scenario:
         case = Case(partial(strategy, "asha", 300), First, KINDS)
-        return World(tmp_path / name, case, STORM, seed=7)
+        return Scenario(tmp_path / name, case, MANY_FAULTS, seed=7)
 
-    whole, killed, knife = world("whole"), world("killed"), Knife()
-    _, weights = run_to_end(whole, knife, survives=True, torn=None)
+    whole, killed, injector = world("whole"), world("killed"), CrashInjector()
+    _, weights = run_to_end(whole, injector, survives=True, torn=None)
     draw = Random(0)
-    cuts = [(instant, draw.randrange(knife.passed[instant] // 10)) for instant in ("appended", "handled") * 5]
-    assert run_to_end(killed, Knife(cuts), survives=True, torn=draw) == (10, weights)
-    assert end_of(killed) == end_of(whole)
+    cuts = [(instant, draw.randrange(injector.passed[instant] // 10)) for instant in ("appended", "handled") * 5]
+    assert run_to_end(killed, CrashInjector(cuts), survives=True, torn=draw) == (10, weights)
+    assert replay_outcome(killed) == replay_outcome(whole)
 
 
 def test_where_the_workers_die_with_the_engine_only_what_came_since_the_last_snapshot_is_trained_again(
@@ -131,10 +133,12 @@ def test_where_the_workers_die_with_the_engine_only_what_came_since_the_last_sna
         events = (event for record in records[:newest] if isinstance(record, EventBatch) for event in record.events)
         return {event.work_id for event in events if isinstance(event, Result) and event.failure is None}
 
-    world = World(tmp_path, Case(partial(strategy, "asha", 60), First, {**KINDS, "trial": noted}), STORM, seed=7)
+    world = Scenario(
+        tmp_path, Case(partial(strategy, "asha", 60), First, {**KINDS, "trial": noted}), MANY_FAULTS, seed=7
+    )
     kills: list[tuple[int, set[int]]] = []
-    knife = Knife([("appended", 8 + number) for number in range(10)])
-    run_to_end(world, knife, survives=False, torn=None, between=lambda: kills.append((len(done), safe())))
+    injector = CrashInjector([("appended", 8 + number) for number in range(10)])
+    run_to_end(world, injector, survives=False, torn=None, between=lambda: kills.append((len(done), safe())))
     assert len(kills) == 10
     assert len(kills[-1][1]) > 30
     for before, known in kills:

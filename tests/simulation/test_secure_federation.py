@@ -91,8 +91,8 @@ def test_no_value_of_a_site_tells_its_weights() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_it_goes_on_while_sites_come_and_go(seed: int) -> None:
     strategy = SecureFederation(SETTINGS)
-    storm = Faults(crash=0.03, back_s=1.5, duplicate=0.1, slow=0.1)
-    values, _ = played(strategy, storm)
+    faults = Faults(crash=0.03, back_s=1.5, duplicate=0.1, slow=0.1)
+    values, _ = played(strategy, faults)
     assert parameters(strategy, values).isfinite().all()
     assert strategy.figures is not None
     assert strategy.figures["test_accuracy"] > 0.15

@@ -5,14 +5,14 @@ from itertools import count
 import pytest
 
 from ripieno.orchestrator.pools.event_loop import run_event_loop
-from tests.support.resumable_scenario import CALM, STORM, World
+from tests.support.resumable_scenario import MANY_FAULTS, NO_FAULTS, Scenario
 from tests.support.toy_problems.registry import CASES
 
 
 def run(folder, case, faults, stop_at):
     """Return the finished core of a run whose event batch number `stop_at` asks it to stop."""
-    world = World(folder, CASES[case], faults, seed=7)
-    world.fresh_pool()
+    world = Scenario(folder, CASES[case], faults, seed=7)
+    world.replace_pool()
     core, numbers = world.core(), count()
 
     def handle(batch):
@@ -23,7 +23,9 @@ def run(folder, case, faults, stop_at):
     return core
 
 
-@pytest.mark.parametrize("faults", [pytest.param(CALM, marks=pytest.mark.soak), STORM], ids=["calm", "storm"])
+@pytest.mark.parametrize(
+    "faults", [pytest.param(NO_FAULTS, marks=pytest.mark.soak), MANY_FAULTS], ids=["calm", "storm"]
+)
 @pytest.mark.parametrize("case", [name for name, case in CASES.items() if hasattr(case.strategy(), "stop")])
 def test_a_stopped_run_ends_early_with_a_model(tmp_path, case, faults):
     whole = run(tmp_path, case, faults, -1).state.wakes

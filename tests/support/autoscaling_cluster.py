@@ -23,7 +23,7 @@ NEWER = {"RAY_enable_autoscaler_v2": "1", "RAY_CLOUD_INSTANCE_ID": machines.FAKE
 
 
 @contextmanager
-def growing_cluster(types: Sequence[str], folder: Path, *, newer: bool) -> Iterator[str]:
+def autoscaling_cluster(types: Sequence[str], folder: Path, *, newer: bool) -> Iterator[str]:
     """Yield the address of an empty cluster that adds and removes nodes with these GPU types on demand.
 
     With `newer`, it uses Ray's autoscaler v2, as KubeRay does.

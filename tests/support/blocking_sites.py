@@ -14,7 +14,7 @@ from ripieno.orchestrator.core.records import EventBatch, Result
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from tests.support.forked_command import Command, command
+from tests.support.forked_command import Command, start_command
 from tests.support.idx_files import write_idx
 
 TASK = """
@@ -55,13 +55,13 @@ SPEC = """
 """
 
 
-class HeldSites:
+class BlockingSites:
     """A folder with a server's spec and each site's data and certificate. `options` are added to `federate`."""
 
     def __init__(self, folder: Path, ray: str, run: str, sites: Sequence[str], rounds: int, options: str) -> None:
         self.folder, self.state, self.run, self.sites = folder, folder / "runs", run, sites
         self.certificates = folder / "certificates"
-        self.certify()
+        self.reissue_certificates()
         server = write_idx(folder / "data" / "server", train=64, test=100)
         for number, site in enumerate(sites):
             write_idx(self.data(site), train=128 + 64 * (number % 4), test=1, first=500 * (number % 10))
@@ -80,7 +80,7 @@ class HeldSites:
             self.address = f"127.0.0.1:{free.getsockname()[1]}"
         self.ray, self.started = ray, 0
 
-    def certify(self) -> None:
+    def reissue_certificates(self) -> None:
         """Issue new certificates for the server and all sites, from a new CA."""
         shutil.rmtree(self.certificates, ignore_errors=True)
         init_certificates(self.certificates, ["127.0.0.1"], self.sites)
@@ -89,7 +89,7 @@ class HeldSites:
         (self.data(site) / "held").unlink(missing_ok=True)
         (self.data(site) / "hold").touch()
 
-    def let_go(self, site: str) -> None:
+    def release(self, site: str) -> None:
         (self.data(site) / "hold").unlink()
 
     def held(self, site: str) -> bool:
@@ -100,16 +100,16 @@ class HeldSites:
         return self.folder / "data" / site
 
     def serve(self) -> Command:
-        return self._running("run", str(self.spec), "--serve", self.address, "--name", self.run)
+        return self._start_command("run", str(self.spec), "--serve", self.address, "--name", self.run)
 
     def resume(self) -> Command:
-        return self._running("resume", self.run, "--state", str(self.state))
+        return self._start_command("resume", self.run, "--state", str(self.state))
 
     def join(self, site: str, address: str = "") -> Command:
         """Start a site. It connects to `address`, or directly to the server if that is empty."""
         folder = self.certificates / f"site-{site}"
         where = ("--data", str(self.data(site)), "--certificates", str(folder))
-        return self._running("site", "join", address or self.address, *where, "--once")
+        return self._start_command("site", "join", address or self.address, *where, "--once")
 
     def answered(self, output: str) -> list[str]:
         """Return the site of each journaled result that has this output."""
@@ -124,8 +124,8 @@ class HeldSites:
             ]
         return []
 
-    def _running(self, *words: str) -> Command:
+    def _start_command(self, *words: str) -> Command:
         """Start a command, with its output in a separate file."""
         self.started += 1
-        said = self.folder / f"output-{self.started}"
-        return command(*words, said=said, folder=self.folder, environment={"RAY_ADDRESS": self.ray})
+        log_file = self.folder / f"output-{self.started}"
+        return start_command(*words, output=log_file, folder=self.folder, environment={"RAY_ADDRESS": self.ray})

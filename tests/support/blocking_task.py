@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from textwrap import dedent
 
-HELD = "held:Held"
+BLOCKING_TASK = "held:Held"
 """The task's import path, for specs in the same folder."""
 
 _TASK = """
@@ -26,7 +26,7 @@ _TASK = """
 """
 
 
-def held_in(folder: Path) -> Path:
+def write_blocking_task(folder: Path) -> Path:
     """Write the task into a folder, and create and return the file that blocks it."""
     (folder / "held.py").write_text(dedent(_TASK))
     hold = folder / "hold"

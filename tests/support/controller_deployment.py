@@ -19,7 +19,7 @@ from ray.cluster_utils import Cluster
 from ripieno.orchestrator.cli import forkserver_entry_point
 from ripieno.orchestrator.client.access_file import Access, get_local_access_file
 from ripieno.orchestrator.controller import engine_processes
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command
 from tests.support.mlflow_server import MlflowServer
 from tests.support.ports import free_port
@@ -29,7 +29,7 @@ from tests.support.ray_environment import ray_environment
 
 PATIENCE_S = 900.0  # the machine may be busy
 CPUS = 2
-PROMPT = {  # makes Ray detect a lost node or head quickly
+FAST_FAILURE_DETECTION = {  # makes Ray detect a lost node or head quickly
     "RAY_health_check_initial_delay_ms": "1000",
     "RAY_health_check_period_ms": "500",
     "RAY_health_check_timeout_ms": "1000",
@@ -38,7 +38,7 @@ PROMPT = {  # makes Ray detect a lost node or head quickly
 }
 
 
-class Platform:
+class Deployment:
     """A deployment in a folder, on nodes with CPUS CPUs each. Every killed service is restarted.
 
     `shares` are the users' fair shares.
@@ -47,58 +47,58 @@ class Platform:
     def __init__(self, folder: Path, shares: Mapping[str, int], stack: ExitStack) -> None:
         self.folder, self._shares, self._stack, self._port = folder, shares, stack, free_port()
         self.database = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))  # private permissions
-        self.database.up()
-        stack.callback(self.database.down)
+        self.database.start()
+        stack.callback(self.database.stop)
         (folder / "mlflow").mkdir()
         self.mlflow = MlflowServer(folder / "mlflow")
         self.mlflow.start()
         stack.callback(lambda: self.mlflow.stop())
         self.ray = Cluster()
         stack.callback(self.ray.shutdown)
-        self._starts_head()
+        self._start_head()
         self.controllers: list[Command] = []
 
-    def starts_nodes(self, count: int) -> None:
+    def start_nodes(self, count: int) -> None:
         """Start nodes until there are `count`."""
         while len(self.ray.worker_nodes) < count:
-            self._starts_node(num_cpus=CPUS)
+            self._start_node(num_cpus=CPUS)
 
-    def starts_controller(self) -> None:
+    def start_controller(self) -> None:
         """Start a controller, as the leader or a standby."""
-        said = self.folder / f"controller {len(self.controllers)}"
+        log_file = self.folder / f"controller {len(self.controllers)}"
         given = json.dumps([self.database.url, self._shares])
         environment = {"RAY_ADDRESS": self.ray.address}
-        started = Command(f"{__name__}:control", given, said=said, folder=self.folder, environment=environment)
+        started = Command(f"{__name__}:control", given, output=log_file, folder=self.folder, environment=environment)
         self._stack.callback(started.close)
         self.controllers.append(started)
-        eventually(lambda: "listening at" in started.said() or "takes over" in started.said())
+        eventually(lambda: "listening at" in started.read_output() or "takes over" in started.read_output())
 
-    def kills_controller(self) -> None:
+    def kill_controller(self) -> None:
         """Kill the leader, and start a new standby."""
-        eventually(lambda: self._leads() is not None)
-        if (leads := self._leads()) is not None:
+        eventually(lambda: self._find_leader() is not None)
+        if (leads := self._find_leader()) is not None:
             leads.close()
 
-    def kills_node(self) -> None:
+    def kill_node(self) -> None:
         count = len(self.ray.worker_nodes)
         self.ray.remove_node(next(iter(self.ray.worker_nodes)), allow_graceful=False)
-        self.starts_nodes(count)
+        self.start_nodes(count)
 
-    def kills_head(self) -> None:
+    def kill_head(self) -> None:
         """Kill the head and all nodes, which could not join the next head."""
         count = len(self.ray.worker_nodes)
         for node in [*self.ray.worker_nodes, self.ray.head_node]:
             self.ray.remove_node(node, allow_graceful=False)
-        self._starts_head()
-        self.starts_nodes(count)
+        self._start_head()
+        self.start_nodes(count)
 
-    def kills_mlflow(self) -> None:
+    def kill_mlflow(self) -> None:
         self.mlflow.stop()
         self.mlflow.start()
 
-    def kills_database(self) -> None:
-        self.database.down()
-        self.database.up()
+    def kill_database(self) -> None:
+        self.database.stop()
+        self.database.start()
 
     def runs(self) -> list[psutil.Process]:
         """Return the processes of all runs: any other process that works in this folder."""
@@ -109,10 +109,10 @@ class Platform:
                     here.append(process)
         return here
 
-    def _starts_head(self) -> None:
-        self._starts_node(**HEAD, num_cpus=0, gcs_server_port=self._port)
+    def _start_head(self) -> None:
+        self._start_node(**HEAD, num_cpus=0, gcs_server_port=self._port)
 
-    def _starts_node(self, **options: Any) -> None:
+    def _start_node(self, **options: Any) -> None:
         """Start a node, retrying if Ray times out, as it does after 30 s on a busy machine."""
         this = psutil.Process()
         for left in reversed(range(ATTEMPTS)):
@@ -127,7 +127,7 @@ class Platform:
                 for process in {*this.children()} - {*before}:
                     process.kill()
 
-    def _leads(self) -> Command | None:
+    def _find_leader(self) -> Command | None:
         port = int(Access.read(get_local_access_file(self.folder / "runs")).address.rpartition(":")[2])
         for controller in self.controllers:
             if controller.poll() is None:
@@ -138,23 +138,23 @@ class Platform:
 
 
 @contextmanager
-def platform(folder: Path, shares: Mapping[str, int], environment: pytest.MonkeyPatch) -> Iterator[Platform]:
+def start_deployment(folder: Path, shares: Mapping[str, int], environment: pytest.MonkeyPatch) -> Iterator[Deployment]:
     """Yield a deployment, and afterwards kill it and its remaining runs. `environment` receives its addresses."""
     token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
-    with ray_environment(**PROMPT, **token), ExitStack() as stack:
-        there = Platform(folder, shares, stack)
-        environment.setenv("MLFLOW_TRACKING_URI", there.mlflow.uri)
+    with ray_environment(**FAST_FAILURE_DETECTION, **token), ExitStack() as stack:
+        deployment = Deployment(folder, shares, stack)
+        environment.setenv("MLFLOW_TRACKING_URI", deployment.mlflow.uri)
         try:
-            yield there
+            yield deployment
         finally:
-            for process in there.runs():
+            for process in deployment.runs():
                 process.kill()
 
 
-def eventually(true: Callable[[], bool]) -> None:
+def eventually(condition: Callable[[], bool]) -> None:
     """Poll twice a second, to leave the CPUs to the cluster. Raises AssertionError after PATIENCE_S."""
     last_s = time.monotonic() + PATIENCE_S
-    while not true():
+    while not condition():
         assert time.monotonic() < last_s, f"not within {PATIENCE_S:g} s"
         time.sleep(0.5)
 
@@ -162,6 +162,6 @@ def eventually(true: Callable[[], bool]) -> None:
 def control(given: str) -> None:
     """Entry point of a controller's process."""
     database, shares = json.loads(given)
-    engine_processes.start_warm_fork_server = lambda: nullcontext(warm())
+    engine_processes.start_warm_fork_server = lambda: nullcontext(get_fork_server())
     options = [word for user, weight in shares.items() for word in ("--share", f"{user}={weight}")]
     forkserver_entry_point.command(json.dumps(["controller", "--database", database, *options]))

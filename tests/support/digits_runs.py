@@ -40,16 +40,18 @@ def digits_spec(state: Path, **train: Any) -> Spec:
     )
 
 
-def in_turn(workers: int, execute: Execute) -> Pool:
+def make_deterministic_pool(workers: int, execute: Execute) -> Pool:
     """Return a pool in which all work takes equally long, so that time-based quorums are deterministic."""
     return InlinePool(workers, execute, clock=count(0.0, 0.001).__next__)
 
 
-def inline(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-    return in_turn(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(SharedValues(values)))
+def open_inline_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+    return make_deterministic_pool(
+        spec.section.max_worker_count, LocalTask(spec, started.paths).execute(SharedValues(values))
+    )
 
 
-def virtual(faults: Faults | None = None) -> OpenPool:
+def make_virtual_opener(faults: Faults | None = None) -> OpenPool:
     """Return an opener of a simulated pool in which one worker is five times slower."""
     latency = Latency(
         ShiftedExponential(0.7),
@@ -68,8 +70,8 @@ def virtual(faults: Faults | None = None) -> OpenPool:
 class StopAfter:
     """Requests a stop after this many event batches, as a signal would."""
 
-    def __init__(self, wakes: int) -> None:
-        self.left = wakes
+    def __init__(self, batches: int) -> None:
+        self.left = batches
 
     def __call__(self) -> bool:
         return self.left <= 0
@@ -77,5 +79,5 @@ class StopAfter:
     def notify(self, callback: object) -> None:
         pass
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.left -= 1

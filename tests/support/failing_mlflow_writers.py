@@ -13,7 +13,7 @@ from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from tests.support.faults import Fault
 from tests.support.tracked_runs import started
 
-BEHAVIOUR = {
+WRITER_SCRIPTS = {
     Fault.MLFLOW_ABSENT: "exit 1",
     Fault.MLFLOW_HANGING: "exec sleep 600",
     Fault.MLFLOW_FAILING: "exec cat <&$3",
@@ -24,9 +24,9 @@ BEHAVIOUR = {
 
 
 @contextmanager
-def tracked_by(faults: Collection[Fault], folder: Path) -> Iterator[Sequence[Tracker]]:
+def start_failing_trackers(faults: Collection[Fault], folder: Path) -> Iterator[Sequence[Tracker]]:
     """Yield a tracker for each fault. On exit, each must have reported an incomplete record and ended its process."""
-    trackers = [_tracker(BEHAVIOUR[fault], folder) for fault in faults]
+    trackers = [_tracker(WRITER_SCRIPTS[fault], folder) for fault in faults]
     yield trackers
     for tracker in trackers:
         report = tracker.finish(FinalRecord("done"), timeout_s=0.02)
@@ -34,9 +34,9 @@ def tracked_by(faults: Collection[Fault], folder: Path) -> Iterator[Sequence[Tra
         assert "ripieno track sync" in report.message
 
 
-def _tracker(behaviour: str, folder: Path) -> Tracker:
+def _tracker(script: str, folder: Path) -> Tracker:
     stand_in = folder / "python"
-    stand_in.write_text(f"#!/bin/sh\n{behaviour}\n")
+    stand_in.write_text(f"#!/bin/sh\n{script}\n")
     stand_in.chmod(0o755)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "executable", str(stand_in))

@@ -31,7 +31,7 @@ class Proxy:
         self._flow = Condition()  # guards the three fields below
         self._stalled = False
         self._delay_s = 0.0
-        self._doomed: bool | None = None  # whether the next reply is delivered before the connection breaks
+        self._break_next: bool | None = None  # whether the next reply is delivered before the connection breaks
         self.accepted = 0
         self.carried_bytes = {True: 0, False: 0}
         self._limit_bytes = inf
@@ -64,7 +64,7 @@ class Proxy:
     def break_reply(self, delivered: bool) -> None:
         """Reset the connection during the next reply or, if `delivered`, before its acknowledgment."""
         with self._flow:
-            self._doomed = delivered
+            self._break_next = delivered
 
     def stall_after(self, size_bytes: int) -> None:
         """Stall once this many bytes have been forwarded in one direction."""
@@ -85,43 +85,43 @@ class Proxy:
     def _accept(self) -> None:
         with suppress(OSError):
             while True:
-                near, _ = self._listener.accept()
+                client, _ = self._listener.accept()
                 self.accepted += 1
                 with self._lock:
                     if self._cut:
-                        _reset(near)
+                        _reset(client)
                     elif self._failing:
-                        Thread(target=_refuse, args=(near,), daemon=True).start()
+                        Thread(target=_refuse, args=(client,), daemon=True).start()
                     else:
-                        self._carry(near)
+                        self._forward(client)
 
-    def _carry(self, near: socket.socket) -> None:
+    def _forward(self, client: socket.socket) -> None:
         try:
             host, _, port = self._target().rpartition(":")
-            far = socket.create_connection((host, int(port)))
+            server = socket.create_connection((host, int(port)))
         except OSError:
-            _reset(near)
+            _reset(client)
             return
-        self._pairs.append((near, far))
-        for one, other, upwards in ((near, far, True), (far, near, False)):
-            Thread(target=self._pump, args=(one, other, upwards), daemon=True).start()
+        self._pairs.append((client, server))
+        for one, other, to_target in ((client, server, True), (server, client, False)):
+            Thread(target=self._pump, args=(one, other, to_target), daemon=True).start()
 
-    def _pump(self, source: socket.socket, sink: socket.socket, upwards: bool) -> None:
+    def _pump(self, source: socket.socket, sink: socket.socket, to_target: bool) -> None:
         with suppress(OSError):
             while data := source.recv(1 << 16):
                 with self._flow:
                     self._flow.wait_for(lambda: self._stalled, self._delay_s)
                     self._flow.wait_for(lambda: not self._stalled)
-                    doomed = self._doomed if upwards and len(data) > REPLY_BYTES else None
+                    doomed = self._break_next if to_target and len(data) > REPLY_BYTES else None
                     if doomed is not None:
-                        self._doomed = None  # break only one reply
+                        self._break_next = None  # break only one reply
                 if doomed is not None:
                     sink.sendall(data if doomed else data[: len(data) // 2])
                     _reset(source)
                     break
                 sink.sendall(data)
-                self.carried_bytes[upwards] += len(data)
-                if self.carried_bytes[upwards] > self._limit_bytes:
+                self.carried_bytes[to_target] += len(data)
+                if self.carried_bytes[to_target] > self._limit_bytes:
                     self._limit_bytes = inf
                     self.stall()
         with suppress(OSError):
@@ -135,10 +135,10 @@ class Proxy:
             self._pairs.clear()
 
 
-def _refuse(near: socket.socket) -> None:
-    with suppress(OSError), near:
-        near.recv(1 << 16)
-        near.sendall(FAILURE)
+def _refuse(client: socket.socket) -> None:
+    with suppress(OSError), client:
+        client.recv(1 << 16)
+        client.sendall(FAILURE)
 
 
 def _reset(end: socket.socket) -> None:

@@ -25,7 +25,7 @@ def describe_fork_server() -> ForkServer:
 
 
 @cache
-def warm() -> ForkServer:
+def get_fork_server() -> ForkServer:
     """Return the running fork server. It lives as long as any process that called this."""
     fork_server = describe_fork_server()
     _held.append(fork_server.held())

@@ -17,7 +17,7 @@ from ripieno.cluster.child_entry_points import call_entry
 from ripieno.cluster.forkserver import ChildEnded, ForkServer
 from ripieno.orchestrator.controller.engine_processes import ENTRY
 from ripieno.orchestrator.workers.hash_seed import HASH_SEED
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 CLONE_NEWNS, MNT_DETACH = 0x20000, 2
 
@@ -37,22 +37,22 @@ class Command:
         entry: str,
         argument: str,
         *,
-        said: Path,
+        output: Path,
         folder: Path,
         environment: Mapping[str, str] = {},
         namespaces: Sequence[str] = (),
         fork_server: ForkServer | None = None,
     ) -> None:
-        with Path(os.devnull).open() as nothing, said.open("ab") as output:
-            self._child = (fork_server or warm()).fork(
+        with Path(os.devnull).open() as devnull, output.open("ab") as file:
+            self._child = (fork_server or get_fork_server()).fork(
                 f"{__name__}:begin",
                 json.dumps([entry, argument, namespaces]),
                 path=sys.path,
                 environment={HASH_SEED: "0", **environment},
                 folder=str(folder),
-                streams=(nothing.fileno(), output.fileno(), output.fileno()),
+                streams=(devnull.fileno(), file.fileno(), file.fileno()),
             )
-        self.pid, self._said = self._child.pid, said
+        self.pid, self._output = self._child.pid, output
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
@@ -75,8 +75,8 @@ class Command:
     def send_signal(self, number: signal.Signals) -> None:
         os.kill(self.pid, number)
 
-    def said(self) -> str:
-        return self._said.read_text()
+    def read_output(self) -> str:
+        return self._output.read_text()
 
     def close(self) -> None:
         """Kill the process if it is still running."""
@@ -93,12 +93,12 @@ class Command:
         self.close()
 
 
-def command(*words: str, said: Path, folder: Path, environment: Mapping[str, str] = {}) -> Command:
+def start_command(*words: str, output: Path, folder: Path, environment: Mapping[str, str] = {}) -> Command:
     """Start `ripieno` with these arguments in `folder`. Its children come from the same fork server."""
-    return Command(ENTRY, json.dumps(words), said=said, folder=folder, environment=environment)
+    return Command(ENTRY, json.dumps(words), output=output, folder=folder, environment=environment)
 
 
-def begin(argument: str) -> None:
+def enter_and_run(argument: str) -> None:
     """Entry point of the new process."""
     entry, its_argument, namespaces = json.loads(argument)
     if namespaces:

@@ -34,23 +34,23 @@ def stay_connected(address: str) -> None:
         sys.stdin.read()
 
 
-def note_and_stay(file: str) -> None:
+def record_and_stay(file: str) -> None:
     """Record the start in a file and keep running."""
-    with Path(file).open("a") as begun:
-        begun.write("begun ")
+    with Path(file).open("a") as log:
+        log.write("begun ")
     signal.pause()
 
 
-def note_and_die_twice(file: str) -> None:
+def record_and_die_twice(file: str) -> None:
     """Record the start in a file, and exit the first two times."""
-    with Path(file).open("a") as begun:
-        begun.write("begun ")
+    with Path(file).open("a") as log:
+        log.write("begun ")
     if Path(file).read_text() in ("begun ", "begun " * 2):
         os._exit(1)
     signal.pause()
 
 
-def answer(secret: str) -> None:
+def accept_first_host(secret: str) -> None:
     """Accept a connection from the member's first host."""
     with socket.socket(fileno=os.dup(0)) as listener:
         lines = list(islice(accept_peers(listener, secret), 1))
@@ -58,22 +58,22 @@ def answer(secret: str) -> None:
     del lines
 
 
-def note_further(file: str) -> None:
+def record_peer_hosts(file: str) -> None:
     """Record the start and the number of peer hosts, and exit with the first of them."""
     lines = [connect_to_peer(address, file) for address in get_peer_hosts()]
-    with Path(file).open("a") as begun:
-        begun.write(f"begun with {len(lines)} ")
+    with Path(file).open("a") as log:
+        log.write(f"begun with {len(lines)} ")
     with suppress(EOFError, OSError):
         lines[0].recv_bytes()
     os._exit(1)
 
 
-def note_gpus(file: str) -> None:
+def record_gpus(file: str) -> None:
     """Record the GPUs that torch would see."""
     Path(file).write_text(os.environ["CUDA_VISIBLE_DEVICES"])
 
 
-def have_a_ray(file: str) -> None:
+def start_private_ray(file: str) -> None:
     """Start a private Ray instance with one actor, and record the IDs of its processes."""
     import ray
 

@@ -17,14 +17,14 @@ class ConnectProxy(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.address = f"127.0.0.1:{self.server_port}"
-        self.asked: list[tuple[str, str | None]] = []
+        self.requests: list[tuple[str, str | None]] = []
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: ConnectProxy
 
     def do_CONNECT(self) -> None:
-        self.server.asked.append((self.path, self.headers["Proxy-Authorization"]))
+        self.server.requests.append((self.path, self.headers["Proxy-Authorization"]))
         host, _, port = self.path.rpartition(":")
         with socket.create_connection((host, int(port))) as far:
             self.send_response(200)

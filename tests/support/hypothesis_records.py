@@ -29,9 +29,9 @@ _joins = st.builds(Joined, text, st.integers(1, 9), text, st.dictionaries(text, 
 _leaves = st.builds(Left, text, st.sampled_from(Cause))
 _events: st.SearchStrategy[Event] = results | _joins | _leaves
 
-wakes: st.SearchStrategy[EventBatch] = st.builds(EventBatch, _floats, st.lists(_events, max_size=3).map(tuple))
+event_batches: st.SearchStrategy[EventBatch] = st.builds(EventBatch, _floats, st.lists(_events, max_size=3).map(tuple))
 records: st.SearchStrategy[Record] = (
-    wakes
+    event_batches
     | st.builds(
         Started,
         *(text, json_values, text, text, json_values, _counts, text, st.lists(text, max_size=2).map(tuple)),

@@ -24,8 +24,8 @@ from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
 
 
 class CheckedCore(Core):
-    def handle(self, wake: EventBatch) -> Actions:
-        actions = super().handle(wake)
+    def handle(self, batch: EventBatch) -> Actions:
+        actions = super().handle(batch)
         require_members(self.state)
         require_slots(self.state)
         require_rounds(self.state)
@@ -35,15 +35,15 @@ class CheckedCore(Core):
 class CheckedValues(CheckedCore):
     """Also checks that a value which the strategy has released is never needed again."""
 
-    def handle(self, wake: EventBatch) -> Actions:
+    def handle(self, batch: EventBatch) -> Actions:
         before = find_live_refs(self)
-        actions = super().handle(wake)
-        came = {ref for event in wake.events if isinstance(event, Result) for ref in event.outputs.values()}
-        assert not {ref for ref in find_live_refs(self) - before - came if not ref.startswith(GIVEN)}
+        actions = super().handle(batch)
+        produced = {ref for event in batch.events if isinstance(event, Result) for ref in event.outputs.values()}
+        assert not {ref for ref in find_live_refs(self) - before - produced if not ref.startswith(GIVEN)}
         return actions
 
 
-def by_snapshot(core: Core, other: Core) -> Core:
+def copy_by_snapshot(core: Core, other: Core) -> Core:
     """Restore this core's and its strategy's state into the other core, and return that."""
     saved = json.loads(json.dumps(to_json((core.state, core.strategy.state))))
     other.state, other.strategy.state = from_json(saved, (other.state, other.strategy.state))
@@ -68,7 +68,7 @@ def require_slots(state: State) -> None:
     placement = state.placement
     flights = [flight for flight in placement.flights.values() if flight.work.counts not in CONTROL]
     out = [flight.worker for flight in flights if flight.work.kind != PREPARE]
-    free = {worker: slots for there in placement.free.values() for worker, slots in there.items()}
+    free = {worker: slots for by_role in placement.free.values() for worker, slots in by_role.items()}
     opened = [worker for ready in placement.ready.values() for worker in ready if worker not in placement.closed]
     assert Counter(out) + Counter(free) == Counter({worker: placement.workers[worker].slots for worker in opened})
     assert {attempt.work.place.worker for attempt in placement.queues[PINNED]} <= placement.workers.keys()
@@ -79,7 +79,7 @@ def require_rounds(state: State) -> None:
     queued = [attempt.work for queue in state.placement.queues.values() for attempt in queue]
     works = [*(flight.work for flight in state.placement.flights.values()), *queued]
     ids = [work.id for work in works]
-    counted = [told.work.id for round_ in state.rounds.values() for told in round_.counted]
+    counted = [completed.work.id for round_ in state.rounds.values() for completed in round_.counted]
     assert max(Counter([*ids, *counted]).values(), default=1) == 1
     pending = [work_id for round_ in state.rounds.values() for work_id in round_.pending]
     assert len(pending) == len(set(pending) & set(ids))

@@ -34,9 +34,9 @@ def main() -> None:
         written = 0
         for _ in range(2):
             acknowledged = written + append_until_killed(folder, run, line)
-            there = list(JournalReader(folder).records())
-            written = len(there)
-            assert there == [EventBatch(float(position), ()) for position in range(written)]
+            stored = list(JournalReader(folder).records())
+            written = len(stored)
+            assert stored == [EventBatch(float(position), ()) for position in range(written)]
             assert acknowledged <= written <= acknowledged + 1, f"line {line}: {acknowledged} of {written} acknowledged"
         total += written
         shutil.rmtree(folder)

@@ -28,7 +28,7 @@ class MlflowServer:
         self._process = Command(
             f"{__name__}:serve",
             self.address,
-            said=self.folder / "server.log",
+            output=self.folder / "server.log",
             folder=self.folder,
             environment={
                 "MLFLOW_DISABLE_TELEMETRY": "true",

@@ -38,11 +38,11 @@ class PinnedRounds:
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         counted, state = 0, self.state
-        for told in results:
-            if told.result.failure is None:
+        for completed in results:
+            if completed.result.failure is None:
                 counted += 1
             else:
-                state.asked.discard(told.work.place.worker)
+                state.asked.discard(completed.work.place.worker)
         if counted:
             state.items += counted
             state.round += 1

@@ -14,7 +14,7 @@ from ripieno.orchestrator.replay.decision_history import replay_decisions
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from tests.support.digits_runs import digits_spec, virtual
+from tests.support.digits_runs import digits_spec, make_virtual_opener
 
 SECTIONS: dict[str, dict[str, Any]] = {
     "train": {"workers": 4, "epochs": 0.2, "quorum": {"half": {"more": 1}}},
@@ -41,22 +41,24 @@ WRONG: dict[str, dict[str, Any]] = {
 
 
 def main(folder: Path) -> dict[str, Any]:
-    told = digits_spec(folder).model_dump(mode="json") | {"train": None}
-    specs = {verb: Spec.model_validate({**told, verb: section}) for verb, section in SECTIONS.items()}
-    ran = {verb: start(spec, open_pool=virtual()) for verb, spec in specs.items()}
+    settings = digits_spec(folder).model_dump(mode="json") | {"train": None}
+    specs = {verb: Spec.model_validate({**settings, verb: section}) for verb, section in SECTIONS.items()}
+    ran = {verb: start(spec, open_pool=make_virtual_opener()) for verb, spec in specs.items()}
     decided = {
         verb: [one.decision for one in replay_decisions(ran[verb].folder) if isinstance(one, DecisionRecord)]
         for verb in ("train", "federate")
     }
     simulated = simulate(specs["train"], latency="constant", step_seconds=0.1)
     stateful = {"workers": 2, "clients": 3, "rounds": 2, "aggregation": {"fedadmm": {"rho": 0.5}}}
-    admm = start(check({**told, "federate": stateful}), open_pool=virtual())
+    admm = start(check({**settings, "federate": stateful}), open_pool=make_virtual_opener())
     return {
         "stateful": [admm.outcome, replay(admm.folder).same],
         "outcomes": {verb: outcome.outcome for verb, outcome in ran.items()},
-        "decided": {verb: sorted({(one.wait_for, one.why) for one in made}) for verb, made in decided.items()},
+        "decided": {
+            verb: sorted({(one.wait_for, one.why) for one in decisions}) for verb, decisions in decided.items()
+        },
         "simulated": [row.quorum for row in simulated.rows if row.chosen],
-        "refused": [_refused({**told, verb: section}) for verb, section in WRONG.items()],
+        "refused": [_refused({**settings, verb: section}) for verb, section in WRONG.items()],
     }
 
 

@@ -14,7 +14,7 @@ from torch import nn
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from tests.support.digits_task import Digits, MotleyDigits
-from tests.support.sites import authority
+from tests.support.sites import make_authority
 
 Options: TypeAlias = Mapping[str, Sequence[Any]]
 """Values by key that keep a run on the digits healthy."""
@@ -202,7 +202,7 @@ ANY: Options = {
     "keep_journal": ["since_snapshot"],
     "loader": [{"num_workers": 1}],
 }
-ELSEWHERE = {
+NOT_VARIED = {
     *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # set in every spec here
     *("start_from", "continues", "registered_as", "sources", "base"),  # need other runs or MLflow
     *("trainer", "budget_gpu_s"),  # set by the caller, or needs GPUs
@@ -216,41 +216,54 @@ ELSEWHERE = {
 """Keys that random specs do not vary."""
 
 KINDS = ("train", "federate", "sites", "search", "merge")
-MOST = 5  # non-default options per spec
+MAX_OPTIONS = 5  # non-default options per spec
 
 
-def drawn_spec(draw: Random, state: Path, trainer: Any = None) -> Spec:
+def draw_spec(draw: Random, state: Path, trainer: Any = None) -> Spec:
     """Return a valid spec of any verb that supports this trainer, with simulated clients or with sites."""
-    authority(state / "certificates", *SITES)
+    make_authority(state / "certificates", *SITES)
     kinds = ("train", "train", "search") if trainer else KINDS
-    kind, options = draw.choice(kinds), draw.randint(1, MOST)  # drawn first, because some kinds are valid less often
+    kind, options = (
+        draw.choice(kinds),
+        draw.randint(1, MAX_OPTIONS),
+    )  # drawn first, because some kinds are valid less often
     task, started = draw.choice((Digits, MotleyDigits)), kind != "merge" and draw.random() < 1 / 3
     while True:
-        given: dict[str, Any] = {"task": f"{task.__module__}:{task.__name__}", **_given(draw, state, kind, options)}
+        given: dict[str, Any] = {
+            "task": f"{task.__module__}:{task.__name__}",
+            **_build_spec(draw, state, kind, options),
+        }
         section = given.get(kind) or given["federate"]
         if trainer:
             section["trainer"], given["resources"] = trainer, {"per_worker": {"cpu": 2}}
         if started:
-            section |= _started(draw, task().model(**section.get("model", {})), state / "start.safetensors")
+            section |= _add_pretrained_start(
+                draw, task().model(**section.get("model", {})), state / "start.safetensors"
+            )
         with suppress(SpecInvalid):
             return check(given)
 
 
-def _started(draw: Random, model: nn.Module, file: Path) -> Mapping[str, Any]:
+def _add_pretrained_start(draw: Random, model: nn.Module, file: Path) -> Mapping[str, Any]:
     """Start from pretrained weights, so that frozen parameters differ from the task's initial ones."""
     save_model(model, str(file))
     return {"start": str(file), "frozen": draw.choice(([], ["0.*"], ["0.*"]))}
 
 
-def _given(draw: Random, state: Path, kind: str, options: int) -> Mapping[str, Any]:
+def _build_spec(draw: Random, state: Path, kind: str, options: int) -> Mapping[str, Any]:
     federation = {"workers": 4, "rounds": 3, "proxy": {"samples": 50}}
     training = {"workers": 4, "batch_size": 50, "optimizer": SGD, **draw.choice(({}, {}, OVERLAP))}
     sections: Mapping[str, Mapping[str, Any]] = {
-        "train": {**training, **_some(draw, TRAIN, options)},
-        "federate": {**federation, "clients": 10, **_some(draw, FEDERATE, options)},
-        "sites": {**federation, "clients": "sites", **_some(draw, OF_SITES, options), **draw.choice(({}, SECURE))},
-        "search": {"workers": 3, "trials": 5, "space": draw.choice(SPACES), **_some(draw, SEARCH, options)},
-        "merge": {"workers": 3, "trials": 4, "parents": PARENTS, **_some(draw, MERGE, options)},
+        "train": {**training, **_draw_options(draw, TRAIN, options)},
+        "federate": {**federation, "clients": 10, **_draw_options(draw, FEDERATE, options)},
+        "sites": {
+            **federation,
+            "clients": "sites",
+            **_draw_options(draw, OF_SITES, options),
+            **draw.choice(({}, SECURE)),
+        },
+        "search": {"workers": 3, "trials": 5, "space": draw.choice(SPACES), **_draw_options(draw, SEARCH, options)},
+        "merge": {"workers": 3, "trials": 4, "parents": PARENTS, **_draw_options(draw, MERGE, options)},
     }
     served = {"sites": list(SITES), "certificates": str(state / "certificates"), "address": "127.0.0.1:1"}
     return {
@@ -259,9 +272,9 @@ def _given(draw: Random, state: Path, kind: str, options: int) -> Mapping[str, A
         "state": str(state),
         "tracking": {"enabled": False},
         "seed": draw.randrange(1000),
-        **_some(draw, ANY, draw.randint(0, 1)),
+        **_draw_options(draw, ANY, draw.randint(0, 1)),
     }
 
 
-def _some(draw: Random, options: Options, count: int) -> Mapping[str, Any]:
+def _draw_options(draw: Random, options: Options, count: int) -> Mapping[str, Any]:
     return {key: draw.choice(options[key]) for key in draw.sample(sorted(options), count)}

@@ -17,9 +17,9 @@ ATTEMPTS = 3
 
 
 @contextmanager
-def ray_cluster_of(cpus: int) -> Iterator[Cluster]:
+def start_ray_cluster(cpus: int) -> Iterator[Cluster]:
     """Yield a cluster whose head has this many logical CPUs, and shut it down afterwards."""
-    cluster = _started({**NODE, **HEAD, "num_cpus": cpus})
+    cluster = _start_head({**NODE, **HEAD, "num_cpus": cpus})
     try:
         yield cluster
     finally:
@@ -32,7 +32,7 @@ def drain(cluster: Cluster, node: Any) -> None:
     head.drain_node(node.node_id, autoscaler_pb2.DRAIN_NODE_REASON_PREEMPTION, "spot", 0)
 
 
-def _started(head: Mapping[str, Any]) -> Cluster:
+def _start_head(head: Mapping[str, Any]) -> Cluster:
     for _ in range(ATTEMPTS - 1):
         try:
             return Cluster(initialize_head=True, head_node_args=dict(head))

@@ -92,26 +92,26 @@ def submit(head: Head, words: Sequence[str], *options: str) -> subprocess.Comple
 
 def status(head: Head, job: str) -> str:
     """Return the job's status, such as RUNNING, SUCCEEDED, FAILED or STOPPED."""
-    return str(_asked(head, "GET", job)["status"])
+    return str(_request(head, "GET", job)["status"])
 
 
 def logs(head: Head, job: str) -> str:
-    return str(_asked(head, "GET", f"{job}/logs")["logs"])
+    return str(_request(head, "GET", f"{job}/logs")["logs"])
 
 
 def stop(head: Head, job: str) -> None:
     """Stop a job like `ray job stop`, without waiting."""
-    _asked(head, "POST", f"{job}/stop")
+    _request(head, "POST", f"{job}/stop")
 
 
-def _asked(head: Head, method: str, what: str) -> dict[str, Any]:
+def _request(head: Head, method: str, what: str) -> dict[str, Any]:
     """Call the REST API directly, because `ray job` takes seconds to start."""
     token = Path(head.environment["RAY_AUTH_TOKEN_PATH"]).read_text()
     url = f"{head.environment['RAY_ADDRESS']}/api/jobs/{what}"
     request = urllib.request.Request(url, method=method, headers={"Authorization": f"Bearer {token}"})
     with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
-        said: dict[str, Any] = json.load(answer)
-        return said
+        body: dict[str, Any] = json.load(answer)
+        return body
 
 
 def _wait_for_answer(url: str) -> None:

@@ -14,13 +14,13 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 SAMPLES = {"train_samples": 6400.0, "validation_samples": 640.0, "test_samples": 1000.0, "parameters": 1000.0}
 
 
-def spec_of(**train: object) -> Spec:
+def make_spec(**train: object) -> Spec:
     """Return a small spec with these `train` options."""
     optimizer = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
     return Spec.model_validate({"task": "some.task:Digits", "train": {"workers": 4, "optimizer": optimizer} | train})
 
 
-def wakes_of(spec: Spec, *, mean_s: float = 0.1) -> Iterator[tuple[EventBatch, Actions]]:
+def record_event_batches(spec: Spec, *, mean_s: float = 0.1) -> Iterator[tuple[EventBatch, Actions]]:
     """Return the event batches of a run.
 
     A gradient takes `mean_s` on average, and five times that on the last worker.
@@ -31,10 +31,10 @@ def wakes_of(spec: Spec, *, mean_s: float = 0.1) -> Iterator[tuple[EventBatch, A
         by_worker={spec.section.max_worker_count - 1: slow},
         by_kind={"evaluate": Constant(0.01), PREPARE: Constant(0.0)},
     )
-    return played(spec, latency)
+    return simulate_run(spec, latency)
 
 
-def played(spec: Spec, latency: Latency) -> Iterator[tuple[EventBatch, Actions]]:
+def simulate_run(spec: Spec, latency: Latency) -> Iterator[tuple[EventBatch, Actions]]:
     """Simulate a whole run on the virtual clock."""
     core, pool = build_core(spec), VirtualPool(spec.section.max_worker_count, _answer, seed=spec.seed, latency=latency)
     return run_event_loop(core, pool)

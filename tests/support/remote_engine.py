@@ -10,20 +10,20 @@ import sys
 from pathlib import Path
 
 from ripieno.cluster.launchers import RayLauncher
-from tests.support.remote_pool import Workplace
-from tests.support.remote_worker import until
+from tests.support.remote_pool import PoolHarness
+from tests.support.remote_worker import wait_until
 
 
 def main(folder: Path, address: str) -> None:
     names = ["worker-0", "worker-1"]
     launcher = RayLauncher(None if address == "local" else address)
-    place = Workplace(folder / "shared", names, launcher=launcher)
+    place = PoolHarness(folder / "shared", names, launcher=launcher)
     for number, name in enumerate(names):
         place.ask(number, name, "pid")
     pids = [int(result.metrics["pid"]) for result in place.results(0, 1)]
     for number, name in enumerate(names, start=len(names)):
         place.ask(number, name, "wait", file=str(folder / name))
-        until((folder / name).with_suffix(".begun").exists)
+        wait_until((folder / name).with_suffix(".begun").exists)
     print(json.dumps({"pids": pids}), flush=True)
     sys.stdin.read()
     place.pool.close()

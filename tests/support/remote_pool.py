@@ -13,7 +13,7 @@ from ripieno.orchestrator.core.records import Assignment, Event, Place, Ref, Res
 from ripieno.orchestrator.pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker import WorkerSettings
 from tests.contract.test_pools import History
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 ENTRY = "tests.support.remote_worker:serve"
 EventT = TypeVar("EventT", bound=Event)
@@ -39,12 +39,14 @@ def open_pool(
     path: Path, names: Sequence[str], *, launcher: Launcher | None = None, share: bool = True, **options: Any
 ) -> OwnedPool:
     """Start a pool. Without `share`, workers connect over TLS as if they were on another host."""
-    pool = OwnedPool(path, host="" if share else "127.0.0.1", launcher=launcher or LocalProcesses(warm()), **options)
+    pool = OwnedPool(
+        path, host="" if share else "127.0.0.1", launcher=launcher or LocalProcesses(get_fork_server()), **options
+    )
     pool.want(members(names, pool.endpoint, share=share))
     return pool
 
 
-class Workplace:
+class PoolHarness:
     """A pool and its event history, with all workers joined."""
 
     def __init__(self, folder: Path, names: Sequence[str], **options: Any) -> None:

@@ -15,7 +15,9 @@ from ripieno.orchestrator.workers.worker import WorkerSettings, work_for_engine
 
 def serve(argument: str) -> None:
     """Entry point of these workers."""
-    work_for_engine(WorkerSettings.from_json(argument), lambda session: simple(session.folder, session.interrupted))
+    work_for_engine(
+        WorkerSettings.from_json(argument), lambda session: make_trivial_executor(session.folder, session.interrupted)
+    )
 
 
 def report_start(prefix: str) -> None:
@@ -24,7 +26,7 @@ def report_start(prefix: str) -> None:
     time.sleep(600)
 
 
-def simple(folder: SharedFolder, interrupted: Callable[[], bool] = lambda: False) -> Execute:
+def make_trivial_executor(folder: SharedFolder, interrupted: Callable[[], bool] = lambda: False) -> Execute:
     """Return an executor of trivial operations.
 
     "noop" and "make" output a word and `size` bytes. "join" concatenates its inputs. "pid" reports the process ID.
@@ -45,14 +47,14 @@ def simple(folder: SharedFolder, interrupted: Callable[[], bool] = lambda: False
             except KeyError as error:
                 raise WorkFailed(Failure(Cause.BAD_REPLY, f"no value {error}")) from None
         elif work.kind in ("wait", "draft"):
-            room = folder.draft(int(str(params["size"]))) if work.kind == "draft" else None
+            draft = folder.draft(int(str(params["size"]))) if work.kind == "draft" else None
             file = Path(str(params["file"]))
             file.with_suffix(".begun").touch()
-            until(lambda: file.exists() or interrupted(), within_s=60)
+            wait_until(lambda: file.exists() or interrupted(), within_s=60)
             if not file.exists():
                 raise WorkFailed(Failure(Cause.CANCELLED, "stopped"))
-            if room is not None:
-                folder.publish(out, room)
+            if draft is not None:
+                folder.publish(out, draft)
             else:
                 folder.write(out, [b"waited"])
         elif work.kind == "exit":
@@ -68,10 +70,10 @@ def simple(folder: SharedFolder, interrupted: Callable[[], bool] = lambda: False
     return execute
 
 
-def until(true: Callable[[], bool], within_s: float = 100.0) -> None:
+def wait_until(condition: Callable[[], bool], within_s: float = 100.0) -> None:
     """Poll until the condition holds. Raises AssertionError on timeout."""
     last_s, pause_s = time.monotonic() + within_s, 0.001
-    while not true():
+    while not condition():
         assert time.monotonic() < last_s, f"not within {within_s:g} s"
         time.sleep(pause_s)
         pause_s = min(1.5 * pause_s, 0.1)

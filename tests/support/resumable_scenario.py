@@ -49,8 +49,8 @@ from tests.support.toy_problems.toy_problem import Case, execute
 
 RUN = "r-sweep"
 WORKERS = 5
-CALM = Faults()
-STORM = Faults(
+NO_FAULTS = Faults()
+MANY_FAULTS = Faults(
     crash=0.03,
     back_s=1.5,
     lost=0.004,
@@ -63,7 +63,7 @@ STORM = Faults(
 SEGMENT_BYTES = 2_000
 JOB_WAKES = 4
 SNAPSHOT_EVERY = 9  # event batches
-ROOM_BYTES = 7  # bytes that a full disk still accepts
+FREE_BYTES = 7  # bytes that a full disk still accepts
 
 QUICK = {"aggregate": 0.01, "combine": 0.01, "evaluate": 0.05, "init": 0.1, PREPARE: 0.3}
 PREPARATION: Mapping[str, Mapping[str, Json]] = {WORKER: {}, AGGREGATOR: {}}
@@ -73,7 +73,7 @@ class Killed(BaseException):
     """Simulates SIGKILL: the engine cannot catch it."""
 
 
-class End(NamedTuple):
+class Outcome(NamedTuple):
     """The outcome that two equivalent runs must agree on."""
 
     weights: str
@@ -85,7 +85,7 @@ class End(NamedTuple):
 
 
 @dataclass(slots=True)
-class World:
+class Scenario:
     """The state that outlives an engine: its folder and, if it survives, the pool with its values."""
 
     folder: Path
@@ -105,7 +105,7 @@ class World:
         assert self.values is not None
         return execute(self.case.kinds, self.values, self.seed)
 
-    def fresh_pool(self) -> None:
+    def replace_pool(self) -> None:
         """Replace the workers, losing the values that they held."""
         self.values = MemoryValues(PersistedValues(self.files), PersistedValues(self.kept))
         latency = Latency(
@@ -119,180 +119,180 @@ class World:
 
 
 @dataclass(slots=True)
-class Knife:
+class CrashInjector:
     """Kills the engine at crash points. `crashes` lists (point, number of passes before the crash), in order.
 
     The points are "before append", "appended", "handled", "in snapshot", "in rotation" and "in resume". At "full for a
     record" and "full for a snapshot" the disk is full instead.
     """
 
-    cuts: list[tuple[str, int]] = field(default_factory=list)
+    crashes: list[tuple[str, int]] = field(default_factory=list)
     passed: Counter[str] = field(default_factory=Counter)
 
-    def here(self, instant: str) -> None:
-        if self._due(instant):
+    def crash_point(self, point_name: str) -> None:
+        if self._is_due(point_name):
             raise Killed
 
     @contextmanager
-    def full(self, instant: str, room_bytes: int) -> Iterator[None]:
+    def full(self, point_name: str, limit_bytes: int) -> Iterator[None]:
         """If this point is due, limit the size of files inside the context."""
-        if not self._due(instant):
+        if not self._is_due(point_name):
             yield
             return
         before = resource.getrlimit(resource.RLIMIT_FSIZE)
-        resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, before[1]))
+        resource.setrlimit(resource.RLIMIT_FSIZE, (limit_bytes, before[1]))
         try:
             yield
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
-    def _due(self, instant: str) -> bool:
-        self.passed[instant] += 1
-        if not self.cuts or self.cuts[0][0] != instant:
+    def _is_due(self, point_name: str) -> bool:
+        self.passed[point_name] += 1
+        if not self.crashes or self.crashes[0][0] != point_name:
             return False
-        _, more = self.cuts[0]
-        self.cuts[0] = (instant, more - 1)
+        _, more = self.crashes[0]
+        self.crashes[0] = (point_name, more - 1)
         if more:
             return False
-        del self.cuts[0]
+        del self.crashes[0]
         return True
 
 
-class SharpJournal(FileJournal):
+class CrashingJournal(FileJournal):
     """The real journal with crash points."""
 
-    def __init__(self, folder: Path, knife: Knife) -> None:
-        self._knife = knife
+    def __init__(self, folder: Path, injector: CrashInjector) -> None:
+        self._injector = injector
         super().__init__(folder, RUN, segment_bytes=SEGMENT_BYTES)
 
     def append(self, record: Record) -> None:
         if isinstance(record, EventBatch):
-            self._knife.here("before append")
+            self._injector.crash_point("before append")
         if isinstance(record, Snapshot):
-            self._knife.here("in snapshot")  # the snapshot's file exists, but its record does not
+            self._injector.crash_point("in snapshot")  # the snapshot's file exists, but its record does not
         self.settle()
         begins_one = self._segment.size_bytes >= SEGMENT_BYTES
-        with self._knife.full("full for a record", ROOM_BYTES + (0 if begins_one else self._segment.size_bytes)):
+        with self._injector.full("full for a record", FREE_BYTES + (0 if begins_one else self._segment.size_bytes)):
             super().append(record)
         if isinstance(record, EventBatch):
-            self._knife.here("appended")
+            self._injector.crash_point("appended")
 
     def settle(self) -> None:
         """Wait for the compression thread, so that a simulated full disk does not affect it."""
         self._compressor.join()
 
     def _rotate(self) -> None:
-        self._knife.here("in rotation")
+        self._injector.crash_point("in rotation")
         super()._rotate()
-        self._knife.here("in rotation")
+        self._injector.crash_point("in rotation")
 
 
-class SharpPool:
+class CrashingPool:
     """The real pool, with a crash point before work is handed over."""
 
-    def __init__(self, pool: VirtualPool, knife: Knife) -> None:
-        self._pool, self._knife = pool, knife
+    def __init__(self, pool: VirtualPool, injector: CrashInjector) -> None:
+        self._pool, self._injector = pool, injector
         self.wait, self.reconcile = pool.wait, pool.reconcile
         self.interrupt, self.close = pool.interrupt, pool.close
 
     def cancel(self, work_ids: Sequence[int]) -> None:
-        self._knife.here("handled")
+        self._injector.crash_point("handled")
         self._pool.cancel(work_ids)
 
     def submit(self, assignments: Sequence[Assignment]) -> None:
         self._pool.submit(assignments)
 
 
-class SharpSnapshots(Snapshots):
-    def __init__(self, folder: Path, knife: Knife, journal: SharpJournal) -> None:
+class CrashingSnapshots(Snapshots):
+    def __init__(self, folder: Path, injector: CrashInjector, journal: CrashingJournal) -> None:
         super().__init__(folder)
-        self._knife, self._journal = knife, journal
+        self._injector, self._journal = injector, journal
 
     def save(self, wakes: int, state: Json, checksums: Mapping[Ref, str] | None = None) -> Snapshot:
-        self._knife.here("in snapshot")  # the values are saved, but the state is not
+        self._injector.crash_point("in snapshot")  # the values are saved, but the state is not
         self._journal.settle()
-        with self._knife.full("full for a snapshot", ROOM_BYTES):
+        with self._injector.full("full for a snapshot", FREE_BYTES):
             return super().save(wakes, state, checksums or {})
 
 
 class SlowJob(Future[Any]):
     """A background job that runs only after a few event batches, when the state has changed the most."""
 
-    def __init__(self, knife: Knife, job: Callable[[], Any]) -> None:
+    def __init__(self, injector: CrashInjector, job: Callable[[], Any]) -> None:
         super().__init__()
-        self._knife, self._job, self._wakes_left = knife, job, JOB_WAKES
+        self._injector, self._job, self._wakes_left = injector, job, JOB_WAKES
 
     def done(self) -> bool:
         self._wakes_left -= 1
         return self._wakes_left < 0
 
     def result(self, timeout: float | None = None) -> Any:
-        self._knife.here("in snapshot")
+        self._injector.crash_point("in snapshot")
         return self._job()
 
 
-class Notebook:
+class DecisionRecorder:
     """An observer that records the core's decisions and metric rows."""
 
     def __init__(self) -> None:
         self.decided: list[DecisionRecord] = []
         self.rows: list[Row] = []
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.decided.extend(actions.decided)
         self.rows.extend(actions.rows)
 
 
 @dataclass(slots=True)
-class EveryFewWakes:
+class SnapshotSchedule:
     """A snapshot schedule by event batches, the only clock that is equal in every run."""
 
     core: Core
     last: int = 0
 
-    def __call__(self, wake: EventBatch) -> bool:
+    def __call__(self, batch: EventBatch) -> bool:
         due = self.core.state.wakes - self.last >= SNAPSHOT_EVERY
         self.last = self.core.state.wakes if due else self.last
         return due
 
 
-def engine_of(world: World, knife: Knife, observers: Sequence[Observer]) -> Engine:
+def create_engine(scenario: Scenario, injector: CrashInjector, observers: Sequence[Observer]) -> Engine:
     """Create an engine that starts or resumes the run in the scenario's folder."""
-    snapshots_folder = world.folder / "snapshots"
+    snapshots_folder = scenario.folder / "snapshots"
     snapshots_folder.mkdir(parents=True, exist_ok=True)
-    journal = SharpJournal(world.folder / "journal", knife)
+    journal = CrashingJournal(scenario.folder / "journal", injector)
     try:
-        snapshots = SharpSnapshots(snapshots_folder, knife, journal)
-        core = world.core()
+        snapshots = CrashingSnapshots(snapshots_folder, injector, journal)
+        core = scenario.core()
         if not journal.position:
-            journal.append(Started(RUN, None, "", "", None, world.seed, ""))
+            journal.append(Started(RUN, None, "", "", None, scenario.seed, ""))
         else:
-            knife.here("in resume")
+            injector.crash_point("in resume")
             point = next(iter(snapshots.points(journal)))
-            assert world.values is not None
-            assert world.pool is not None
-            world.values.vouch(point.checksums)
+            assert scenario.values is not None
+            assert scenario.pool is not None
+            scenario.values.vouch(point.checksums)
             lineage = restore(
-                core, register_checksums(journal.records(point.since), world.values), point, get_code_version()
+                core, register_checksums(journal.records(point.since), scenario.values), point, get_code_version()
             )
-            knife.here("in resume")
-            lineage.rebuild(find_live_refs(core), world.values, world.execute())
+            injector.crash_point("in resume")
+            lineage.rebuild(find_live_refs(core), scenario.values, scenario.execute())
             journal.append(Resumed(journal.fence, None, ""))
-            reconcile(core, world.pool)
-            knife.here("in resume")
-        if world.pool is None:
-            world.fresh_pool()
-        assert world.values is not None
-        assert world.pool is not None
+            reconcile(core, scenario.pool)
+            injector.crash_point("in resume")
+        if scenario.pool is None:
+            scenario.replace_pool()
+        assert scenario.values is not None
+        assert scenario.pool is not None
         return Engine(
             core,
-            SharpPool(world.pool, knife),
+            CrashingPool(scenario.pool, injector),
             journal,
-            world.values,
+            scenario.values,
             snapshots,
-            EveryFewWakes(core),
+            SnapshotSchedule(core),
             observers,
-            background=partial(SlowJob, knife),
+            background=partial(SlowJob, injector),
         )
     except BaseException:
         journal.close()
@@ -300,8 +300,8 @@ def engine_of(world: World, knife: Knife, observers: Sequence[Observer]) -> Engi
 
 
 def run_to_end(
-    world: World,
-    knife: Knife,
+    scenario: Scenario,
+    injector: CrashInjector,
     *,
     survives: bool,
     torn: random.Random | None,
@@ -317,9 +317,9 @@ def run_to_end(
     while True:
         engine: Engine | None = None
         try:
-            engine = engine_of(world, knife, observers)
+            engine = create_engine(scenario, injector, observers)
             engine.run()
-            return kills, weights_of(engine.core, engine.values)
+            return kills, hash_weights(engine.core, engine.values)
         except RunFailed:
             return kills, ""
         except (Killed, OSError):  # OSError is a full disk, which has space again on resume
@@ -328,13 +328,13 @@ def run_to_end(
             if engine is not None:
                 engine.journal.close()
         if torn is not None:
-            tear(world.folder / "journal", torn)
+            append_torn_record(scenario.folder / "journal", torn)
         between()
         if not survives:
-            world.fresh_pool()
+            scenario.replace_pool()
 
 
-def tear(folder: Path, draw: random.Random) -> None:
+def append_torn_record(folder: Path, draw: random.Random) -> None:
     """Append a random prefix of a record to the newest segment."""
     newest = get_segment_path(folder, list_segments(folder)[-1])
     reader = SegmentReader(newest, newest.read_bytes())
@@ -345,23 +345,23 @@ def tear(folder: Path, draw: random.Random) -> None:
         file.write(frame[: draw.randrange(1, len(frame))])
 
 
-def weights_of(core: Core, values: Values) -> str:
+def hash_weights(core: Core, values: Values) -> str:
     model = core.strategy.model
     return fingerprint(values.get(model.weights)) if model is not None else ""
 
 
-def end_of(world: World, observers: Sequence[Observer] = ()) -> End:
+def replay_outcome(scenario: Scenario, observers: Sequence[Observer] = ()) -> Outcome:
     """Replay the scenario's journal, recompute the weights and return the outcome. `observers` see the whole run."""
-    notebook = Notebook()
-    core = world.core()
-    comparison = ReplayCheck(core, [notebook, *observers])
-    values = MemoryValues(kept=PersistedValues(world.kept))
-    comparison.run(register_checksums(JournalReader(world.folder / "journal", RUN).records(), values))
+    recorder = DecisionRecorder()
+    core = scenario.core()
+    comparison = ReplayCheck(core, [recorder, *observers])
+    values = MemoryValues(kept=PersistedValues(scenario.kept))
+    comparison.run(register_checksums(JournalReader(scenario.folder / "journal", RUN).records(), values))
     assert comparison.differing == []
     model = core.strategy.model
     weights = ""
     if comparison.failed is None and model is not None:
-        comparison.lineage.rebuild([model.weights], values, execute(world.case.kinds, values, world.seed))
-        weights = weights_of(core, values)
+        comparison.lineage.rebuild([model.weights], values, execute(scenario.case.kinds, values, scenario.seed))
+        weights = hash_weights(core, values)
     failed = comparison.failed.reason if comparison.failed else ""
-    return End(weights, to_json(core.strategy.state), notebook.decided, notebook.rows, core.state.decisions, failed)
+    return Outcome(weights, to_json(core.strategy.state), recorder.decided, recorder.rows, core.state.decisions, failed)

@@ -20,43 +20,43 @@ PATIENCE_S = 20.0
 LOCAL_POOL = ("grpc.use_local_subchannel_pool", 1)
 
 
-class Came(NamedTuple):
+class PeerJoined(NamedTuple):
     peer: Peer
 
 
-class Said(NamedTuple):
+class PeerAnswered(NamedTuple):
     peer: Peer
     result: pb.Result
     damage: str
 
 
-class Went(NamedTuple):
+class PeerLeft(NamedTuple):
     peer: Peer
     reason: str
 
 
-News: TypeAlias = Came | Said | Went
+SessionEvent: TypeAlias = PeerJoined | PeerAnswered | PeerLeft
 
 
 class Recorder:
     """A session listener that queues the server's events."""
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[News] = SimpleQueue()
+        self._queue: SimpleQueue[SessionEvent] = SimpleQueue()
 
     def joined(self, peer: Peer) -> None:
-        self._queue.put(Came(peer))
+        self._queue.put(PeerJoined(peer))
 
     def answered(self, peer: Peer, result: pb.Result, damage: str) -> None:
-        self._queue.put(Said(peer, result, damage))
+        self._queue.put(PeerAnswered(peer, result, damage))
 
     def gone(self, peer: Peer, reason: str) -> None:
-        self._queue.put(Went(peer, reason))
+        self._queue.put(PeerLeft(peer, reason))
 
     def next(self) -> Any:
         return self._queue.get(timeout=PATIENCE_S)
 
-    def quiet(self) -> bool:
+    def is_empty(self) -> bool:
         """Return whether no event is queued."""
         return self._queue.empty()
 
@@ -74,28 +74,28 @@ class RawWorker:
         self.epoch = 0
         self.error: grpc.RpcError | None = None
         self._out: SimpleQueue[pb.FromWorker | None] = SimpleQueue()
-        self._heard: SimpleQueue[pb.ToWorker | None] = SimpleQueue()
+        self._received: SimpleQueue[pb.ToWorker | None] = SimpleQueue()
         self._channel = channel or grpc.insecure_channel(f"unix:{endpoint.socket}", [LOCAL_POOL])
         self._out.put(pb.FromWorker(hello=self.hello))
         self._call = SessionsStub(self._channel).Session(iter(self._out.get, None))
         Thread(target=self._listen, daemon=True).start()
 
     def welcome(self) -> pb.Welcome:
-        message = self.hear()
+        message = self.receive()
         assert message is not None, self.error
         self.epoch = message.epoch
         return message.welcome
 
-    def say(self, epoch: int | None = None, **body: Any) -> None:
+    def send(self, epoch: int | None = None, **body: Any) -> None:
         self._out.put(pb.FromWorker(epoch=self.epoch if epoch is None else epoch, **body))
 
-    def hear(self) -> pb.ToWorker | None:
+    def receive(self) -> pb.ToWorker | None:
         try:
-            return self._heard.get(timeout=PATIENCE_S)
+            return self._received.get(timeout=PATIENCE_S)
         except Empty:
             raise AssertionError("the engine said nothing") from None
 
-    def hang_up(self) -> None:
+    def close(self) -> None:
         self._out.put(None)
         self._call.cancel()
         self._channel.close()
@@ -103,10 +103,10 @@ class RawWorker:
     def _listen(self) -> None:
         try:
             for message in self._call:
-                self._heard.put(message)
+                self._received.put(message)
         except grpc.RpcError as error:
             self.error = error
-        self._heard.put(None)
+        self._received.put(None)
 
 
 @contextmanager
@@ -115,7 +115,7 @@ def raw_worker(endpoint: SessionCredentials, channel: grpc.Channel | None = None
     try:
         yield worker
     finally:
-        worker.hang_up()
+        worker.close()
 
 
 def assignment(number: int, attempt: int = 1, **inputs: str) -> pb.Assignment:

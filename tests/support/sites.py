@@ -14,24 +14,24 @@ from ripieno.cluster.sessions.site_authentication import Sites, make_site_creden
 HOST = "127.0.0.1"
 
 
-def authority(folder: Path, *names: str, days: int = 365) -> Path:
+def make_authority(folder: Path, *names: str, days: int = 365) -> Path:
     """Create a CA folder with certificates for a local server and for these sites."""
     init_certificates(folder, [HOST], names, days)
     return folder
 
 
-def listed(folder: Path, *names: str, **options: Any) -> Sites:
+def make_site_settings(folder: Path, *names: str, **options: Any) -> Sites:
     """Return the settings of a server on a free port that admits these sites."""
     return Sites(Address(HOST, 0), load_server(folder / "server", HOST), frozenset(names), **options)
 
 
-def door_of(folder: Path, name: str, address: str, memory: Path) -> SessionCredentials:
+def load_credentials(folder: Path, name: str, address: str, memory: Path) -> SessionCredentials:
     """Return a site's credentials. `memory` is the folder for its values."""
     return make_site_credentials(Address.from_text(address), load_site(folder / f"site-{name}"), memory)
 
 
-def channel_of(address: str, root: Path, shown: Path | None, *options: tuple[str, str | int]) -> grpc.Channel:
+def open_channel(address: str, root: Path, client: Path | None, *options: tuple[str, str | int]) -> grpc.Channel:
     """Open a channel that trusts the CA in `root` and presents the certificate in `client`, if any."""
-    pair = (None, None) if shown is None else ((shown / "key.pem").read_bytes(), (shown / "cert.pem").read_bytes())
+    pair = (None, None) if client is None else ((client / "key.pem").read_bytes(), (client / "cert.pem").read_bytes())
     credentials = grpc.ssl_channel_credentials((root / "ca.pem").read_bytes(), *pair)
     return grpc.secure_channel(address, credentials, [("grpc.use_local_subchannel_pool", 1), *options])

@@ -7,6 +7,6 @@ from typing import Any
 import pytest
 
 
-def seldom(*cases: Any) -> list[Any]:
+def soak_only(*cases: Any) -> list[Any]:
     """Return these cases as test parameters that are marked `soak`."""
     return [pytest.param(case, marks=pytest.mark.soak) for case in cases]

@@ -52,22 +52,22 @@ def answer(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
 
 
 @cache
-def training(seed: int, stormy: bool) -> History:
-    """Simulate a `SyncTraining` run with a straggler. `stormy` adds crashes and lost and duplicate results."""
+def training(seed: int, faulty: bool) -> History:
+    """Simulate a `SyncTraining` run with a straggler. `faulty` adds crashes and lost and duplicate results."""
     settings = SyncTrainingSettings(
         batch_size=10, epochs=2, optimizer={"name": "sgd", "lr": 0.2}, evaluate_every={"rounds": 5}
     )
     core = Core(SyncTraining(settings), make_quorum("static", k=3), seed=seed)
     latency = Latency(ShiftedExponential(0.7), factors={3: 5.0}, by_kind={"aggregate": Constant(0.01)})
-    faults = Faults(crash=0.05, back_s=1.5, lost=0.01, lost_after_s=4.0, duplicate=0.1) if stormy else Faults()
+    faults = Faults(crash=0.05, back_s=1.5, lost=0.01, lost_after_s=4.0, duplicate=0.1) if faulty else Faults()
     pool = VirtualPool(4, answer, seed=seed, latency=latency, faults=faults)
     history: list[tuple[EventBatch, Actions]] = []
     while not core.finished:
-        wake = pool.wait(core.deadline_s)
-        actions = core.handle(wake)
+        batch = pool.wait(core.deadline_s)
+        actions = core.handle(batch)
         pool.cancel(actions.cancel)
         pool.submit(actions.submit)
-        history.append((wake, actions))
+        history.append((batch, actions))
     return history
 
 
@@ -84,15 +84,15 @@ def plain_rounds(first: int, last: int) -> History:
 
 def track(tracker: Tracker, history: History) -> None:
     """Pass the whole history to the tracker, as the engine does."""
-    for wake, actions in history:
-        tracker.seen(wake, actions)
+    for batch, actions in history:
+        tracker.seen(batch, actions)
 
 
-def points_of(history: History) -> Iterator[Point]:
+def expected_points(history: History) -> Iterator[Point]:
     """Return the metric points that MLflow should have for this history."""
     gleaner = EntrySampler()
-    for wake, actions in history:
-        entry = gleaner.sample_entry(wake, actions)
+    for batch, actions in history:
+        entry = gleaner.sample_entry(batch, actions)
         if entry is not None:
             yield from make_points(entry, STARTED_MS)
 

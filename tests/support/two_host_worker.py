@@ -40,7 +40,7 @@ STEPS = {
 
 
 @contextmanager
-def another_host(fork_server: ForkServer, task: str) -> Iterator[str]:
+def simulate_peer_host(fork_server: ForkServer, task: str) -> Iterator[str]:
     """Treat this machine as a second host for a standalone gang, and yield the value for the peer hosts variable."""
     training = TaskSettings(task, seed=1)
     settings = WorkerSettings(SessionCredentials("", "", "", MEMORY), "worker-0", training=training).to_json()
@@ -54,7 +54,7 @@ def another_host(fork_server: ForkServer, task: str) -> Iterator[str]:
 def start_peer_host(argument: str) -> None:
     """Entry point that hosts ranks. `argument` has the host's address and the file to which it writes its endpoint."""
     address, place = json.loads(argument)
-    _have_ranks_here()
+    _start_ranks_locally()
     with socket.create_server((address, 0)) as listener:
         os.dup2(listener.fileno(), 0)
         Path(place).write_text(f"{address}:{listener.getsockname()[1]}")
@@ -69,7 +69,7 @@ def work(argument: str) -> None:
     `argument` is the endpoint file of the host that has rank 1, or "" to run both ranks here.
     """
     os.environ[PEER_HOSTS_ENV] = Path(argument).read_text() if argument else ""
-    _have_ranks_here()
+    _start_ranks_locally()
     print(steps())
 
 
@@ -83,6 +83,6 @@ def steps() -> str:
         return " ".join(fingerprint(values.get(ref)) for ref in outputs.values())
 
 
-def _have_ranks_here() -> None:
+def _start_ranks_locally() -> None:
     """Start ranks on this host, not on the host of the fork server."""
     del os.environ[FORK_SERVER_ENV]

@@ -20,12 +20,12 @@ from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.summary.outcome import Faults as Reported
 from ripieno.orchestrator.summary.run_statistics import Summary
-from tests.support.failing_mlflow_writers import tracked_by
+from tests.support.failing_mlflow_writers import start_failing_trackers
 from tests.support.faults import Fault
-from tests.support.resumable_scenario import RUN, Knife, World, end_of, run_to_end
+from tests.support.resumable_scenario import RUN, CrashInjector, Scenario, replay_outcome, run_to_end
 from tests.support.toy_problems.registry import CASES
 
-OF_THE_POOL = (
+POOL_FAULTS = (
     Fault.CRASH,
     Fault.HANG,
     Fault.SLOW,
@@ -36,15 +36,15 @@ OF_THE_POOL = (
     Fault.AGGREGATOR_LOST,
     Fault.NON_FINITE_FROM_ONE,
 )
-OF_THE_ENGINE = (Fault.DRIVER_KILLED, Fault.SECOND_DRIVER, Fault.DISK_FULL, Fault.TORN_WRITE)
-OF_MLFLOW = (
+ENGINE_FAULTS = (Fault.DRIVER_KILLED, Fault.SECOND_DRIVER, Fault.DISK_FULL, Fault.TORN_WRITE)
+MLFLOW_FAULTS = (
     Fault.MLFLOW_ABSENT,
     Fault.MLFLOW_HANGING,
     Fault.MLFLOW_FAILING,
     Fault.MLFLOW_SLOW,
     Fault.MLFLOW_BACK,
 )
-MOST_WAKES = 3_000  # over all engines of a run; a fault-free run needs a tenth
+MAX_EVENT_BATCHES = 3_000  # over all engines of a run; a fault-free run needs a tenth
 KILLS = ("before append", "appended", "handled", "in snapshot", "in rotation")
 FULL = ("full for a record", "full for a snapshot")
 
@@ -54,30 +54,30 @@ class Schedule(NamedTuple):
 
     seed: int
     case: str
-    struck: frozenset[Fault]
+    faults: frozenset[Fault]
     pool: Faults
     survives: bool
 
 
-def schedule_of(seed: int) -> Schedule:
+def draw_schedule(seed: int) -> Schedule:
     """Draw one to four pool faults and one or two engine faults.
 
     One run in three also has an MLflow fault, and in one run in twenty every result is NaN.
     """
     draw = random.Random(f"chaos {seed}")
     case = list(CASES)[seed % len(CASES)]
-    struck = {*draw.sample(OF_THE_POOL, draw.randint(1, 4)), *draw.sample(OF_THE_ENGINE, draw.randint(1, 2))}
+    selected = {*draw.sample(POOL_FAULTS, draw.randint(1, 4)), *draw.sample(ENGINE_FAULTS, draw.randint(1, 2))}
     if draw.random() < 1 / 3:
-        struck.add(draw.choice(OF_MLFLOW))
+        selected.add(draw.choice(MLFLOW_FAULTS))
     if draw.random() < 1 / 20:
-        struck = struck - {Fault.NON_FINITE_FROM_ONE} | {Fault.NON_FINITE_FROM_ALL}
-    return Schedule(seed, case, frozenset(struck), pool_faults(struck, draw), draw.random() < 0.5)
+        selected = selected - {Fault.NON_FINITE_FROM_ONE} | {Fault.NON_FINITE_FROM_ALL}
+    return Schedule(seed, case, frozenset(selected), draw_pool_faults(selected, draw), draw.random() < 0.5)
 
 
-def pool_faults(struck: set[Fault], draw: random.Random) -> Faults:
+def draw_pool_faults(selected: set[Fault], draw: random.Random) -> Faults:
     """Draw fault probabilities that let most runs finish."""
     faults = Faults(back_s=draw.uniform(0.5, 3.0), lost_after_s=draw.uniform(2.0, 6.0))
-    chances = {
+    probabilities = {
         Fault.CRASH: ("crash", 0.01, 0.05),
         Fault.HANG: ("hang", 0.002, 0.01),
         Fault.SLOW: ("slow", 0.05, 0.2),
@@ -86,74 +86,74 @@ def pool_faults(struck: set[Fault], draw: random.Random) -> Faults:
         Fault.AGGREGATOR_LOST: ("aggregator_crash", 0.02, 0.08),
         Fault.NON_FINITE_FROM_ONE: ("non_finite", 0.05, 0.3),
     }
-    drawn = {name: draw.uniform(low, high) for fault, (name, low, high) in chances.items() if fault in struck}
+    drawn = {name: draw.uniform(low, high) for fault, (name, low, high) in probabilities.items() if fault in selected}
     faults = replace(faults, **drawn)  # type: ignore[arg-type]  # all of these are probabilities
-    if Fault.NON_FINITE_FROM_ONE in struck:
+    if Fault.NON_FINITE_FROM_ONE in selected:
         faults = replace(faults, non_finite_workers=("worker-2",))
-    if Fault.NON_FINITE_FROM_ALL in struck:
+    if Fault.NON_FINITE_FROM_ALL in selected:
         faults = replace(faults, non_finite=1.0)
-    if Fault.JOIN in struck:
+    if Fault.JOIN in selected:
         faults = replace(
             faults, joins=[(draw.uniform(1.0, 10.0), f"worker-{7 + n}") for n in range(draw.choice([1, 2]))]
         )
-    if Fault.LEAVE in struck:
+    if Fault.LEAVE in selected:
         faults = replace(faults, leaves=[(draw.uniform(2.0, 12.0), f"worker-{n}") for n in range(draw.choice([1, 2]))])
     return faults
 
 
-def cuts_of(schedule: Schedule, passed: Mapping[str, int]) -> list[tuple[str, int]]:
+def draw_crashes(schedule: Schedule, passed: Mapping[str, int]) -> list[tuple[str, int]]:
     """Draw crash points early enough for all to occur. `passed` counts the passes of each in a fault-free engine."""
     draw = random.Random(f"cuts {schedule.seed}")
-    kills = draw.randint(1, 3) if schedule.struck & {Fault.DRIVER_KILLED, Fault.TORN_WRITE} else 0
+    kills = draw.randint(1, 3) if schedule.faults & {Fault.DRIVER_KILLED, Fault.TORN_WRITE} else 0
     instants = [draw.choice(KILLS) for _ in range(kills)]
-    if Fault.DISK_FULL in schedule.struck:
+    if Fault.DISK_FULL in schedule.faults:
         instants.insert(draw.randint(0, kills), draw.choice(FULL))
     share = len(instants) + 1
     return [(instant, 2 + draw.randrange(max(1, passed[instant] // share - 2))) for instant in instants]
 
 
-class Survived(NamedTuple):
+class ChaosResult(NamedTuple):
     """A run's number of kills, and the reason why it failed or ""."""
 
     kills: int
     failed: str
 
 
-def survive(schedule: Schedule, folder: Path) -> Survived:
+def run_schedule(schedule: Schedule, folder: Path) -> ChaosResult:
     """Run the schedule with and without its engine faults, and compare the two runs."""
-    calm, counting = _world(schedule, folder / "calm"), Knife()
-    _, weights = run_to_end(calm, counting, survives=True, torn=None, observers=[Bound()])
-    expected = end_of(calm)
+    baseline, counting = _make_scenario(schedule, folder / "calm"), CrashInjector()
+    _, weights = run_to_end(baseline, counting, survives=True, torn=None, observers=[RunawayCheck()])
+    expected = replay_outcome(baseline)
     assert expected.weights == weights
 
-    world = _world(schedule, folder / "struck")
+    scenario = _make_scenario(schedule, folder / "struck")
     draw = random.Random(f"torn {schedule.seed}")
-    journalled: list[list[Record]] = []
+    journaled: list[list[Record]] = []
 
     def died() -> None:
-        journalled.append(list(JournalReader(world.folder / "journal", RUN).records()))
-        if Fault.TORN_WRITE in schedule.struck and draw.random() < 0.5:
-            spoil_a_snapshot(world.folder / "snapshots", draw)
+        journaled.append(list(JournalReader(scenario.folder / "journal", RUN).records()))
+        if Fault.TORN_WRITE in schedule.faults and draw.random() < 0.5:
+            truncate_snapshot(scenario.folder / "snapshots", draw)
 
-    torn = draw if Fault.TORN_WRITE in schedule.struck else None
-    knife = Knife(cuts_of(schedule, counting.passed))
-    with tracked_by(schedule.struck & set(OF_MLFLOW), folder) as tracking:
-        observers: list[Observer] = [Bound(), *tracking]
-        if Fault.SECOND_DRIVER in schedule.struck:
-            observers.append(Rival(world.folder / "journal"))
+    torn = draw if Fault.TORN_WRITE in schedule.faults else None
+    injector = CrashInjector(draw_crashes(schedule, counting.passed))
+    with start_failing_trackers(schedule.faults & set(MLFLOW_FAULTS), folder) as tracking:
+        observers: list[Observer] = [RunawayCheck(), *tracking]
+        if Fault.SECOND_DRIVER in schedule.faults:
+            observers.append(SecondEngine(scenario.folder / "journal"))
         kills, weights = run_to_end(
-            world, knife, survives=schedule.survives, torn=torn, observers=observers, between=died
+            scenario, injector, survives=schedule.survives, torn=torn, observers=observers, between=died
         )
-    records = list(JournalReader(world.folder / "journal", RUN).records())
-    for before in journalled:
+    records = list(JournalReader(scenario.folder / "journal", RUN).records())
+    for before in journaled:
         assert records[: len(before)] == before, "a journalled record is lost"
     summary = Summary()
-    end = end_of(world, [summary])
+    end = replay_outcome(scenario, [summary])
     require_counted(records, summary.faults)
     assert weights == end.weights, "the run and the replay of its journal differ"
     if schedule.survives:
         assert end == expected, "the resumed run is not the uninterrupted one"
-    return Survived(kills, end.failed)
+    return ChaosResult(kills, end.failed)
 
 
 def require_counted(records: Sequence[Record], reported: Reported) -> None:
@@ -172,31 +172,31 @@ def require_counted(records: Sequence[Record], reported: Reported) -> None:
     assert reported.left == sum(event.cause is not Cause.PREEMPTED for event in left)
 
 
-class Bound:
+class RunawayCheck:
     """An observer that fails the test if the run does not end."""
 
     def __init__(self) -> None:
-        self.left = MOST_WAKES
+        self.left = MAX_EVENT_BATCHES
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.left -= 1
-        assert self.left, f"not done after {MOST_WAKES:,} wakes"
+        assert self.left, f"not done after {MAX_EVENT_BATCHES:,} wakes"
 
 
-class Rival:
+class SecondEngine:
     """An observer that repeatedly tries to open the run's journal as a second engine."""
 
     def __init__(self, journal: Path) -> None:
-        self.journal, self.turned_away = journal, 0
+        self.journal, self.refusals = journal, 0
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         if actions.closed:
             with pytest.raises(JournalHeld):
                 FileJournal(self.journal, RUN)
-            self.turned_away += 1
+            self.refusals += 1
 
 
-def spoil_a_snapshot(folder: Path, draw: random.Random) -> None:
+def truncate_snapshot(folder: Path, draw: random.Random) -> None:
     """Truncate the newest snapshot, as a disk that ignores fsync might."""
     files: Sequence[Path] = sorted(folder.glob("snapshot-*.json"))
     if files:
@@ -204,6 +204,6 @@ def spoil_a_snapshot(folder: Path, draw: random.Random) -> None:
         files[-1].write_bytes(data[: draw.randrange(len(data))])
 
 
-def _world(schedule: Schedule, folder: Path) -> World:
+def _make_scenario(schedule: Schedule, folder: Path) -> Scenario:
     folder.mkdir(parents=True)
-    return World(folder, CASES[schedule.case], schedule.pool, seed=schedule.seed)
+    return Scenario(folder, CASES[schedule.case], schedule.pool, seed=schedule.seed)

@@ -10,7 +10,7 @@ from ripieno.orchestrator.controller.queue import Entry
 from ripieno.protos import controller_pb2 as pb
 
 
-class Virtual:
+class VirtualEngines:
     """Engines that run until a test calls `finish`.
 
     Attributes:
@@ -22,31 +22,31 @@ class Virtual:
     """
 
     def __init__(self) -> None:
-        self.at_it: dict[str, Process] = {}
+        self.running: dict[str, Process] = {}
         self.workers: dict[str, int] = {}
         self.done: Counter[str] = Counter()
         self.ends: dict[str, EngineExit] = {}
         self.started: list[str] = []
-        self.told: set[str] = set()
-        self.homeless: set[str] = set()
-        self.away_why, self.stuck, self.doubled_speed = "", False, 0.0
+        self.stop_requested: set[str] = set()
+        self.unplaced: set[str] = set()
+        self.outage_reason, self.stuck, self.doubled_speed = "", False, 0.0
 
     def explain_unavailable(self) -> str:
-        return self.away_why
+        return self.outage_reason
 
     def start(self, entry: Entry) -> Process:
-        if entry.run not in self.at_it:
+        if entry.run not in self.running:
             self.started.append(entry.run)
-            self.at_it[entry.run] = Process(len(self.started), 0.0)
+            self.running[entry.run] = Process(len(self.started), 0.0)
             self.workers[entry.run] = entry.least
-            self.told.discard(entry.run)
-        return self.at_it[entry.run]
+            self.stop_requested.discard(entry.run)
+        return self.running[entry.run]
 
     def alive(self, entry: Entry) -> bool:
-        return entry.run in self.at_it
+        return entry.run in self.running
 
     def stop(self, entry: Entry) -> None:
-        self.told.add(entry.run)
+        self.stop_requested.add(entry.run)
 
     def kill(self, entry: Entry) -> None:
         self.ended(entry.run, "")
@@ -55,19 +55,19 @@ class Virtual:
         return self.ends[entry.run]
 
     def ended(self, run: str, outcome: str) -> None:
-        del self.at_it[run]
+        del self.running[run]
         self.ends[run] = EngineExit(outcome, f"so it is with {run}")
 
-    def beat(self, run: str, beats: Heartbeats) -> None:
+    def beat(self, run: str, heartbeats: Heartbeats) -> None:
         """Report a run's progress, and resize it as the controller answers."""
         workers = self.workers[run]
-        said = pb.Progress(
+        progress = pb.Progress(
             run=run,
             done=self.done[run],
             total=1e6,
             unit="steps",
             present=workers,
-            workers=0 if run in self.homeless else workers,
+            workers=0 if run in self.unplaced else workers,
             doubled_speed=self.doubled_speed,
         )
-        self.workers[run] = beats.record(said) or workers
+        self.workers[run] = heartbeats.record(progress) or workers

@@ -7,12 +7,12 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.backup_workers.latency_traces import SPREAD, worlds
-from benchmarks.code_hash import sources_behind
+from benchmarks.backup_workers.latency_traces import SPREAD, load_traces
+from benchmarks.code_hash import collect_sources
 
 
 def test_a_cell_comes_from_core_strategy_quorum_pool_and_objective() -> None:
-    behind = sources_behind("benchmarks.backup_workers.simulated_training")
+    behind = collect_sources("benchmarks.backup_workers.simulated_training")
     assert {
         "ripieno.orchestrator.core.core",
         "ripieno.orchestrator.core.work_placement",
@@ -20,7 +20,7 @@ def test_a_cell_comes_from_core_strategy_quorum_pool_and_objective() -> None:
         "ripieno.orchestrator.pools.simulated_pool",
         "tests.unit.quorum.sgd_simulation",
     } <= behind.keys()
-    assert "ripieno.orchestrator.quorum.dynamic_backup_workers" in sources_behind(
+    assert "ripieno.orchestrator.quorum.dynamic_backup_workers" in collect_sources(
         "benchmarks.backup_workers.case_results"
     )
     assert "ripieno.orchestrator.cli.app" not in behind
@@ -39,7 +39,7 @@ def traces(tmp_path: Path) -> Path:
 
 
 def test_a_job_is_replayed_worker_by_worker_in_units_of_its_mean(traces: Path) -> None:
-    job = worlds(traces)[0]
+    job = load_traces(traces)[0]
     latency = job.latency()
     took = {worker: [latency.seconds("gradient", worker, 0.0, 0.5) for _ in range(6)] for worker in range(3)}
     assert took == {0: [0.75] * 6, 1: [0.75] * 6, 2: [1.5] * 6}
@@ -47,7 +47,7 @@ def test_a_job_is_replayed_worker_by_worker_in_units_of_its_mean(traces: Path) -
 
 
 def test_jobs_of_which_only_the_spread_is_known_have_that_spread(traces: Path) -> None:
-    mix = worlds(traces)[-1]
+    mix = load_traces(traces)[-1]
     latency = mix.latency()
     draws = [latency.seconds("gradient", 0, 0.0, (number + 0.5) / 4_000) for number in range(4_000)]
     mean = fmean(draws)

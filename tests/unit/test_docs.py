@@ -85,8 +85,8 @@ def test_a_spec_that_is_shown_can_be_started(user_folder: Path, spec: str, pytho
 
 
 def test_the_examples_page_shows_what_make_run_runs() -> None:
-    shown = [block.text for block in blocks(EXAMPLE.with_name("README.md")) if block.language == "yaml"]
-    assert EXAMPLE.read_text(encoding="utf-8") in shown
+    blocks_in_readme = [block.text for block in blocks(EXAMPLE.with_name("README.md")) if block.language == "yaml"]
+    assert EXAMPLE.read_text(encoding="utf-8") in blocks_in_readme
 
 
 @pytest.mark.parametrize("page", TEXTS, ids=lambda page: f"{page.parent.name}/{page.name}")
@@ -140,8 +140,8 @@ def test_the_manual_has_a_section_for_every_aggregation() -> None:
 def test_the_manual_names_every_merge_method_with_its_options() -> None:
     page = (MANUAL / "merge-methods.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(\w+)` \|[^|]*\| (yes)? ?\|(.*)\|$", page, re.MULTILINE)
-    told = {name: (bool(base), set(re.findall(r"`(\w+)` \(", options))) for name, base, options in rows}
-    assert told == {name: (recipe.needs_base, set(recipe.schema)) for name, recipe in RECIPES.items()}
+    documented = {name: (bool(base), set(re.findall(r"`(\w+)` \(", options))) for name, base, options in rows}
+    assert documented == {name: (recipe.needs_base, set(recipe.schema)) for name, recipe in RECIPES.items()}
 
 
 @pytest.mark.parametrize("script", ["benchmark_tables", "cli_reference", "spec_reference"])

@@ -49,11 +49,12 @@ def test_what_does_not_answer_is_said_and_does_not_hang() -> None:
 
 
 @pytest.mark.parametrize(
-    ("uri", "shown"), [("http://me:secret@127.0.0.1", "http://127.0.0.1"), ("http://127.0.0.1:x", "http://127.0.0.1:x")]
+    ("uri", "expected"),
+    [("http://me:secret@127.0.0.1", "http://127.0.0.1"), ("http://127.0.0.1:x", "http://127.0.0.1:x")],
 )
-def test_a_server_that_cannot_be_asked_does_not_answer_and_its_password_is_not_shown(uri: str, shown: str) -> None:
+def test_a_server_that_cannot_be_asked_does_not_answer_and_its_password_is_not_shown(uri: str, expected: str) -> None:
     finding = found({"MLFLOW_TRACKING_URI": uri})["MLflow"]
-    assert finding.found.startswith(f"{shown}; ")
+    assert finding.found.startswith(f"{expected}; ")
     assert not finding.well
 
 

@@ -8,11 +8,11 @@ from ripieno.orchestrator.formatting import format_amount, format_count, format_
 
 
 @pytest.mark.parametrize(
-    ("number", "said"),
+    ("number", "expected"),
     [(0, "0"), (5.0008, "5"), (2.5, "2.5"), (10.1667, "10.17"), (0.0042, "0.0042"), (1e6, "1,000,000")],
 )
-def test_an_amount_has_the_digits_that_somebody_would_say(number: float, said: str) -> None:
-    assert format_amount(number) == said
+def test_an_amount_has_the_digits_that_somebody_would_say(number: float, expected: str) -> None:
+    assert format_amount(number) == expected
 
 
 def test_one_thing_is_one_and_several_are_several() -> None:

@@ -13,15 +13,15 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun
 from ripieno.trainers.determinism import get_determinism, set_determinism
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.message_assertions import Mentions
 from tests.unit.engine.test_chain import Stages, chain_spec
 
 
 def test_runs_are_listed_done_again_and_gone_on_with_by_their_names(tmp_path: Path) -> None:
     stop = StopAfter(10)
-    start(digits_spec(tmp_path), open_pool=inline, name="stopped", stop=stop, observers=[stop])
-    done = start(digits_spec(tmp_path, epochs=0.5), open_pool=inline, name="whole")
+    start(digits_spec(tmp_path), open_pool=open_inline_pool, name="stopped", stop=stop, observers=[stop])
+    done = start(digits_spec(tmp_path, epochs=0.5), open_pool=open_inline_pool, name="whole")
     found = {run.name: (run.verb, run.status, run.folder) for run in ripieno.runs(state=tmp_path)}
     assert found == {
         "stopped": ("train", "interrupted", tmp_path / "stopped"),
@@ -40,16 +40,16 @@ def test_an_operation_that_is_not_repeatable_can_be_let_in_and_a_replay_then_hol
     tmp_path: Path,
 ) -> None:
     spec = digits_spec(tmp_path, epochs=0.5).model_copy(update={"task": "tests.support.invalid_tasks:Unrepeatable"})
-    refused = start(spec, open_pool=inline)
+    refused = start(spec, open_pool=open_inline_pool)
     assert refused.reason == Mentions("put_ … deterministic: warn")
-    done = start(spec.model_copy(update={"deterministic": "off"}), open_pool=inline, name="let in")
+    done = start(spec.model_copy(update={"deterministic": "off"}), open_pool=open_inline_pool, name="let in")
     assert done.outcome == "done"
     again = ripieno.replay("let in", state=tmp_path)
     assert (again.same, again.exact) == (True, False)
 
 
 def test_a_call_leaves_this_processs_threads_generators_and_determinism_as_they_were(tmp_path: Path) -> None:
-    start(digits_spec(tmp_path, epochs=0.5), open_pool=inline, name="r")
+    start(digits_spec(tmp_path, epochs=0.5), open_pool=open_inline_pool, name="r")
     before = torch.get_num_threads(), get_determinism()
     try:
         torch.set_num_threads(3)

@@ -45,10 +45,10 @@ def answer(work: Work, at_s: float, cause: Cause | None = None, attempt: int = 1
 @given(histories)
 def test_every_assignment_ends_once_or_is_still_out(history: list[tuple[EventBatch, Actions]]) -> None:
     attendance, ends, assignments, results = ResultClassifier(), 0, 0, 0
-    for wake, actions in history:
-        ends += len(attendance.answers(wake, actions))
+    for batch, actions in history:
+        ends += len(attendance.answers(batch, actions))
         assignments += len(actions.submit)
-        results += sum(isinstance(event, Result) for event in wake.events)
+        results += sum(isinstance(event, Result) for event in batch.events)
     assert results == ends + attendance.repeats
     assert ends <= assignments
     assert attendance.unknown == 0
@@ -56,19 +56,19 @@ def test_every_assignment_ends_once_or_is_still_out(history: list[tuple[EventBat
 
 @given(histories)
 def test_in_time_is_what_the_core_told_the_strategy_of(history: list[tuple[EventBatch, Actions]]) -> None:
-    attendance, verdicts, told = ResultClassifier(), Counter[Verdict](), 0
-    for wake, actions in history:
-        for one in attendance.answers(wake, actions):
+    attendance, verdicts, results = ResultClassifier(), Counter[Verdict](), 0
+    for batch, actions in history:
+        for one in attendance.answers(batch, actions):
             verdicts[one.verdict] += one.counts is Counts.QUORUM
-        told += sum(t.work.counts is Counts.QUORUM and t.result.failure is None for t in actions.told)
-    assert 0 <= verdicts[Verdict.IN_TIME] - told <= 4  # some may be in of a round that never closed
+        results += sum(t.work.counts is Counts.QUORUM and t.result.failure is None for t in actions.told)
+    assert 0 <= verdicts[Verdict.IN_TIME] - results <= 4  # some may be in of a round that never closed
 
 
 @given(histories)
 def test_the_workers_figures_add_up_to_those_of_the_run(history: list[tuple[EventBatch, Actions]]) -> None:
     summary = Summary()
-    for wake, actions in history:
-        summary.seen(wake, actions)
+    for batch, actions in history:
+        summary.seen(batch, actions)
     workers = summary.workers
     assert sum(worker.answered for worker in workers) == summary.done >= summary.useful
     assert [worker.late_share for worker in workers] == sorted((w.late_share for w in workers), reverse=True)
@@ -131,8 +131,8 @@ def answered(number: int, at_s: float, closed: ClosedRound | None = None) -> tup
     )
 
 
-def seen(failovers: Failovers, attendance: ResultClassifier, wake: EventBatch, actions: Actions) -> None:
-    failovers.observe(wake, actions, attendance.answers(wake, actions))
+def seen(failovers: Failovers, attendance: ResultClassifier, batch: EventBatch, actions: Actions) -> None:
+    failovers.observe(batch, actions, attendance.answers(batch, actions))
 
 
 def test_a_worker_is_back_when_it_has_a_result_in_time() -> None:

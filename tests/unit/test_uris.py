@@ -12,7 +12,7 @@ PARTS = st.text("ab%:.", min_size=1)
 
 
 @pytest.mark.parametrize(
-    ("uri", "there"),
+    ("uri", "expected"),
     [
         ("s3://b/runs", "s3://b/runs/r-1/values"),
         ("s3://b/runs?endpoint_override=minio:9000", "s3://b/runs/r-1/values?endpoint_override=minio:9000"),
@@ -20,8 +20,8 @@ PARTS = st.text("ab%:.", min_size=1)
         ("runs", "runs/r-1/values"),
     ],
 )
-def test_what_lies_below_a_uri_is_said_before_its_options(uri: str, there: str) -> None:
-    assert join_uri(uri, "r-1", "values") == there
+def test_what_lies_below_a_uri_is_said_before_its_options(uri: str, expected: str) -> None:
+    assert join_uri(uri, "r-1", "values") == expected
 
 
 @given(PARTS, PARTS, st.sampled_from(["", "/", "/a/b@c", "?x=y"]))
@@ -46,8 +46,8 @@ def test_a_spec_is_shown_without_the_secrets_of_its_uris() -> None:
         "then": [{"from": "s3://k@b"}],
         "seed": 1,
     }
-    shown = {"storage": "s3://b", "tracking": {"uri": "http://h"}, "then": [{"from": "s3://b"}], "seed": 1}
-    assert redact_spec(spec) == shown
+    redacted = {"storage": "s3://b", "tracking": {"uri": "http://h"}, "then": [{"from": "s3://b"}], "seed": 1}
+    assert redact_spec(spec) == redacted
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_spec_is_shown_without_the_secrets_of_its_uris() -> None:
     ],
 )
 def test_passwords_and_signatures_are_hidden_in_any_part_of_a_uri(uri: str) -> None:
-    shown = redact_credentials(uri)
-    assert "CRET" not in shown
-    assert redact_credentials(shown) == shown
-    assert all(kept in shown for kept in ("sslmode=require", "region=eu", "sv=2022", "timeout") if kept in uri)
+    redacted = redact_credentials(uri)
+    assert "CRET" not in redacted
+    assert redact_credentials(redacted) == redacted
+    assert all(kept in redacted for kept in ("sslmode=require", "region=eu", "sv=2022", "timeout") if kept in uri)

@@ -13,7 +13,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.workers.user_code_isolation import isolate_user_code
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 TASK = """
 import os
@@ -31,27 +31,27 @@ class Mine(Digits):
 
 
 @pytest.fixture
-def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def other_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     (folder := tmp_path / "elsewhere").mkdir()
     return folder
 
 
-def test_it_finds_itself_again_where_it_went(elsewhere: Path) -> None:
+def test_it_finds_itself_again_where_it_went(other_folder: Path) -> None:
     ours = Path.cwd()
     with isolate_user_code():
-        os.chdir(elsewhere)
+        os.chdir(other_folder)
     assert Path.cwd() == ours
     with isolate_user_code():
-        assert Path.cwd() == elsewhere
-        elsewhere.rmdir()
+        assert Path.cwd() == other_folder
+        other_folder.rmdir()
     assert Path.cwd() == ours
     with isolate_user_code():
         assert Path.cwd() == ours
 
 
 @pytest.mark.parametrize("wish", [SystemExit("enough"), GeneratorExit("enough")])
-def test_what_is_no_exception_becomes_one(elsewhere: Path, wish: BaseException) -> None:
+def test_what_is_no_exception_becomes_one(other_folder: Path, wish: BaseException) -> None:
     with pytest.raises(RuntimeError, match=f"{type(wish).__name__}: enough"), isolate_user_code():
         raise wish
     with pytest.raises(RuntimeError, match=r"ProcessExit: os\._exit\(3\) was called"), isolate_user_code():
@@ -59,30 +59,30 @@ def test_what_is_no_exception_becomes_one(elsewhere: Path, wish: BaseException) 
 
 
 def test_a_run_lies_where_it_was_asked_for_though_its_task_goes_elsewhere(
-    elsewhere: Path, monkeypatch: pytest.MonkeyPatch
+    other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (elsewhere / "wandering.py").write_text(TASK)
-    (elsewhere / "here.txt").touch()
-    monkeypatch.syspath_prepend(str(elsewhere))
+    (other_folder / "wandering.py").write_text(TASK)
+    (other_folder / "here.txt").touch()
+    monkeypatch.syspath_prepend(str(other_folder))
     spec = digits_spec(Path("runs"), epochs=1).model_dump(mode="json") | {"task": "wandering:Mine", "storage": "copy"}
     ours, stop = Path.cwd(), StopAfter(10)
-    stopped = start(check(spec), open_pool=inline, name="run", observers=[stop], stop=stop)
+    stopped = start(check(spec), open_pool=open_inline_pool, name="run", observers=[stop], stop=stop)
     del sys.modules["wandering"]
-    assert resume(stopped.folder, open_pool=inline).outcome == "done"
+    assert resume(stopped.folder, open_pool=open_inline_pool).outcome == "done"
     assert replay(stopped.folder).same
     assert Path.cwd() == ours
     assert {path.name for path in ours.iterdir()} == {"elsewhere", "runs", "copy"}
-    assert {path.name for path in elsewhere.iterdir()} - {"__pycache__"} == {"here.txt", "wandering.py"}
+    assert {path.name for path in other_folder.iterdir()} - {"__pycache__"} == {"here.txt", "wandering.py"}
 
 
 @pytest.mark.parametrize("where", ["import", "__init__", "data", "model", "loss", "metrics"])
 def test_whoever_ends_the_process_at_the_gate_is_named(
-    where: str, elsewhere: Path, monkeypatch: pytest.MonkeyPatch
+    where: str, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines = ["from tests.support.invalid_tasks import Good", "import os", "class Leaves(Good):"]
     lines.append("    os._exit(3)" if where == "import" else f"    def {where}(self, *_, **__): os._exit(3)")
-    (elsewhere / f"leaves_{where}.py").write_text("\n".join(lines))
-    monkeypatch.syspath_prepend(str(elsewhere))
-    with pytest.raises(SpecInvalid) as told:
+    (other_folder / f"leaves_{where}.py").write_text("\n".join(lines))
+    monkeypatch.syspath_prepend(str(other_folder))
+    with pytest.raises(SpecInvalid) as raised:
         check({"task": f"leaves_{where}:Leaves", "train": {"workers": 1}})
-    assert f"ProcessExit: os._exit(3) was called ({elsewhere}/leaves_{where}.py:4)" in str(told.value)
+    assert f"ProcessExit: os._exit(3) was called ({other_folder}/leaves_{where}.py:4)" in str(raised.value)

@@ -30,10 +30,10 @@ def test_a_process_that_is_started_from_a_folder_with_a_random_of_its_own_has_py
     (project / "asks.py").write_text(f"import {', '.join(NAMESAKES)}\nfrom random import choice\n")
     subprocess.run(make_python_command("asks"), env=os.environ | make_pythonpath_env(), check=True)
     (project / "asks.py").write_text("import yaml")
-    asked = subprocess.run(
+    process = subprocess.run(
         make_python_command("asks"), env=os.environ | make_pythonpath_env(), check=False, capture_output=True, text=True
     )
-    assert "AssertionError: the user has one" in asked.stderr
+    assert "AssertionError: the user has one" in process.stderr
 
 
 def test_folders_have_one_place_wherever_they_were_before(project: Path) -> None:
@@ -57,9 +57,9 @@ def test_another_copy_of_ripieno_lends_its_tasks_and_none_of_its_code(project: P
     (copy.parent / "__init__.py").write_text("raise AssertionError('not to be imported')")
     (project / "copy" / "only_there.py").touch()
     add_import_paths(project, project / "copy")
-    asked = project / "asks.py"
-    asked.write_text("import only_there, orchestrator; print(orchestrator.__file__)")
-    said = subprocess.run(
+    process = project / "asks.py"
+    process.write_text("import only_there, orchestrator; print(orchestrator.__file__)")
+    output = subprocess.run(
         make_python_command("asks"), env=os.environ | make_pythonpath_env(), check=True, capture_output=True, text=True
     )
-    assert said.stdout.strip() == str(ROOT / "ripieno" / "orchestrator" / "__init__.py")
+    assert output.stdout.strip() == str(ROOT / "ripieno" / "orchestrator" / "__init__.py")

@@ -24,7 +24,7 @@ def classify(model: nn.Module, batch: Batch) -> Tensor:
     return cross_entropy(model(inputs), targets)
 
 
-def labelled(*shape: int) -> Callable[[torch.Generator], Batch]:
+def labeled(*shape: int) -> Callable[[torch.Generator], Batch]:
     """Return a generator of normally distributed inputs of this shape, with class labels."""
 
     def draw(generator: torch.Generator) -> Batch:
@@ -45,7 +45,7 @@ def tokens(length: int, words: int) -> Callable[[torch.Generator], Batch]:
 
 
 @dataclass(frozen=True)
-class Animal:
+class ModelCase:
     """A model and how Ripieno should treat it.
 
     Attributes:
@@ -69,23 +69,23 @@ class Animal:
         return self.name
 
 
-class Cage(Task):
+class CaseTask(Task):
     """The task of one model case."""
 
-    def __init__(self, animal: Animal) -> None:
-        self.animal = animal
+    def __init__(self, case: ModelCase) -> None:
+        self.case = case
 
     def model(self) -> nn.Module:
-        return self.animal.make()
+        return self.case.make()
 
     def data(self, split: Split) -> TensorDataset:
-        return TensorDataset(*self.animal.data(torch.Generator().manual_seed(list(Split).index(split))))
+        return TensorDataset(*self.case.data(torch.Generator().manual_seed(list(Split).index(split))))
 
     def collate(self, samples: list[Any]) -> Any:
-        return self.animal.collate(samples)
+        return self.case.collate(samples)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        return self.animal.loss(model, batch)
+        return self.case.loss(model, batch)
 
     def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
         return {"loss": self.loss(model, batch).item()}

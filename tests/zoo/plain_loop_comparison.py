@@ -18,7 +18,7 @@ from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.weights.flat_layout import BUFFER, PARAMETERS
 from ripieno.trainers.weights.model_file import load_model, save_model
-from tests.zoo.model_case import SAMPLES, Animal, Cage
+from tests.zoo.model_case import SAMPLES, CaseTask, ModelCase
 
 SEED = 5
 BATCH = 4
@@ -36,19 +36,19 @@ class Compared(NamedTuple):
     plain: Mapping[str, Tensor]
 
 
-class Keeper:
+class CaseRunner:
     """Trains a model case in one process, one work item at a time."""
 
-    def __init__(self, animal: Animal) -> None:
-        self.animal = animal
-        self.context = Context(Cage(animal), SEED)
+    def __init__(self, case: ModelCase) -> None:
+        self.case = case
+        self.context = Context(CaseTask(case), SEED)
         self.work_id = 0
 
     def run(self, kind: str, inputs: Mapping[str, Tensors], **params: Any) -> tuple[Mapping[str, Tensors], Any]:
         self.work_id += 1
         return run_kind(kind, inputs, {"model": {}, **params}, self.context.for_work(self.work_id))
 
-    def born(self, optimizer: Mapping[str, Any]) -> Mapping[str, Tensors]:
+    def initialize(self, optimizer: Mapping[str, Any]) -> Mapping[str, Tensors]:
         return self.run("init", {}, optimizer=optimizer)[0]
 
     @property
@@ -65,30 +65,30 @@ class Keeper:
         """Return the batches of a block, loaded by torch's DataLoader."""
         parts = torch.split(get_block(order, block, count * BATCH), BATCH)
         numbers = [part.tolist() for part in parts]
-        return [*DataLoader(self.context.dataset(Split.TRAIN), batch_sampler=numbers, collate_fn=self.animal.collate)]
+        return [*DataLoader(self.context.dataset(Split.TRAIN), batch_sampler=numbers, collate_fn=self.case.collate)]
 
 
-def made(animal: Animal) -> nn.Module:
+def build_model(case: ModelCase) -> nn.Module:
     torch.manual_seed(SEED)
-    return animal.make()
+    return case.make()
 
 
-def state_of(model: nn.Module) -> Mapping[str, Tensor]:
+def get_full_state(model: nn.Module) -> Mapping[str, Tensor]:
     """Return all parameters and buffers, including any that the module's own `state_dict` omits."""
     return {name: tensor.detach().clone() for name, tensor in nn.Module.state_dict(model).items()}
 
 
-def train_plainly(
-    animal: Animal, model: nn.Module, settings: Mapping[str, Any], steps: Iterable[Step], clip_norm: float | None
+def train_plain_loop(
+    case: ModelCase, model: nn.Module, settings: Mapping[str, Any], steps: Iterable[Step], clip_norm: float | None
 ) -> torch.optim.Optimizer:
     """Train with the loop that a user would write."""
     options = {name: value for name, value in settings.items() if name != "name"}
     optimizer = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[settings["name"]](model.parameters(), **options)
     model.train()
-    for batch, chance in steps:
-        with chance:
+    for batch, rng in steps:
+        with rng:
             optimizer.zero_grad()
-            loss = animal.loss(model, batch)
+            loss = case.loss(model, batch)
             loss.backward()  # type: ignore[no-untyped-call]
             if clip_norm is not None:
                 nn.utils.clip_grad_norm_(model.parameters(), clip_norm)
@@ -97,17 +97,19 @@ def train_plainly(
     return optimizer
 
 
-def by_gradients(animal: Animal, after: Callable[[Keeper, Tensors, nn.Module], None] | None = None) -> Compared:
+def compare_gradient_steps(
+    case: ModelCase, after: Callable[[CaseRunner, Tensors, nn.Module], None] | None = None
+) -> Compared:
     """Compare `train` with one worker. `after` is called with the weights and the plain model."""
-    keeper = Keeper(animal)
-    outputs = keeper.born(ADAMW)
+    runner = CaseRunner(case)
+    outputs = runner.initialize(ADAMW)
     weights, optimizer = outputs["weights"], outputs["optimizer"]
     chances = []
     for block in range(STEPS):
-        gradient = keeper.gradient(weights, block)
-        number = keeper.work_id
-        chances.append(keeper.context.for_work(number))
-        outputs, _ = keeper.run(
+        gradient = runner.gradient(weights, block)
+        number = runner.work_id
+        chances.append(runner.context.for_work(number))
+        outputs, _ = runner.run(
             "aggregate",
             {"weights": weights, "optimizer": optimizer, f"gradient.{number}": gradient},
             gradients=[number],
@@ -117,51 +119,51 @@ def by_gradients(animal: Animal, after: Callable[[Keeper, Tensors, nn.Module], N
             keep_mean=False,
         )
         weights, optimizer = outputs["weights"], outputs["optimizer"]
-    model = made(animal)
-    order = keeper.context.order(0)
-    steps = [(keeper.batches(order, block)[0], chance.randomness()) for block, chance in enumerate(chances)]
-    train_plainly(animal, model, ADAMW, steps, CLIP_NORM)
-    compared = Compared(keeper.named(weights), state_of(model))
+    model = build_model(case)
+    order = runner.context.order(0)
+    steps = [(runner.batches(order, block)[0], rng.randomness()) for block, rng in enumerate(chances)]
+    train_plain_loop(case, model, ADAMW, steps, CLIP_NORM)
+    compared = Compared(runner.named(weights), get_full_state(model))
     if after is not None:
-        after(keeper, weights, model)
+        after(runner, weights, model)
     return compared
 
 
-def by_local_steps(animal: Animal) -> Compared:
+def compare_local_steps(case: ModelCase) -> Compared:
     """Compare the pseudo-gradient and buffers after local steps of `train`."""
-    keeper = Keeper(animal)
-    weights = keeper.born(ADAMW)["weights"]
+    runner = CaseRunner(case)
+    weights = runner.initialize(ADAMW)["weights"]
     settings = {"blocks": [[0, 3, 3]], "batch_size": BATCH, "stop_after": 3, "optimizer": SGD, "clip_norm": CLIP_NORM}
-    outputs, _ = keeper.run("local_steps", {"weights": weights}, **settings)
-    model = made(animal)
-    batches = keeper.batches(keeper.context.order(0), 1, count=3)
-    with keeper.context.for_work(keeper.work_id).randomness():
-        train_plainly(animal, model, SGD, [(batch, nullcontext()) for batch in batches], CLIP_NORM)
-    layout, gradient = keeper.model.layout, outputs["gradient"]
-    plain = state_of(model)
+    outputs, _ = runner.run("local_steps", {"weights": weights}, **settings)
+    model = build_model(case)
+    batches = runner.batches(runner.context.order(0), 1, count=3)
+    with runner.context.for_work(runner.work_id).randomness():
+        train_plain_loop(case, model, SGD, [(batch, nullcontext()) for batch in batches], CLIP_NORM)
+    layout, gradient = runner.model.layout, outputs["gradient"]
+    plain = get_full_state(model)
     before = layout.to_state_dict(weights)
-    ways = {piece.name: before[piece.name] - plain[piece.name] for piece in layout.pieces}
-    ours = dict(zip(ways, layout.views(gradient[PARAMETERS]), strict=True))
+    deltas = {piece.name: before[piece.name] - plain[piece.name] for piece in layout.pieces}
+    ours = dict(zip(deltas, layout.views(gradient[PARAMETERS]), strict=True))
     return Compared(
         {**ours, **{name: gradient[BUFFER + name] for name in layout.buffers}},
-        {**ways, **{name: plain[name] for name in layout.buffers}},
+        {**deltas, **{name: plain[name] for name in layout.buffers}},
     )
 
 
-def by_epochs(animal: Animal) -> Compared:
+def compare_client_update(case: ModelCase) -> Compared:
     """Compare the update of the only client in a FedAvg round."""
-    keeper = Keeper(animal)
-    weights = keeper.born(ADAMW)["weights"]
+    runner = CaseRunner(case)
+    weights = runner.initialize(ADAMW)["weights"]
     settings = {"client": "0", "simulated": None, "epochs": 2, "batch_size": BATCH, "optimizer": SGD}
-    outputs, metrics = keeper.run("local_update", {"weights": weights}, **settings)
-    number = keeper.work_id
-    context = keeper.context.for_work(number)
-    model = made(animal)
+    outputs, metrics = runner.run("local_update", {"weights": weights}, **settings)
+    number = runner.work_id
+    context = runner.context.for_work(number)
+    model = build_model(case)
     shuffled = SubsetLoader(context, Split.TRAIN, torch.arange(SAMPLES), BATCH)
     batches = [batch for epoch in range(2) for _, batch in shuffled.epoch(epoch)]
     with context.randomness():
-        train_plainly(animal, model, SGD, [(batch, nullcontext()) for batch in batches], None)
-    combined, _ = keeper.run(
+        train_plain_loop(case, model, SGD, [(batch, nullcontext()) for batch in batches], None)
+    combined, _ = runner.run(
         "combine",
         {"weights": weights, f"update.{number}": outputs["update"]},
         updates=[{"id": number, "client": "0", "samples": metrics["samples"]}],
@@ -169,35 +171,35 @@ def by_epochs(animal: Animal) -> Compared:
         population=1,
         proxy={"split": "validation", "samples": 3},
     )
-    return Compared(keeper.named(combined["weights"]), state_of(model))
+    return Compared(runner.named(combined["weights"]), get_full_state(model))
 
 
-def by_trial(animal: Animal) -> Compared:
+def compare_trial(case: ModelCase) -> Compared:
     """Compare a search trial in two segments."""
-    keeper = Keeper(animal)
+    runner = CaseRunner(case)
     settings = {"number": 1, "batch_size": BATCH, "optimizer": ADAMW, "clip_norm": CLIP_NORM, "validation": 0}
-    first, _ = keeper.run("trial", {}, start=0.0, end=0.5, **settings)
-    second, _ = keeper.run("trial", first, start=0.5, end=1.0, **settings)
-    own = keeper.context.with_seed(derive_seed(SEED, "trial", 1))
-    model = made(animal)
+    first, _ = runner.run("trial", {}, start=0.0, end=0.5, **settings)
+    second, _ = runner.run("trial", first, start=0.5, end=1.0, **settings)
+    own = runner.context.with_seed(derive_seed(SEED, "trial", 1))
+    model = build_model(case)
     steps = [
-        (keeper.batches(own.order(0), step)[0], own.for_work(step).randomness()) for step in range(SAMPLES // BATCH)
+        (runner.batches(own.order(0), step)[0], own.for_work(step).randomness()) for step in range(SAMPLES // BATCH)
     ]
-    train_plainly(animal, model, ADAMW, steps, CLIP_NORM)
-    return Compared(keeper.named(second["weights"]), state_of(model))
+    train_plain_loop(case, model, ADAMW, steps, CLIP_NORM)
+    return Compared(runner.named(second["weights"]), get_full_state(model))
 
 
-def validation_loss(keeper: Keeper, model: nn.Module) -> float:
+def validation_loss(runner: CaseRunner, model: nn.Module) -> float:
     """Return a plain model's validation loss, computed with the RNG state of the last work item."""
     model.eval()
-    with keeper.context.for_work(keeper.work_id).randomness(), torch.no_grad():
-        batch = keeper.context.batch(Split.VALIDATION, torch.arange(SAMPLES))
-        return keeper.animal.loss(model, batch).item()
+    with runner.context.for_work(runner.work_id).randomness(), torch.no_grad():
+        batch = runner.context.batch(Split.VALIDATION, torch.arange(SAMPLES))
+        return runner.case.loss(model, batch).item()
 
 
-def through_a_file(keeper: Keeper, weights: Tensors, folder: Path) -> nn.Module:
+def save_and_reload(runner: CaseRunner, weights: Tensors, folder: Path) -> nn.Module:
     """Save the weights, and load them into a new model with a different initialization."""
     file = folder / "model.safetensors"
-    save_model(keeper.model.layout, weights, file, {})
+    save_model(runner.model.layout, weights, file, {})
     torch.manual_seed(SEED + 1)
-    return load_model(keeper.animal.make(), file)
+    return load_model(runner.case.make(), file)

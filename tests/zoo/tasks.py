@@ -10,61 +10,61 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from ripieno.trainers import Split, Task
-from tests.zoo.model_case import SAMPLES, Animal, Cage
+from tests.zoo.model_case import SAMPLES, CaseTask, ModelCase
 
 FAMILIES = ("vision", "sequences", "frozen_and_tied", "parametrized", "custom_losses", "stateful_modules", "language")
 
 
-def named(name: str) -> Animal:
+def find_case(name: str) -> ModelCase:
     families = (import_module(f"tests.zoo.families.{family}") for family in FAMILIES)
-    return next(animal for family in families for animal in family.ANIMALS if animal.name == name)
+    return next(case for family in families for case in family.CASES if case.name == name)
 
 
 class Zoo(Task):
     """The task of whichever case `model` is asked for. A sample is an index into that case's data."""
 
-    def model(self, animal: str = "") -> nn.Module:
-        self._cage = Cage(named(animal))
-        return self._cage.model()
+    def model(self, case: str = "") -> nn.Module:
+        self._task = CaseTask(find_case(case))
+        return self._task.model()
 
     def data(self, split: Split) -> TensorDataset:
         return TensorDataset(torch.arange(SAMPLES))
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        samples = self._cage.data(Split.TRAIN)
-        return self._cage.loss(model, self._cage.collate([samples[number] for number in batch[0]]))
+        samples = self._task.data(Split.TRAIN)
+        return self._task.loss(model, self._task.collate([samples[number] for number in batch[0]]))
 
     def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
         return {"loss": self.loss(model, batch).item()}
 
 
-class Caged(Cage):
+class NamedCase(CaseTask):
     """The task of the case named by `case_name`."""
 
-    animal_name: str
+    case_name: str
 
     def __init__(self) -> None:
-        super().__init__(named(self.animal_name))
+        super().__init__(find_case(self.case_name))
 
 
-class AssignedAnew(Caged):
-    animal_name = "buffers assigned anew"
+class AssignedAnew(NamedCase):
+    case_name = "buffers assigned anew"
 
 
-class Codebook(Caged):
-    animal_name = "codebook"
+class Codebook(NamedCase):
+    case_name = "codebook"
 
 
-class Experts(Caged):
-    animal_name = "experts"
+class Experts(NamedCase):
+    case_name = "experts"
 
 
-class MergedInEval(Caged):
-    animal_name = "merged in eval"
+class MergedInEval(NamedCase):
+    case_name = "merged in eval"
 
 
-class HeadAlone(Caged):
-    animal_name = "head alone"
+class HeadAlone(NamedCase):
+    case_name = "head alone"
 
 
 class NothingFrozen(HeadAlone):
@@ -74,27 +74,27 @@ class NothingFrozen(HeadAlone):
         return super().model().requires_grad_(True)
 
 
-class FrozenNorm(Caged):
-    animal_name = "frozen batch norm"
+class FrozenNorm(NamedCase):
+    case_name = "frozen batch norm"
 
 
-class WithoutPart(Caged):
-    animal_name = "state_dict without a trained part"
+class WithoutPart(NamedCase):
+    case_name = "state_dict without a trained part"
 
 
-class Counting(Caged):
-    animal_name = "extra state, a tensor"
+class Counting(NamedCase):
+    case_name = "extra state, a tensor"
 
 
-class Quantised(Caged):
-    animal_name = "quantised by channel"
+class Quantised(NamedCase):
+    case_name = "quantised by channel"
 
 
-class Wide(Cage):
+class Wide(CaseTask):
     """A random frozen body of variable width under a trained head, for architecture search."""
 
     def __init__(self) -> None:
-        super().__init__(named("head alone"))
+        super().__init__(find_case("head alone"))
 
     def model(self, width: int = 5) -> nn.Module:
         model = nn.Sequential(nn.Linear(6, width), nn.Tanh(), nn.Linear(width, 3))

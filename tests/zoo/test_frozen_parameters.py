@@ -9,8 +9,8 @@ import pytest
 
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
-from tests.support.digits_runs import inline
-from tests.support.soak_marks import seldom
+from tests.support.digits_runs import open_inline_pool
+from tests.support.soak_marks import soak_only
 from tests.zoo.test_whole_runs import AUTOHAS, LOCAL, VERBS, require_delivered, spec_of
 
 FROZEN = ["0.*", "1.*"]
@@ -24,11 +24,11 @@ SECTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", ["train", "federate", "search", *seldom("local steps", "autohas", "merge")])
+@pytest.mark.parametrize("name", ["train", "federate", "search", *soak_only("local steps", "autohas", "merge")])
 def test_it_is_as_if_the_task_had_frozen_it(tmp_path: Path, name: str) -> None:
     ((verb, section),) = SECTIONS[name].items()
-    ours = start(spec_of(tmp_path, "NothingFrozen", {verb: {**section, "frozen": FROZEN}}), open_pool=inline)
-    theirs = start(spec_of(tmp_path, "HeadAlone", {verb: section}), open_pool=inline)
+    ours = start(spec_of(tmp_path, "NothingFrozen", {verb: {**section, "frozen": FROZEN}}), open_pool=open_inline_pool)
+    theirs = start(spec_of(tmp_path, "HeadAlone", {verb: section}), open_pool=open_inline_pool)
     require_delivered(ours, "NothingFrozen")
     assert ours.weights_sha256 == theirs.weights_sha256 != ""
     assert ours.model_file is not None

@@ -1,4 +1,4 @@
-"""Every animal of the zoo is trained by two processes as by a plain loop over the halves of each batch, or refused."""
+"""Two ranks train every zoo model like a plain loop over the halves of each batch, or reject it."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.train_and_eval_steps import seed_rank
 from ripieno.trainers.dry_run import DryRunPlan, FindingTopic, run_dry_run
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from tests.support.fork_server import warm
-from tests.zoo.model_case import SAMPLES, Animal, Cage
+from tests.support.fork_server import get_fork_server
+from tests.zoo.model_case import SAMPLES, CaseTask, ModelCase
 from tests.zoo.plain_loop_comparison import SEED
-from tests.zoo.tasks import Zoo, named
+from tests.zoo.tasks import Zoo, find_case
 from tests.zoo.test_plain_loop_equality import TRAINED
 
 ENGINES: Mapping[str, Mapping[str, Any]] = {
@@ -46,7 +46,7 @@ BY_THE_WORKER = {
     "fsdp": ("a term of the parameters of blocks",),
     "zero 3": ("a term of the parameters of blocks", "a term of all parameters", "hypernetwork", "physics-informed"),
 }
-"""Animals that are refused: before anything starts, and when a worker gets ready."""
+"""Model cases that are refused: before anything starts, and when a worker gets ready."""
 
 WORK, BATCH, MOMENTUM = 1, 8, 0.5
 SGD = {"name": "sgd", "lr": 1.0, "momentum": MOMENTUM}
@@ -54,7 +54,7 @@ A_STEP = {"blocks": [[0, 0, 1]], "batch_size": BATCH, "stop_after": 1, "optimize
 
 
 class Pair:
-    """One gang for all animals."""
+    """One gang for all model cases."""
 
     def __init__(self, folder: SharedFolder) -> None:
         self.gang = Gang(TaskSettings("tests.zoo.tasks:Zoo", SEED, ranks=2), folder.path)
@@ -74,7 +74,7 @@ class Pair:
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     folder = SharedFolder(tmp_path_factory.mktemp("gang") / "values", create=True)
     with pytest.MonkeyPatch.context() as patch, closing(folder), closing((pair := Pair(folder)).gang):
-        patch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+        patch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
         yield pair
 
 
@@ -90,48 +90,48 @@ def gradient_of_halves(context: Context, arguments: Mapping[str, Any], weights: 
     return torch.stack(halves).mean(0)
 
 
-def told_by_the_gate(animal: Animal, engine: str) -> list[FindingTopic]:
+def told_by_the_gate(case: ModelCase, engine: str) -> list[FindingTopic]:
     part = DryRunPlan(
         model={}, trained_splits=(Split.TRAIN,), evaluated_splits=(), batch_size=BATCH, trainer=ENGINES[engine]
     )
-    return [finding.about for finding in run_dry_run(Context(Cage(animal), SEED), part)[0]]
+    return [finding.about for finding in run_dry_run(Context(CaseTask(case), SEED), part)[0]]
 
 
 def in_turn() -> Iterator[Any]:
-    """Of each animal one engine in every `make test`, and all in `make soak`."""
+    """Of each model case one engine in every `make test`, and all in `make soak`."""
     for turn, engine in enumerate(ENGINES):
-        for number, animal in enumerate(TRAINED):
+        for number, case in enumerate(TRAINED):
             marks = [pytest.mark.soak] if (number - turn) % len(ENGINES) else []
-            if animal.name not in (*BY_THE_GATE.get(engine, ()), *BY_THE_WORKER.get(engine, ())):
-                yield pytest.param(animal, engine, id=f"{engine}-{animal}", marks=marks)
+            if case.name not in (*BY_THE_GATE.get(engine, ()), *BY_THE_WORKER.get(engine, ())):
+                yield pytest.param(case, engine, id=f"{engine}-{case}", marks=marks)
 
 
-@pytest.mark.parametrize(("animal", "engine"), list(in_turn()))
+@pytest.mark.parametrize(("case", "engine"), list(in_turn()))
 def test_steps_what_is_remembered_of_them_and_evaluations_are_the_plain_loops(
-    animal: Animal, engine: str, pair: Pair
+    case: ModelCase, engine: str, pair: Pair
 ) -> None:
-    assert told_by_the_gate(animal, engine) == []
-    context, model = Context(Zoo(), SEED).for_work(WORK), {"animal": animal.name}
+    assert told_by_the_gate(case, engine) == []
+    context, model = Context(Zoo(), SEED).for_work(WORK), {"case": case.name}
     inputs = {"weights": run_kind("init", {}, {"model": model}, context)[0]["weights"]}
-    asked = {"model": model, "trainer": {**ENGINES[engine], "optimizer": SGD}}
-    way = torch.zeros(())
+    params = {"model": model, "trainer": {**ENGINES[engine], "optimizer": SGD}}
+    velocity = torch.zeros(())
     for _ in range(2):
-        stepped = pair.do("local_steps", inputs, **asked, **A_STEP)
-        way = MOMENTUM * way + gradient_of_halves(context, model, inputs["weights"])
-        close = max(1e-4, 4 * torch.finfo(way.dtype).eps)
-        torch.testing.assert_close(stepped["gradient"][PARAMETERS], way, atol=close, rtol=close)
+        stepped = pair.do("local_steps", inputs, **params, **A_STEP)
+        velocity = MOMENTUM * velocity + gradient_of_halves(context, model, inputs["weights"])
+        close = max(1e-4, 4 * torch.finfo(velocity.dtype).eps)
+        torch.testing.assert_close(stepped["gradient"][PARAMETERS], velocity, atol=close, rtol=close)
         inputs["inner"] = stepped["inner"]
-        judged = pair.do("evaluate", inputs, **asked, split="validation", start=0, count=SAMPLES)
+        evaluated = pair.do("evaluate", inputs, **params, split="validation", start=0, count=SAMPLES)
         halves: Any = [
             {"model": model, "split": "validation", "start": at, "count": SAMPLES // 2} for at in (0, SAMPLES // 2)
         ]
         losses = [run_kind("evaluate", inputs, half, context)[1]["loss"] for half in halves]
-        assert judged["loss"] == pytest.approx(sum(losses) / 2, rel=close)
+        assert evaluated["loss"] == pytest.approx(sum(losses) / 2, rel=close)
 
 
 @pytest.mark.parametrize(("engine", "name"), [(engine, name) for engine in BY_THE_GATE for name in BY_THE_GATE[engine]])
 def test_what_an_engine_cannot_part_is_refused_before_anything_starts(engine: str, name: str) -> None:
-    assert told_by_the_gate(named(name), engine) == [FindingTopic.TRAINER]
+    assert told_by_the_gate(find_case(name), engine) == [FindingTopic.TRAINER]
 
 
 @pytest.mark.soak
@@ -140,12 +140,12 @@ def test_a_parameter_that_is_used_where_it_is_not_whole_is_told_before_the_first
     engine: str, name: str, pair: Pair
 ) -> None:
     with pytest.raises(WorkFailed, match=r"outside.* Use ddp"):
-        pair.do("prepare", {}, model={"animal": name}, trainer=ENGINES[engine], batch_size=BATCH)
+        pair.do("prepare", {}, model={"case": name}, trainer=ENGINES[engine], batch_size=BATCH)
 
 
 @pytest.mark.parametrize("engine", ["fsdp", "zero 2"])
 def test_processes_that_went_different_ways_unforeseen_hand_nothing_over(engine: str, pair: Pair) -> None:
-    model = {"animal": "experts"}
+    model = {"case": "experts"}
     inputs = {"weights": run_kind("init", {}, {"model": model}, Context(Zoo(), SEED))[0]["weights"]}
     with pytest.raises(WorkFailed, match="all ranks"):
         pair.do("local_steps", inputs, model=model, trainer={**ENGINES[engine], "optimizer": SGD}, **A_STEP)

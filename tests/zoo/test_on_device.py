@@ -12,7 +12,7 @@ from ripieno.trainers import Context, Split, load_task, make_deterministic, run_
 from ripieno.trainers.dry_run import DryRunPlan, run_dry_run
 from tests.support import standin
 from tests.support.standin.cpu_comparison import compare_with_cpu
-from tests.zoo.model_case import Cage
+from tests.zoo.model_case import CaseTask
 from tests.zoo.test_plain_loop_equality import TRAINED
 from tests.zoo.test_verbs import SECTIONS
 
@@ -27,10 +27,10 @@ def sample(values, every):
     return [pytest.param(value, marks=[pytest.mark.soak] if n % every else []) for n, value in enumerate(values)]
 
 
-def find_animal(name):
+def find_model_case(name):
     if name == "graph":
         pytest.skip("the stand-in has no sparse tensors")
-    return next(animal for animal in TRAINED if animal.name == name)
+    return next(case for case in TRAINED if case.name == name)
 
 
 def compare_training(task, determinism="strict"):
@@ -53,7 +53,7 @@ def compare_training(task, determinism="strict"):
 
 @pytest.mark.parametrize("name", sample(map(str, TRAINED), every=20))
 def test_a_zoo_model_trains(name):
-    compare_training(Cage(find_animal(name)), "off" if name == "ctc" else "strict")  # as on CUDA
+    compare_training(CaseTask(find_model_case(name)), "off" if name == "ctc" else "strict")  # as on CUDA
 
 
 @pytest.mark.parametrize("name", sample(sorted(file.stem for file in GALLERY.glob("*.yaml")), every=25))
@@ -67,4 +67,4 @@ def test_a_gallery_task_trains(name):
     ("name", "verb"), [(str(one), [*SECTIONS][n % 4]) for n, one in enumerate(TRAINED) if one.name != "ctc"]
 )
 def test_a_zoo_model_goes_through_a_verb(name, verb):
-    compare_with_cpu(partial(Cage, find_animal(name)), verb, SECTIONS[verb])
+    compare_with_cpu(partial(CaseTask, find_model_case(name)), verb, SECTIONS[verb])

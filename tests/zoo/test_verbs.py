@@ -1,4 +1,4 @@
-"""Every animal of the zoo goes through whatever looks into a model: rules that learn, shared weights, merges."""
+"""Every model case of the zoo goes through whatever looks into a model: rules that learn, shared weights, merges."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context
-from tests.support.digits_runs import in_turn
-from tests.zoo.model_case import Animal, Cage
+from tests.support.digits_runs import make_deterministic_pool
+from tests.zoo.model_case import CaseTask, ModelCase
 from tests.zoo.test_plain_loop_equality import TRAINED
 
 STEPS = {"batch_size": 6, "optimizer": {"name": "sgd", "lr": 0.01}}
@@ -47,16 +47,18 @@ SECTIONS: Mapping[str, Mapping[str, Any]] = {
 
 
 def each_in_turn() -> Iterator[Any]:
-    """Of each animal one verb in every `make test`, and all in `make soak`."""
-    for number, animal in enumerate(TRAINED):
+    """Of each model case one verb in every `make test`, and all in `make soak`."""
+    for number, case in enumerate(TRAINED):
         for turn, verb in enumerate(SECTIONS):
             marks = [pytest.mark.soak] if (number - turn) % len(SECTIONS) else []
-            yield pytest.param(animal, verb, id=f"{animal}-{verb}", marks=marks)
+            yield pytest.param(case, verb, id=f"{case}-{verb}", marks=marks)
 
 
-@pytest.mark.parametrize(("animal", "verb"), list(each_in_turn()))
-def test_what_can_be_trained_comes_to_its_end_without_a_failure(animal: Animal, verb: str) -> None:
-    core = build_core(Spec.model_validate({"task": "zoo:Cage", verb: {"workers": 1, **SECTIONS[verb]}}), ready=True)
-    pool = in_turn(1, make_executor(MemoryValues(), Context(Cage(animal), seed=0)))
-    assert {told.result.failure for _, actions in run_event_loop(core, pool) for told in actions.told} == {None}
+@pytest.mark.parametrize(("case", "verb"), list(each_in_turn()))
+def test_what_can_be_trained_comes_to_its_end_without_a_failure(case: ModelCase, verb: str) -> None:
+    core = build_core(Spec.model_validate({"task": "zoo:CaseTask", verb: {"workers": 1, **SECTIONS[verb]}}), ready=True)
+    pool = make_deterministic_pool(1, make_executor(MemoryValues(), Context(CaseTask(case), seed=0)))
+    assert {completed.result.failure for _, actions in run_event_loop(core, pool) for completed in actions.told} == {
+        None
+    }
     assert "test_loss" in (core.strategy.figures or {})

@@ -1,4 +1,4 @@
-"""Whole runs of animals: what a run prints is what its file scores, and it is its own replay, for every verb."""
+"""Whole runs of model cases: what a run prints is what its file scores, and it is its own replay, for every verb."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.trainers import Split, build_model
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.model_file import load_model
-from tests.support.digits_runs import StopAfter, inline, virtual
+from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 from tests.zoo import tasks
 from tests.zoo.model_case import SAMPLES
 
-STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
+FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 OPTIMIZER = {"name": "adamw", "lr": 0.01, "weight_decay": 0.1}
-ANIMALS = ["Codebook", "Experts", "HeadAlone", "FrozenNorm", "WithoutPart", "Quantised"]
+CASES = ["Codebook", "Experts", "HeadAlone", "FrozenNorm", "WithoutPart", "Quantised"]
 FEW = ["AssignedAnew", "MergedInEval", "Counting"]
 TRAIN = {"workers": 3, "batch_size": 4, "quorum": {"static": {"k": 2}}, "epochs": 2, "optimizer": OPTIMIZER}
 LOCAL = {"epochs": 1, "batch_size": 4, "optimizer": {"name": "sgd", "lr": 0.01, "momentum": 0.9}}
@@ -49,10 +49,10 @@ def require_delivered(outcome: Outcome, task: str) -> None:
     assert outcome.outcome == "done", outcome.reason
     assert outcome.model_file is not None
     torch.manual_seed(99)
-    cage: Any = getattr(tasks, task)()
-    model = load_model(build_model(cage, read_model_arguments(outcome.model_file)), outcome.model_file).eval()
+    instance: Any = getattr(tasks, task)()
+    model = load_model(build_model(instance, read_model_arguments(outcome.model_file)), outcome.model_file).eval()
     with torch.no_grad():
-        loss = cage.metrics(model, Context(cage, 0).batch(Split.TEST, torch.arange(SAMPLES)))["loss"]
+        loss = instance.metrics(model, Context(instance, 0).batch(Split.TEST, torch.arange(SAMPLES)))["loss"]
     assert outcome.metrics["test_loss"] == pytest.approx(loss, rel=1e-6)
     again = replay(outcome.folder)
     assert again.same
@@ -62,24 +62,24 @@ def require_delivered(outcome: Outcome, task: str) -> None:
 @pytest.mark.parametrize(
     ("task", "verb"),
     [
-        *((task, "train") for task in ANIMALS),
+        *((task, "train") for task in CASES),
         *OFTEN,
         *(pytest.param(*both, marks=pytest.mark.soak) for both in product(FEW, VERBS) if both not in OFTEN),
     ],
 )
 def test_a_run_delivers_what_it_prints_and_is_its_replay(tmp_path: Path, task: str, verb: str) -> None:
-    outcome = start(spec_of(tmp_path, task, VERBS[verb]), open_pool=virtual(STORM))
+    outcome = start(spec_of(tmp_path, task, VERBS[verb]), open_pool=make_virtual_opener(FAULTS))
     require_delivered(outcome, task)
 
 
 def test_a_run_that_was_stopped_goes_on_with_its_buffers_and_what_was_not_used(tmp_path: Path) -> None:
     for task in ("AssignedAnew", "Experts"):
         spec = spec_of(tmp_path / task, task, VERBS["train"])
-        whole = start(spec, open_pool=virtual())
+        whole = start(spec, open_pool=make_virtual_opener())
         stop = StopAfter(9)
-        stopped = start(spec, open_pool=virtual(), observers=[stop], stop=stop, name="stopped")
+        stopped = start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop, name="stopped")
         assert stopped.outcome == "interrupted"
-        outcome = resume(stopped.folder, open_pool=virtual())
+        outcome = resume(stopped.folder, open_pool=make_virtual_opener())
         require_delivered(outcome, task)
         assert outcome.model_file is not None
         assert whole.model_file is not None
@@ -88,7 +88,9 @@ def test_a_run_that_was_stopped_goes_on_with_its_buffers_and_what_was_not_used(t
 
 @pytest.mark.parametrize("rule", ["fedavg", "fedlaw", "fine_tuning", {"fedbuff": {"buffer": 2}}], ids=str)
 def test_no_rule_of_aggregation_moves_what_is_frozen(tmp_path: Path, rule: Any) -> None:
-    outcome = start(spec_of(tmp_path, "HeadAlone", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=inline)
+    outcome = start(
+        spec_of(tmp_path, "HeadAlone", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=open_inline_pool
+    )
     require_delivered(outcome, "HeadAlone")
     assert outcome.model_file is not None
     torch.manual_seed(0)
@@ -110,5 +112,5 @@ def test_a_search_keeps_what_is_frozen_with_the_weights_that_were_trained_above_
     space = {"optimizer.lr": {"log": [0.001, 0.1]}} if method == "pbt" else {"model.width": {"choice": [3, 5]}}
     search = {"workers": 2, "method": method, "space": space, "epochs": 2.0, "confirm": {"top": 2, "seeds": 2}}
     search |= {"metric": "loss"} if isinstance(method, dict) else {"metric": "loss", "trials": 4}
-    outcome = start(spec_of(tmp_path, "Wide", {"search": search}), open_pool=inline)
+    outcome = start(spec_of(tmp_path, "Wide", {"search": search}), open_pool=open_inline_pool)
     require_delivered(outcome, "Wide")

@@ -12,7 +12,7 @@ import ripieno
 from examples.techniques.layers import correlate_rankings
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 PACKAGE = "examples.techniques"
 SPEC = Path(__file__).parents[3] / "examples" / "techniques" / "train.yaml"
@@ -45,7 +45,9 @@ MAX_LOSS |= dict.fromkeys(ZOO, 0.025)  # predicting the mean gives 0.030
 
 def run(state, task, *settings):
     common = [f"task={PACKAGE}.{task}", f"state={state}", "tracking.enabled=false", "train.optimizer.lr=0.01"]
-    outcome = start(check(SPEC, [*common, "train.epochs=1", "train.batch_size=64", *settings]), open_pool=inline)
+    outcome = start(
+        check(SPEC, [*common, "train.epochs=1", "train.batch_size=64", *settings]), open_pool=open_inline_pool
+    )
     assert outcome.outcome == "done", outcome.reason
     assert all(map(isfinite, outcome.metrics.values()))
     return outcome

@@ -12,7 +12,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.workers.model_loading import open_previous
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 PREDICT = {"predict": {"workers": 1, "split": "train"}}
 
@@ -31,7 +31,7 @@ class Chain:
 
     def run_stage(self, spec, run, parent):
         self.specs.append(spec)
-        self.outcomes.append(start(spec, open_pool=inline, name=run, parent=parent))
+        self.outcomes.append(start(spec, open_pool=open_inline_pool, name=run, parent=parent))
         return self.outcomes[-1]
 
     def get_task(self, task_class, number=-1):

@@ -11,7 +11,7 @@ from ripieno import Split, Step
 from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
 from ripieno.orchestrator.preflight.validate_spec import check
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 TRAIN = {"workers": 1, "quorum": "full", "batch_size": 65, "epochs": 1, "optimizer": {"name": "adam", "lr": 0.01}}
 
@@ -28,7 +28,9 @@ def run(state, task, keys=None, **train):
     """Do the dry run and the run. Return the outcome, the model's tensors and the logged rows."""
     spec = {"task": f"{task.__module__}:{task.__name__}", "state": str(state), "tracking": {"enabled": False}}
     rows = Rows()
-    outcome = start(check({**spec, **(keys or {}), "train": TRAIN | train}), open_pool=inline, observers=[rows])
+    outcome = start(
+        check({**spec, **(keys or {}), "train": TRAIN | train}), open_pool=open_inline_pool, observers=[rows]
+    )
     assert outcome.outcome == "done", outcome.reason
     return outcome, load_file(outcome.folder / "model.safetensors"), rows
 

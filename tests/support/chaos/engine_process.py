@@ -21,23 +21,25 @@ from ripieno.orchestrator.workers.pool_interface import OpenPool
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.orchestrator.workers.worker import WorkerSettings
 from tests.support.chaos.task import MEMBER
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 
 LOOPBACK = "127.0.0.1"
-DISTANT = "worker-1"
+REMOTE = "worker-1"
 """This worker connects over TCP through the proxy, as if from another host."""
 
 
-class WithDetour(LocalProcesses):
+class ProxiedLauncher(LocalProcesses):
     """A launcher that starts only some members, and routes the remote one through a proxy.
 
     It writes the engine's address to `folder`/engine and the settings for external workers to `folder`/guest. `setup`
     has the proxy's address and the names of the members to launch.
     """
 
-    def __init__(self, folder: Path, place: Mapping[str, Any]) -> None:
-        super().__init__(warm() if place["host"] == LOOPBACK else None)  # the fork server runs on the test's host
-        self._folder, self._place = folder, place
+    def __init__(self, folder: Path, setup: Mapping[str, Any]) -> None:
+        super().__init__(
+            get_fork_server() if setup["host"] == LOOPBACK else None
+        )  # the fork server runs on the test's host
+        self._folder, self._setup = folder, setup
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
         settings = WorkerSettings.from_json(members[-1].argument)
@@ -45,23 +47,23 @@ class WithDetour(LocalProcesses):
         guest = self._folder / "guest"
         guest.touch(0o600)
         guest.write_text(settings.to_json())
-        launched = [self._sent(member) for member in members if member.name in self._place["launched"]]
+        launched = [self._configure(member) for member in members if member.name in self._setup["launched"]]
         super().set_members(launched, watcher)
 
-    def _sent(self, member: Member) -> Member:
+    def _configure(self, member: Member) -> Member:
         settings = WorkerSettings.from_json(member.argument)
-        if member.name == DISTANT:
-            endpoint = replace(settings.endpoint, address=self._place["proxy"])
+        if member.name == REMOTE:
+            endpoint = replace(settings.endpoint, address=self._setup["proxy"])
             settings = replace(settings, endpoint=endpoint, share=False)
         return replace(member, argument=settings.to_json(), environment={**member.environment, MEMBER: member.name})
 
 
-def local(folder: Path) -> OpenPool:
+def make_pool_opener(folder: Path) -> OpenPool:
     """Return a pool opener that uses `ProxiedLauncher`, as configured by `folder`/place.json."""
-    place = json.loads((folder / "place.json").read_text())
+    setup = json.loads((folder / "place.json").read_text())
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-        return open_remote_pool(started, spec, values, WithDetour(folder, place), host=place["host"])
+        return open_remote_pool(started, spec, values, ProxiedLauncher(folder, setup), host=setup["host"])
 
     return open_pool
 
@@ -69,7 +71,7 @@ def local(folder: Path) -> OpenPool:
 def command(argument: str) -> None:
     """Run the CLI. `argument` is a JSON list of the folder and the command's arguments."""
     folder, *words = json.loads(argument)
-    Prestart.begin = lambda self, spec: setattr(self, "zygote", warm())  # type: ignore[method-assign]
-    ripieno.orchestrator.running.launch.make_ray_pool_opener = lambda *_: local(Path(folder))
+    Prestart.begin = lambda self, spec: None  # type: ignore[method-assign]
+    ripieno.orchestrator.running.launch.make_ray_pool_opener = lambda *_: make_pool_opener(Path(folder))
     sys.argv = ["ripieno", *words]
     app()

@@ -12,172 +12,172 @@ import psutil
 from ripieno.orchestrator.core.records import AGGREGATOR, Cause, Joined, Left, Result
 from ripieno.orchestrator.journal.reader import get_segment_path, list_segments
 from ripieno.orchestrator.journal.records import Record
-from tests.support.chaos.engine_process import DISTANT
-from tests.support.chaos.faulty_run import Stage
+from tests.support.chaos.engine_process import REMOTE
+from tests.support.chaos.faulty_run import FaultyRun
 from tests.support.chaos.task import ALL
 from tests.support.faults import Fault
 from tests.support.faulty_tcp_proxy import Proxy
 
-Trouble: TypeAlias = Callable[[Stage, Random], None]
+FaultInjector: TypeAlias = Callable[[FaultyRun, Random], None]
 
 NEAR = "worker-0"
 GUEST = "worker-9"
-AWAY_S = 1.5
+OUTAGE_S = 1.5
 """Time for which MLflow hangs or is slow."""
 
 
-def left(stage: Stage, worker: str) -> Callable[[], int]:
-    return lambda: sum(isinstance(event, Left) and event.worker == worker for event in stage.events())
+def count_departures(run: FaultyRun, worker: str) -> Callable[[], int]:
+    return lambda: sum(isinstance(event, Left) and event.worker == worker for event in run.events())
 
 
-def joined(stage: Stage, worker: str) -> Callable[[], int]:
-    return lambda: sum(isinstance(event, Joined) and event.worker == worker for event in stage.events())
+def count_joins(run: FaultyRun, worker: str) -> Callable[[], int]:
+    return lambda: sum(isinstance(event, Joined) and event.worker == worker for event in run.events())
 
 
-def answers(stage: Stage, worker: str) -> Callable[[], int]:
-    return lambda: sum(isinstance(event, Result) and event.worker == worker for event in stage.events())
+def count_results(run: FaultyRun, worker: str) -> Callable[[], int]:
+    return lambda: sum(isinstance(event, Result) and event.worker == worker for event in run.events())
 
 
-def crash(stage: Stage, random: Random) -> None:
-    victim = random.choice((NEAR, DISTANT))
-    process = stage.member(victim)
-    stage.until_more(answers(stage, victim))
+def crash(run: FaultyRun, random: Random) -> None:
+    victim = random.choice((NEAR, REMOTE))
+    process = run.member(victim)
+    run.until_more(count_results(run, victim))
     process.kill()
-    stage.until(lambda: not process.is_running() and stage.member(victim).pid != process.pid)
+    run.until(lambda: not process.is_running() and run.member(victim).pid != process.pid)
 
 
-def hang(stage: Stage, random: Random) -> None:
-    before = left(stage, NEAR)()
-    process = stage.member(NEAR)
-    stage.until_more(answers(stage, NEAR))  # a worker that has not joined yet would not be missed
+def hang(run: FaultyRun, random: Random) -> None:
+    before = count_departures(run, NEAR)()
+    process = run.member(NEAR)
+    run.until_more(count_results(run, NEAR))  # a worker that has not joined yet would not be missed
     process.suspend()
-    stage.until(lambda: left(stage, NEAR)() > before)
+    run.until(lambda: count_departures(run, NEAR)() > before)
 
 
-def slow(stage: Stage, random: Random) -> None:
-    process = stage.member(NEAR)
+def slow(run: FaultyRun, random: Random) -> None:
+    process = run.member(NEAR)
     process.suspend()
-    stage.until_more(answers(stage, DISTANT))
+    run.until_more(count_results(run, REMOTE))
     process.resume()
 
 
-def lost_reply(stage: Stage, random: Random) -> None:
-    _broken_reply(stage, delivered=False)
+def lost_reply(run: FaultyRun, random: Random) -> None:
+    _broken_reply(run, delivered=False)
 
 
-def duplicate_reply(stage: Stage, random: Random) -> None:
-    _broken_reply(stage, delivered=True)
+def duplicate_reply(run: FaultyRun, random: Random) -> None:
+    _broken_reply(run, delivered=True)
 
 
-def _broken_reply(stage: Stage, delivered: bool) -> None:
-    stage.until_more(answers(stage, DISTANT))
-    stage.proxy.break_reply(delivered)
-    stage.until_more(lambda: stage.proxy.accepted)
-    stage.until_more(answers(stage, DISTANT), 2)
+def _broken_reply(run: FaultyRun, delivered: bool) -> None:
+    run.until_more(count_results(run, REMOTE))
+    run.proxy.break_reply(delivered)
+    run.until_more(lambda: run.proxy.accepted)
+    run.until_more(count_results(run, REMOTE), 2)
 
 
-def join(stage: Stage, random: Random) -> None:
-    stage.invite(GUEST)
-    stage.until_more(answers(stage, GUEST))
+def join(run: FaultyRun, random: Random) -> None:
+    run.start_external_worker(GUEST)
+    run.until_more(count_results(run, GUEST))
 
 
-def leave(stage: Stage, random: Random) -> None:
-    if GUEST not in stage.guests:
-        join(stage, random)
-    before = left(stage, GUEST)()
-    stage.dismiss(GUEST)
-    stage.until(lambda: left(stage, GUEST)() > before)
+def leave(run: FaultyRun, random: Random) -> None:
+    if GUEST not in run.external_workers:
+        join(run, random)
+    before = count_departures(run, GUEST)()
+    run.dismiss(GUEST)
+    run.until(lambda: count_departures(run, GUEST)() > before)
 
 
-def aggregator_lost(stage: Stage, random: Random) -> None:
+def aggregator_lost(run: FaultyRun, random: Random) -> None:
     name = f"{AGGREGATOR}-0"
-    before = left(stage, name)()
-    stage.member(name).kill()
-    stage.until(lambda: left(stage, name)() > before)
+    before = count_departures(run, name)()
+    run.member(name).kill()
+    run.until(lambda: count_departures(run, name)() > before)
 
 
-def driver_killed(stage: Stage, random: Random) -> None:
-    stage.kill_engine()
-    before = stage.records()
-    stage.start()
-    stage.until(lambda: len(stage.records()) > len(before))
-    require_begins_with(stage.records(), before)
+def driver_killed(run: FaultyRun, random: Random) -> None:
+    run.kill_engine()
+    before = run.records()
+    run.start()
+    run.until(lambda: len(run.records()) > len(before))
+    require_prefix(run.records(), before)
 
 
-def second_driver(stage: Stage, random: Random) -> None:
-    second = stage.command("resume", stage.run, "--state", str(stage.files.state))
-    assert second.wait() == 2, stage.said()
-    assert "is being written by process" in stage.said()
+def second_driver(run: FaultyRun, random: Random) -> None:
+    second = run.command("resume", run.run, "--state", str(run.files.state))
+    assert second.wait() == 2, run.read_output()
+    assert "is being written by process" in run.read_output()
 
 
-def disk_full(stage: Stage, random: Random) -> None:
+def disk_full(run: FaultyRun, random: Random) -> None:
     """Limit the engine's files to the current size of its journal."""
-    assert stage.engine is not None
-    newest = get_segment_path(stage.files.journal, list_segments(stage.files.journal)[-1])
+    assert run.engine is not None
+    newest = get_segment_path(run.files.journal, list_segments(run.files.journal)[-1])
     size_bytes = newest.stat().st_size + random.randrange(500)
-    psutil.Process(stage.engine.pid).rlimit(resource.RLIMIT_FSIZE, (size_bytes, resource.RLIM_INFINITY))
-    assert stage.ended() == 1, stage.said()
-    assert "no room for " in stage.said()
-    stage.dismiss_all()
-    before = stage.records()
-    stage.start()
-    stage.until(lambda: len(stage.records()) > len(before))
-    require_begins_with(stage.records(), before)
+    psutil.Process(run.engine.pid).rlimit(resource.RLIMIT_FSIZE, (size_bytes, resource.RLIM_INFINITY))
+    assert run.ended() == 1, run.read_output()
+    assert "no room for " in run.read_output()
+    run.dismiss_all()
+    before = run.records()
+    run.start()
+    run.until(lambda: len(run.records()) > len(before))
+    require_prefix(run.records(), before)
 
 
-def torn_write(stage: Stage, random: Random) -> None:
+def torn_write(run: FaultyRun, random: Random) -> None:
     """Leave the last append incomplete, as after a power failure."""
-    stage.kill_engine()
-    whole = stage.records()
-    newest = get_segment_path(stage.files.journal, list_segments(stage.files.journal)[-1])
+    run.kill_engine()
+    whole = run.records()
+    newest = get_segment_path(run.files.journal, list_segments(run.files.journal)[-1])
     data = newest.read_bytes()
     newest.write_bytes(data[: len(data) - 1 - random.randrange(8)])
-    before = stage.records()
+    before = run.records()
     assert len(before) == len(whole) - 1
-    stage.start()
-    stage.until(lambda: len(stage.records()) > len(before))
-    require_begins_with(stage.records(), before)
-    assert "torn" in stage.said()
+    run.start()
+    run.until(lambda: len(run.records()) > len(before))
+    require_prefix(run.records(), before)
+    assert "torn" in run.read_output()
 
 
-def non_finite_from_one(stage: Stage, random: Random) -> None:
-    victim = random.choice((NEAR, DISTANT))
-    switch = stage.switches / f"nan-{victim}"
-    rejected = [event for event in stage.events() if _rejected(event)]
+def non_finite_from_one(run: FaultyRun, random: Random) -> None:
+    victim = random.choice((NEAR, REMOTE))
+    switch = run.switches / f"nan-{victim}"
+    rejected = [event for event in run.events() if _is_rejected(event)]
     switch.touch()
-    stage.until(lambda: sum(map(_rejected, stage.events())) > len(rejected))
+    run.until(lambda: sum(map(_is_rejected, run.events())) > len(rejected))
     switch.unlink()
 
 
-def non_finite_from_all(stage: Stage, random: Random) -> None:
-    (stage.switches / f"nan-{ALL}").touch()
-    assert stage.ended() == 1, stage.said()
-    (stage.switches / f"nan-{ALL}").unlink()
+def non_finite_from_all(run: FaultyRun, random: Random) -> None:
+    (run.switches / f"nan-{ALL}").touch()
+    assert run.ended() == 1, run.read_output()
+    (run.switches / f"nan-{ALL}").unlink()
 
 
-def _rejected(event: object) -> bool:
+def _is_rejected(event: object) -> bool:
     return isinstance(event, Result) and event.failure is not None and event.failure.cause is Cause.NON_FINITE
 
 
-def require_begins_with(records: list[Record], before: list[Record]) -> None:
+def require_prefix(records: list[Record], before: list[Record]) -> None:
     """Assert that no journaled record was lost or changed."""
     assert records[: len(before)] == before
 
 
-def of_mlflow(do: Callable[[Proxy], None], waits: bool) -> Trouble:
+def make_mlflow_fault(do: Callable[[Proxy], None], waits: bool) -> FaultInjector:
     """Return an injector of an MLflow fault. With `waits`, it waits until the MLflow writer has noticed."""
 
-    def trouble(stage: Stage, random: Random) -> None:
-        assert stage.mlflow is not None
-        do(stage.mlflow)
+    def inject(run: FaultyRun, random: Random) -> None:
+        assert run.mlflow is not None
+        do(run.mlflow)
         if waits:
-            stage.until_more(stage.mlflow_failures)
-        stage.until_more(lambda: len(stage.records()), 10)
+            run.until_more(run.mlflow_failures)
+        run.until_more(lambda: len(run.records()), 10)
 
-    return trouble
+    return inject
 
 
-TROUBLES: Mapping[Fault, Trouble] = {
+INJECTORS: Mapping[Fault, FaultInjector] = {
     Fault.CRASH: crash,
     Fault.HANG: hang,
     Fault.SLOW: slow,
@@ -190,11 +190,11 @@ TROUBLES: Mapping[Fault, Trouble] = {
     Fault.SECOND_DRIVER: second_driver,
     Fault.DISK_FULL: disk_full,
     Fault.TORN_WRITE: torn_write,
-    Fault.MLFLOW_ABSENT: of_mlflow(Proxy.cut, waits=True),
-    Fault.MLFLOW_HANGING: of_mlflow(Proxy.stall, waits=False),
-    Fault.MLFLOW_FAILING: of_mlflow(Proxy.fail, waits=True),
-    Fault.MLFLOW_SLOW: of_mlflow(lambda proxy: proxy.slow(0.2), waits=False),
-    Fault.MLFLOW_BACK: of_mlflow(Proxy.heal, waits=False),
+    Fault.MLFLOW_ABSENT: make_mlflow_fault(Proxy.cut, waits=True),
+    Fault.MLFLOW_HANGING: make_mlflow_fault(Proxy.stall, waits=False),
+    Fault.MLFLOW_FAILING: make_mlflow_fault(Proxy.fail, waits=True),
+    Fault.MLFLOW_SLOW: make_mlflow_fault(lambda proxy: proxy.slow(0.2), waits=False),
+    Fault.MLFLOW_BACK: make_mlflow_fault(Proxy.heal, waits=False),
     Fault.NON_FINITE_FROM_ONE: non_finite_from_one,
     Fault.NON_FINITE_FROM_ALL: non_finite_from_all,
 }

@@ -17,7 +17,7 @@ LAST = Fault.NON_FINITE_FROM_ALL
 ANYWHERE = [fault for fault in Fault if fault not in OF_MLFLOW and fault is not LAST]
 
 
-def schedule(seed: int) -> Sequence[Fault]:
+def draw_schedule(seed: int) -> Sequence[Fault]:
     """Return this seed's share of the faults, plus one more.
 
     MLflow recovers before the end, so that its record can be compared with the run. A fault that ends the run comes

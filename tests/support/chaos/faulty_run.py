@@ -28,7 +28,7 @@ PATIENCE_S = 240.0  # per wait; an idle machine needs a fraction of it
 PACE_S, CRAWL_S = 0.45, 4.5
 """Time per batch: normally, so that the run lasts over a minute, and during long waits."""
 
-LOOK_S = 0.2  # each poll reads the whole journal
+POLL_S = 0.2  # each poll reads the whole journal
 LONG_S = 3.0
 SPEC = """
 task: tests.support.chaos.task:Troubled
@@ -45,7 +45,7 @@ tracking: {tracking}
 """
 
 
-class Stage:
+class FaultyRun:
     """A run that is throttled until `unthrottle`. All of its processes are killed on exit.
 
     `mlflow` is a proxy to the MLflow server, which this object closes. Without it the run is not tracked.
@@ -69,7 +69,7 @@ class Stage:
         place = {"proxy": self.proxy.address, "host": self.host, "launched": list(self.launched)}
         (folder / "place.json").write_text(json.dumps(place))
         self.engine: Command | None = None
-        self.guests: dict[str, Command] = {}
+        self.external_workers: dict[str, Command] = {}
         self._started = 0
 
     def __enter__(self) -> Self:
@@ -82,7 +82,7 @@ class Stage:
         for process in self.processes():
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        for started in (self.engine, *self.guests.values()):
+        for started in (self.engine, *self.external_workers.values()):
             if started is not None:
                 started.close()
         self.proxy.close()
@@ -99,26 +99,26 @@ class Stage:
         return Command(
             "tests.support.chaos.engine_process:command",
             json.dumps([str(self._folder), *words]),
-            said=self._folder / f"said-{self._started}",
+            output=self._folder / f"output-{self._started}",
             folder=self._folder,
             environment={SWITCHES: str(self.switches)},
             namespaces=self.namespaces,
         )
 
-    def invite(self, name: str, namespaces: Sequence[str] = ()) -> None:
+    def start_external_worker(self, name: str, namespaces: Sequence[str] = ()) -> None:
         """Start a worker that the engine did not launch, in these namespaces."""
-        told = json.loads((self._folder / "guest").read_text()) | {"name": name}
-        self.guests[name] = Command(
+        settings = json.loads((self._folder / "guest").read_text()) | {"name": name}
+        self.external_workers[name] = Command(
             "tests.support.chaos.external_worker:work",
-            json.dumps(told),
-            said=self._folder / f"said-{name}",
+            json.dumps(settings),
+            output=self._folder / f"output-{name}",
             folder=self._folder,
             environment={SWITCHES: str(self.switches), MEMBER: name},
             namespaces=namespaces,
         )
 
-    def said(self) -> str:
-        return (self._folder / f"said-{self._started}").read_text()
+    def read_output(self) -> str:
+        return (self._folder / f"output-{self._started}").read_text()
 
     def records(self) -> list[Record]:
         with suppress(FileNotFoundError, JournalDamaged):  # the journal is still being created
@@ -128,18 +128,18 @@ class Stage:
     def events(self) -> list[Event]:
         return [event for record in self.records() if isinstance(record, EventBatch) for event in record.events]
 
-    def until(self, true: Callable[[], bool]) -> None:
+    def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition, failing if the engine exits. A long wait slows the run down further."""
         assert self.engine is not None
-        began_s = time.monotonic()
-        while not true():
-            if self.engine.poll() is not None and not true():
-                raise AssertionError(f"the engine ended with {self.engine.returncode}:\n{self.said()}")
-            waited_s = time.monotonic() - began_s
-            assert waited_s < PATIENCE_S, f"not within {PATIENCE_S:g} s; the engine says:\n{self.said()}"
+        started_s = time.monotonic()
+        while not condition():
+            if self.engine.poll() is not None and not condition():
+                raise AssertionError(f"the engine ended with {self.engine.returncode}:\n{self.read_output()}")
+            waited_s = time.monotonic() - started_s
+            assert waited_s < PATIENCE_S, f"not within {PATIENCE_S:g} s; the engine says:\n{self.read_output()}"
             if waited_s > LONG_S:
                 self._slow.write_text(str(CRAWL_S))
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         self._slow.write_text(str(PACE_S))
 
     def until_more(self, count: Callable[[], int], more: int = 1) -> None:
@@ -154,39 +154,39 @@ class Stage:
     def kill_engine(self) -> None:
         """Kill the engine and wait for its workers to exit."""
         assert self.engine is not None
-        everybody = self.processes()
+        processes = self.processes()
         self.engine.send_signal(signal.SIGKILL)
         self.engine.wait()
         self.dismiss_all()
-        psutil.wait_procs(everybody, PATIENCE_S)
+        psutil.wait_procs(processes, PATIENCE_S)
 
     def dismiss(self, name: str) -> None:
         """Stop an external worker gracefully."""
-        guest = self.guests.pop(name)
+        guest = self.external_workers.pop(name)
         guest.send_signal(signal.SIGTERM)
         guest.wait(PATIENCE_S)
 
     def dismiss_all(self) -> None:
-        for name in list(self.guests):
+        for name in list(self.external_workers):
             self.dismiss(name)
 
     def member(self, name: str) -> psutil.Process:
         """Return a worker's running process."""
-        self.until(lambda: len(self._called(name)) == 1)
-        return self._called(name)[0]
+        self.until(lambda: len(self._find_processes(name)) == 1)
+        return self._find_processes(name)[0]
 
     def mlflow_failures(self) -> int:
         """Count the failures in the MLflow writer's log."""
         return (self.files.path / LOG).read_text().count("attempt_failed")
 
-    def let_go(self) -> None:
+    def unthrottle(self) -> None:
         self._slow.unlink()
 
     def processes(self) -> list[psutil.Process]:
         """Return the run's processes, identified by their working directory because orphans are reparented."""
-        return [process for process in psutil.process_iter() if _folder_of(process) == self._folder]
+        return [process for process in psutil.process_iter() if _get_cwd(process) == self._folder]
 
-    def left_behind(self) -> list[str]:
+    def list_leaks(self) -> list[str]:
         """List the processes, shared memory files and ports that remain after the run."""
         left = [f"process {process.pid}: {process.cmdline()}" for process in psutil.wait_procs(self.processes(), 10)[1]]
         memory = get_shared_memory_path(self.files.path)
@@ -197,11 +197,11 @@ class Stage:
             left.append(f"port {port}")
         return left
 
-    def _called(self, name: str) -> list[psutil.Process]:
+    def _find_processes(self, name: str) -> list[psutil.Process]:
         return [process for process in self.processes() if process.name() == name]
 
 
-def _folder_of(process: psutil.Process) -> Path | None:
+def _get_cwd(process: psutil.Process) -> Path | None:
     with suppress(psutil.Error, OSError):
         return Path(process.cwd())
     return None

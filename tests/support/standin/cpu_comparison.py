@@ -15,7 +15,7 @@ from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, Task, Tensors, make_deterministic
-from tests.support.digits_runs import in_turn
+from tests.support.digits_runs import make_deterministic_pool
 from tests.support.standin import get_device
 
 
@@ -42,7 +42,7 @@ def run_in_process(task: Task, verb: str, section: Mapping[str, Any], device: to
             return on_device(work)
 
     core = build_core(spec, ready=True)
-    for _, actions in run_event_loop(core, in_turn(spec.section.max_worker_count, execute)):
+    for _, actions in run_event_loop(core, make_deterministic_pool(spec.section.max_worker_count, execute)):
         for failure in filter(None, (one.result.failure for one in actions.told)):
             raise AssertionError(f"{failure.message}\n{failure.traceback}")
     return Trained(values.get(core.strategy.model.weights), core.strategy.figures, kinds, passes)

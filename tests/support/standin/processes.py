@@ -58,7 +58,7 @@ def start_process(entry: str, argument: str, output: Path, folder: Path, environ
 
     with patch.object(sys, "path", [*sys.path, *PATHS]):  # inherited by the fork server and by the child
         server, _ = _hold_fork_server()
-        return Command(entry, argument, said=output, folder=folder, environment=environment, fork_server=server)
+        return Command(entry, argument, output=output, folder=folder, environment=environment, fork_server=server)
 
 
 def start_ripieno(*words: str, output: Path, folder: Path, env: Mapping[str, str] = {}, **options: Any) -> Command:
@@ -74,4 +74,4 @@ def run_ripieno(*words: str, folder: Path, **options: Any) -> tuple[int, str]:
         TemporaryDirectory() as scratch,
         start_ripieno(*words, output=Path(scratch, "output"), folder=folder, **options) as process,
     ):
-        return process.wait(), process.said()
+        return process.wait(), process.read_output()

@@ -29,7 +29,7 @@ def run_test_in_child(test: pytest.Function, marker: pytest.Mark) -> None:
             cloudpickle.dump(arguments, file)
         environment = make_environment(**marker.kwargs)
         with start_process(f"{__name__}:call_test", str(call), Path(scratch, "out"), Path.cwd(), environment) as child:
-            status, output = child.wait(), child.said()
+            status, output = child.wait(), child.read_output()
     if status == SKIPPED:
         pytest.skip(output)
     if status:

@@ -47,12 +47,12 @@ def _share(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> A
 
 def strategy(weights: Weights, late: bool, updates: int = 12) -> Autohas:
     training = TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10)
-    course = TrialPlan(training, "loss", "min", every=0.5)
+    plan = TrialPlan(training, "loss", "min", every=0.5)
     space = Space((DEPTH,) if weights == "kept" else (RATE, DEPTH))
     settings = AutohasSettings(
         discretize(space, 4),
         seed=3,
-        final=FinalSelectionSettings(course, top=2, seeds=2, epochs=1.0, keep=2),
+        final=FinalSelectionSettings(plan, top=2, seeds=2, epochs=1.0, keep=2),
         policy=CLIMBING,
         updates=updates,
         steps=5,

@@ -47,10 +47,10 @@ def _local_updates(inputs: Mapping[str, Any], params: Any, seed: int, work_id: i
     """Return each client's own update. One in ten diverges."""
     updates, metrics = [], {}
     for id_, client in enumerate(params["clients"], start=params["first_id"]):
-        outputs, figures = _local_update(inputs, {**params, "client": str(client), "control": ""}, seed, id_)
+        outputs, values = _local_update(inputs, {**params, "client": str(client), "control": ""}, seed, id_)
         updates.append(outputs["update"]["w"])
-        figures = {**figures, "update_norm": inf if hash_to_uniform(seed, id_, SIZE) < 0.1 else 1.0}
-        metrics |= {f"{name}.{client}": figure for name, figure in figures.items()}
+        values = {**values, "update_norm": inf if hash_to_uniform(seed, id_, SIZE) < 0.1 else 1.0}
+        metrics |= {f"{name}.{client}": value for name, value in values.items()}
     return {"updates": {"w": torch.stack(updates)}}, metrics
 
 
@@ -80,7 +80,7 @@ def _combine(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) ->
     return outputs, metrics
 
 
-def _told(output: str) -> Callable[..., Answer]:
+def _make_secure_step(output: str) -> Callable[..., Answer]:
     """Return a site's operation in secure aggregation, which hides nothing here."""
     return lambda inputs, params, seed, work_id: ({output: {"w": torch.ones(1)}}, {})
 
@@ -96,10 +96,10 @@ def _secure_sum(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int)
 
 
 KINDS: Kinds = {
-    "secure_keys": _told("keys"),
-    "secure_shares": _told("sealed"),
+    "secure_keys": _make_secure_step("keys"),
+    "secure_shares": _make_secure_step("sealed"),
     "secure_update": _secure_update,
-    "secure_opening": _told("opened"),
+    "secure_opening": _make_secure_step("opened"),
     "secure_sum": _secure_sum,
     "init": init,
     "partition": _partition,

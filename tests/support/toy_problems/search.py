@@ -40,8 +40,8 @@ def trial(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> An
 
 def strategy(name: str, trials: int = 9) -> Trials:
     training = TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10)
-    course = TrialPlan(training, "loss", "min", every=0.5, epochs=2.0)
-    settings = SearchSettings(course, trials=trials, epochs=2.0, top=2, seeds=2, keep=3)
+    plan = TrialPlan(training, "loss", "min", every=0.5, epochs=2.0)
+    settings = SearchSettings(plan, trials=trials, epochs=2.0, top=2, seeds=2, keep=3)
     options = {"startup": 3} if name == "tpe" else {}
     return Trials(settings, SEARCHERS[name](Scope(SPACE, 3, trials, 2.0), **options))
 

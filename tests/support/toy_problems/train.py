@@ -34,7 +34,7 @@ SIZE = 3
 CURVATURE = torch.tensor([1.0, 0.3, 0.1], dtype=torch.float64)
 
 
-def toy(
+def make_toy_executor(
     values: Values, *, seed: int = 0, train_samples: int = 240, did: Callable[[int], None] | None = None
 ) -> Execute:
     """Return an executor of the operations of `SyncTraining` on the quadratic."""
@@ -77,15 +77,15 @@ def _local_steps(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int
     w, taken = inputs["weights"]["w"], inputs["inner"]["taken"] if "inner" in inputs else torch.zeros(())
     w = w - inputs["own"]["g"] if "own" in inputs else w
     moved = w.clone()
-    blocks = [(epoch, first + further) for epoch, first, count in params["blocks"] for further in range(count)]
+    blocks = [(epoch, first + offset) for epoch, first, count in params["blocks"] for offset in range(count)]
     for epoch, block in blocks[: params["stop_after"]]:
         noise = [hash_to_uniform(seed, epoch, block, i) - 0.5 for i in range(SIZE)]
         moved = moved - params["optimizer"]["lr"] / (1 + taken) * (CURVATURE * moved + torch.tensor(noise))
-    way = w - moved
+    delta = w - moved
     steps = float(params["stop_after"])
-    metrics = {"loss": float((CURVATURE * w * w).sum() / 2), "norm2": float(way @ way), "samples": 10 * steps}
+    metrics = {"loss": float((CURVATURE * w * w).sum() / 2), "norm2": float(delta @ delta), "samples": 10 * steps}
     metrics |= {"steps": steps, "reach": 0.4}
-    return {"gradient": {"g": way}, "inner": {"taken": taken + params["stop_after"]}}, metrics
+    return {"gradient": {"g": delta}, "inner": {"taken": taken + params["stop_after"]}}, metrics
 
 
 def _send(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
@@ -141,12 +141,12 @@ def _evaluate_to_be_summed(inputs: Mapping[str, Any], params: Any, seed: int, wo
     return {"collected": {"heights": torch.full((params["count"],), metrics["loss"])}}, {"samples": metrics["samples"]}
 
 
-def _summarise(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
+def _summarize(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
     parts = [inputs[f"collected.{number}"]["heights"] for number in range(params["parts"])]
     return {}, {"loss": float(torch.cat(parts).double().mean())}
 
 
-SUMMARISED: Kinds = {"evaluate": _evaluate_to_be_summed, "summarise": _summarise}
+WHOLE_SPLIT_KINDS: Kinds = {"evaluate": _evaluate_to_be_summed, "summarise": _summarize}
 """Operations that compute whole-split metrics."""
 
 
@@ -178,7 +178,7 @@ OPTIONS: Mapping[str, Mapping[str, object]] = {"static": {"k": 3}}
 
 PLATEAU = OnPlateau("loss", "min", factor=0.3, patience=0, threshold=0.5, cooldown=1, min_lr=0.01)
 
-IN_FULL: Mapping[str, tuple[str, Mapping[str, Any]]] = {
+VARIANTS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "interrupted": ("dynamic", {"late": Late.INTERRUPT}),
     "compressed": ("rate", {"compression": {"name": "int8"}}),
     "float16 and ema": ("rate", {"backward": {"precision": "float16"}, "ema": 0.9}),
@@ -212,12 +212,12 @@ IN_FULL: Mapping[str, tuple[str, Mapping[str, Any]]] = {
 
 
 def _case(quorum: str, more: Mapping[str, Any]) -> Case:
-    own = kinds() | (SUMMARISED if "best" in more else {})
+    own = kinds() | (WHOLE_SPLIT_KINDS if "best" in more else {})
     slots = 3 if "overlap" in more else 1
     return Case(partial(strategy, quorum, **more), partial(make_quorum, quorum, **OPTIONS.get(quorum, {})), own, slots)
 
 
 CASES: Mapping[str, Case] = {quorum: _case(quorum, {}) for quorum in QUORUMS} | {
-    name: _case(quorum, more) for name, (quorum, more) in IN_FULL.items()
+    name: _case(quorum, more) for name, (quorum, more) in VARIANTS.items()
 }
 """Training with every quorum and every variant."""

@@ -132,7 +132,7 @@ def test_what_the_users_module_raises_is_told_with_its_line_and_without_tracebac
 
 @pytest.mark.usefixtures("here")
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "message"),
     [
         (["rn"], "No such command 'rn'. Did you mean 'run'?"),
         (["run"], "Missing argument 'SPEC'"),
@@ -147,10 +147,10 @@ def test_what_the_users_module_raises_is_told_with_its_line_and_without_tracebac
         (["show", "x", "--state", "elsewhere"], "no runs in elsewhere"),
     ],
 )
-def test_what_cannot_be_meant_is_exit_code_2(arguments: list[str], sentence: str) -> None:
+def test_what_cannot_be_meant_is_exit_code_2(arguments: list[str], message: str) -> None:
     code, _, err = ripieno(*arguments)
     assert code == 2
-    assert sentence in err
+    assert message in err
     assert "Traceback" not in err
 
 
@@ -233,8 +233,8 @@ def test_decisions_are_made_again_and_shown_without_torch() -> None:
 
 def test_python_m_orchestrator_is_the_same_command(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "ripieno"]
-    asked = subprocess.run([*command, "--version"], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert asked.stdout == f"ripieno {version('ripieno')}\n"
+    process = subprocess.run([*command, "--version"], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert process.stdout == f"ripieno {version('ripieno')}\n"
     refused = subprocess.run([*command, "run", str(tmp_path)], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (refused.returncode, refused.stderr) == (
         2,

@@ -20,7 +20,7 @@ from ripieno.orchestrator.cli.log_config import log_to_stderr
 from ripieno.orchestrator.cli.shared_options import _complete_run_name
 from ripieno.orchestrator.models.model_references import SourceMissing
 from ripieno.orchestrator.storage.recent_state_folders import list_state_folders, remember_state_folder
-from tests.support.recorded_events import spec_of
+from tests.support.recorded_events import make_spec
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import an_outcome, make
 
@@ -90,7 +90,7 @@ def test_one_that_is_here_comes_before_those_elsewhere(home: Path) -> None:
 
 def test_a_quiet_run_prints_its_name_alone(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     outcome = an_outcome(home / "r-7f3")
-    assert run_in_foreground(spec_of(), lambda observers, stop: outcome, show="quiet") is outcome
+    assert run_in_foreground(make_spec(), lambda observers, stop: outcome, show="quiet") is outcome
     print_outcome(outcome, "quiet")
     assert capsys.readouterr() == ("r-7f3\n", "")
 

@@ -87,9 +87,9 @@ def test_engines_elsewhere_need_a_controller_that_can_be_reached(monkeypatch: py
 
 
 def test_what_a_cluster_cannot_grow_to_is_told() -> None:
-    for given, said in (("H100=8", "'H100'"), ("GPU=8", "--local")):
+    for given, expected in (("H100=8", "'H100'"), ("GPU=8", "--local")):
         code, _, error = ripieno("controller", "--local", "--grows-to", given)
-        assert (code, said in error) == (2, True), error
+        assert (code, expected in error) == (2, True), error
 
 
 @pytest.mark.parametrize(
@@ -126,8 +126,8 @@ def test_decisions_are_made_again_and_compared(tmp_path: Path) -> None:
     decisions.record("CPU", Fifo(), state, Fifo().place(state))
     assert ripieno("controller", "replay")[:2] == (0, "replayed 1 decision: all identical\n")
     decisions.record("GPU", Las(), state, {"small": {0: 1}})
-    code, told, _ = ripieno("controller", "replay")
+    code, output, _ = ripieno("controller", "replay")
     assert code == 1
-    assert "GPU: tiny gets 1 instead of 0\nreplayed 2 decisions: 1 different\n" in told
+    assert "GPU: tiny gets 1 instead of 0\nreplayed 2 decisions: 1 different\n" in output
     assert ripieno("controller", "replay", "--policy", "goodput")[0] == 0
     assert ripieno("controller", "replay", "--policy", "best")[0] == 2

@@ -14,7 +14,7 @@ from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 
 
 @pytest.mark.parametrize(
-    ("key", "said"),
+    ("key", "expected"),
     [
         ("train.batch_size", ["samples per gradient", "integer >= 1", "default         64"]),
         ("train.quorum", ['default         "dynamic"', "bell"]),
@@ -25,9 +25,9 @@ from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
         ("search.space", ["--set 'search.space={model.width: {choice: [16, 64, 256]}"]),
     ],
 )
-def test_a_key_is_told_with_what_may_stand_there_and_what_does(key: str, said: list[str]) -> None:
+def test_a_key_is_told_with_what_may_stand_there_and_what_does(key: str, expected: list[str]) -> None:
     text = render_text(render_explanation(tuple(key.split("."))))
-    assert [sentence for sentence in said if sentence not in text] == []
+    assert [message for message in expected if message not in text] == []
 
 
 @pytest.mark.parametrize(

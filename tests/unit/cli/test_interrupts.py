@@ -106,14 +106,14 @@ def test_in_a_file_the_figures_are_lines_and_the_report_follows() -> None:
 
 
 def test_who_asks_to_be_told_of_the_first_signal_is_told_once_even_if_late() -> None:
-    told: list[str] = []
+    messages: list[str] = []
     with Interrupts() as stop:
-        stop.notify(lambda: told.append("early"))
+        stop.notify(lambda: messages.append("early"))
         assert not stop()
         signal.raise_signal(signal.SIGTERM)
         assert stop()
-        stop.notify(lambda: told.append("late"))
-    assert told == ["early", "late"]
+        stop.notify(lambda: messages.append("late"))
+    assert messages == ["early", "late"]
 
 
 def test_afterwards_signals_do_what_they_did_before() -> None:

@@ -31,9 +31,9 @@ def test_the_runs_that_are_done_have_a_mean_and_a_deviation(worst: str, tmp_path
     assert seeds == [7, 8, 9][: len(ENDS[worst])]
     assert result.outcome == worst
     done = [accuracy for accuracy in ENDS[worst] if accuracy]
-    figure = result.metrics["test_accuracy"]
-    assert figure.mean == pytest.approx(sum(done) / len(done))
-    assert figure.deviation == pytest.approx({3: 0.1, 2: 0.02**0.5, 1: 0.0}[len(done)])
+    value = result.metrics["test_accuracy"]
+    assert value.mean == pytest.approx(sum(done) / len(done))
+    assert value.deviation == pytest.approx({3: 0.1, 2: 0.02**0.5, 1: 0.0}[len(done)])
 
 
 def test_they_are_told_in_a_line_each(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import yaml
 from ripieno.orchestrator.cli.new_project import TASKS, create_project
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.unit.cli.test_commands import ripieno
 
 LESS = {
@@ -45,7 +45,7 @@ def test_what_is_new_passes_its_own_test_and_runs(here: Path, template: str) -> 
     (test,) = (test for name, test in runpy.run_path(str(folder / "test_task.py")).items() if name.startswith("test_"))
     test()
     spec = check(folder / f"{template}.yaml", [*LESS[template], "tracking.enabled=false", f"state={here}"])
-    assert start(spec, open_pool=inline).metrics["test_loss"] < 10
+    assert start(spec, open_pool=open_inline_pool).metrics["test_loss"] < 10
 
 
 def test_nothing_is_written_over(here: Path) -> None:
@@ -61,11 +61,11 @@ def test_a_task_alone_is_enough_and_the_spec_is_told(here: Path) -> None:
     create_project(here / "mine", "merge")
     code, out, _ = ripieno("run", "mine/task.py", "--check", "--set", "train.epochs=2", "--state", "there")
     assert code == 0
-    told = yaml.safe_load(out.partition("\n\n")[0])
-    assert Path(told["state"]).name == "there"
-    assert told["task"] == "task:MyTask"
-    assert told["train"]["epochs"] == 2
-    assert check(told).train == check({**told, "seed": 1}).train
+    spec = yaml.safe_load(out.partition("\n\n")[0])
+    assert Path(spec["state"]).name == "there"
+    assert spec["task"] == "task:MyTask"
+    assert spec["train"]["epochs"] == 2
+    assert check(spec).train == check({**spec, "seed": 1}).train
 
 
 def test_a_task_in_a_package_is_imported_as_one(here: Path) -> None:
@@ -80,15 +80,15 @@ def test_a_task_in_a_package_is_imported_as_one(here: Path) -> None:
 
 @pytest.mark.usefixtures("here")
 @pytest.mark.parametrize(
-    ("code", "sentence"),
+    ("code", "message"),
     [
         ("class A(X):\n  def data(self): ...\nclass B(A):\n  def data(self): ...", "ripieno run task.py:B"),
         ("class Net(Module): ...", "`data`"),
         ("class", "invalid syntax"),
     ],
 )
-def test_a_file_with_no_task_or_several_says_what_to_do(code: str, sentence: str) -> None:
+def test_a_file_with_no_task_or_several_says_what_to_do(code: str, message: str) -> None:
     Path("task.py").write_text(code)
     status, _, errors = ripieno("run", "task.py")
     assert status == 2
-    assert sentence in errors
+    assert message in errors

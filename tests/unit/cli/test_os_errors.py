@@ -17,9 +17,9 @@ def refused(number: int, file: Path) -> str:
 
 def test_a_full_disk_is_said_with_its_room_though_the_file_never_came_to_be(tmp_path: Path) -> None:
     file = tmp_path / "not" / "there" / "file"
-    said = refused(errno.ENOSPC, file)
-    assert str(file) in said
-    assert f"of {disk_usage(tmp_path).total / 1e6:,.1f} MB" in said
+    output = refused(errno.ENOSPC, file)
+    assert str(file) in output
+    assert f"of {disk_usage(tmp_path).total / 1e6:,.1f} MB" in output
 
 
 def test_limits_are_told_from_full_disks(tmp_path: Path) -> None:

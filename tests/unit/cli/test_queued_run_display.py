@@ -74,8 +74,8 @@ def test_a_live_view_shows_what_a_run_waits_for_and_then_what_its_engine_is_at()
 
 def test_a_list_says_how_far_a_run_is_once_it_is_at_work() -> None:
     assert "engine starting" in printed(render_queue([structs.replace(RUNNING, unit="epochs", total=5.0)], 104.0))
-    going = structs.replace(RUNNING, unit="epochs", total=5.0, done=1.25, workers=1)
-    assert "1.25 of 5 epochs, 1 worker" in printed(render_queue([going], 104.0))
+    running = structs.replace(RUNNING, unit="epochs", total=5.0, done=1.25, workers=1)
+    assert "1.25 of 5 epochs, 1 worker" in printed(render_queue([running], 104.0))
 
 
 def test_a_run_whose_files_are_not_here_is_shown_as_its_controller_knows_it(tmp_path: Path) -> None:
@@ -104,11 +104,11 @@ def test_a_run_that_waits_is_listed_and_shown_with_its_reason(queue: Queue) -> N
 def test_a_run_is_watched_to_its_end_and_the_command_ends_as_it_did(
     queue: Queue, terminal: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked = Client._call_with_failover
+    original = Client._call_with_failover
 
     def goes_on(client: Client, call: str, message: object) -> object:
         """With each question that is answered."""
-        answer = asked(client, call, message)
+        answer = original(client, call, message)
         queue.change("sweep", status=Status.FAILED, why="it was too much")
         return answer
 

@@ -10,14 +10,14 @@ from ripieno.orchestrator.cli.render_runs import render_diff, render_text
 from ripieno.orchestrator.replay.run_diff import diff_json, diff_runs
 from ripieno.orchestrator.replay.run_listing import filter_runs, list_all_runs, rank_runs
 from ripieno.orchestrator.running.lifecycle import start
-from tests.support.digits_runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, open_inline_pool
 
 
 @pytest.fixture(scope="module")
 def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
     state = tmp_path_factory.mktemp("runs")
     for name, epochs in (("short", 0.1), ("long", 2.0)):
-        start(digits_spec(state, epochs=epochs), open_pool=inline, name=name)
+        start(digits_spec(state, epochs=epochs), open_pool=open_inline_pool, name=name)
     return state
 
 

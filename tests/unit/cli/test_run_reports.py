@@ -66,9 +66,11 @@ def test_no_line_is_wider_than_the_terminal_but_commands_which_are_never_broken(
     assert [line for line in lines if len(line) > width] == [f"curves          mlflow ui --backend-store-uri {uri}"]
 
 
-@pytest.mark.parametrize(("done", "said"), [(5.0008, "5 epochs"), (12_345.0, "12,345 epochs"), (0.05, "0.05 epochs")])
-def test_how_far_a_run_came_is_said_as_one_would(outcome: Outcome, done: float, said: str) -> None:
-    assert f" {said} ·" in printed(render_runs.render_outcome(replace(outcome, done=done, total=done)))
+@pytest.mark.parametrize(
+    ("done", "expected"), [(5.0008, "5 epochs"), (12_345.0, "12,345 epochs"), (0.05, "0.05 epochs")]
+)
+def test_how_far_a_run_came_is_said_as_one_would(outcome: Outcome, done: float, expected: str) -> None:
+    assert f" {expected} ·" in printed(render_runs.render_outcome(replace(outcome, done=done, total=done)))
 
 
 def test_an_interrupted_run_says_how_to_go_on(outcome: Outcome) -> None:
@@ -86,8 +88,8 @@ def test_of_a_run_that_failed_the_users_traceback_comes_first(outcome: Outcome) 
 
 
 def test_commands_name_the_state_folder_when_it_is_not_the_usual_one(outcome: Outcome) -> None:
-    elsewhere = replace(outcome, folder=outcome.folder.parents[1] / "my runs" / "r-7f3")
-    assert "ripieno replay r-7f3 --state 'my runs'" in printed(render_runs.render_outcome(elsewhere))
+    moved = replace(outcome, folder=outcome.folder.parents[1] / "my runs" / "r-7f3")
+    assert "ripieno replay r-7f3 --state 'my runs'" in printed(render_runs.render_outcome(moved))
 
 
 def test_a_tracking_server_is_named_not_started(outcome: Outcome) -> None:
@@ -186,8 +188,8 @@ def test_runs_are_listed_one_a_line_whatever_is_known_of_them(outcome: Outcome) 
 def test_however_long_the_reason_of_a_failure_the_list_names_every_run(outcome: Outcome, width: int) -> None:
     why = "every worker failed " * 20
     runs = [Run(outcome.folder, {"task": "task:Houses"}, 1.8e9, "failed", outcome, failure=why)] * 2
-    for told in printed(render_runs.render_runs(runs), width).splitlines()[1:]:
-        assert told.split()[:4] == ["r-7f3", "failed", "Houses", "every"]
+    for line in printed(render_runs.render_runs(runs), width).splitlines()[1:]:
+        assert line.split()[:4] == ["r-7f3", "failed", "Houses", "every"]
 
 
 def test_a_run_that_stopped_can_be_resumed(outcome: Outcome) -> None:

@@ -12,7 +12,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.summary.speed_advice import suggest_speedups
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
-from tests.support.recorded_events import played, spec_of
+from tests.support.recorded_events import make_spec, simulate_run
 
 LONG = {"epochs": 4, "evaluate_every": {"epochs": 4}}
 
@@ -20,9 +20,9 @@ LONG = {"epochs": 4, "evaluate_every": {"epochs": 4}}
 def seen(spec: Spec, latency: Latency) -> tuple[dict[TimeCategory, float], list[str], float]:
     """Of a whole run on the virtual clock: where its time went, what is advised, and how long it took."""
     spent, summary = TimeBreakdown(), Summary()
-    for wake, actions in played(spec, latency):
-        spent.seen(wake, actions)
-        summary.seen(wake, actions)
+    for batch, actions in simulate_run(spec, latency):
+        spent.seen(batch, actions)
+        summary.seen(batch, actions)
     uses_s = spent.seconds()
     return dict(uses_s), list(suggest_speedups(spec, spent, uses_s, summary.workers)), summary.elapsed_s
 
@@ -62,14 +62,14 @@ SLOW_ONE = Latency(Constant(1.0), by_worker={3: Constant(4.0)}, by_kind={"aggreg
 def test_what_takes_much_time_is_named_with_a_remedy(
     train: dict[str, object], latency: Latency, use: TimeCategory, parts: tuple[str, ...]
 ) -> None:
-    uses_s, sentences, elapsed_s = seen(spec_of(**{**LONG, **train}), latency)
+    uses_s, messages, elapsed_s = seen(make_spec(**{**LONG, **train}), latency)
     assert sum(uses_s.values()) == pytest.approx(elapsed_s)
     assert uses_s[use] > 0.15 * elapsed_s
-    assert any(all(part in each for part in parts) for each in sentences), sentences
+    assert any(all(part in each for part in parts) for each in messages), messages
 
 
 def test_a_run_that_only_computes_is_advised_nothing() -> None:
     latency = Latency(Constant(1.0), by_kind={"aggregate": Constant(0.01), "evaluate": Constant(0.01)})
-    uses_s, sentences, _ = seen(spec_of(quorum="full", **LONG), latency)
-    assert sentences == []
+    uses_s, messages, _ = seen(make_spec(quorum="full", **LONG), latency)
+    assert messages == []
     assert "no suggestions" in render_text(render_advice(RunAdvice("r-1", uses_s, ())))

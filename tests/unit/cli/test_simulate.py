@@ -28,7 +28,7 @@ def test_a_table_and_a_picture_and_no_run(spec: str, tmp_path: Path) -> None:
         "simulate", spec, "--latency", "pareto:1.5", "--step-seconds", "0.1", "--price", "2", "--out", "there"
     )
     assert code == 0
-    for said in (
+    for expected in (
         "static 3 (spec)",
         "full",
         "dynamic",
@@ -39,9 +39,9 @@ def test_a_table_and_a_picture_and_no_run(spec: str, tmp_path: Path) -> None:
         "assumed: pareto:1.5",
         "modeled",
     ):
-        assert said in out
-    picture = imread(tmp_path / "there" / "simulation.png")
-    assert picture.std() > 0.05  # not one colour
+        assert expected in out
+    image = imread(tmp_path / "there" / "simulation.png")
+    assert image.std() > 0.05  # not one colour
     assert not (tmp_path / "runs").exists()
 
 
@@ -54,7 +54,7 @@ def test_json_has_a_row_for_each_quorum(spec: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
         ((), "--latency and --trace"),
         (("--latency", "nope"), "--latency: 'nope'"),
@@ -64,8 +64,8 @@ def test_json_has_a_row_for_each_quorum(spec: str) -> None:
         (("--latency", "constant", "--set", "train.batch_size=0"), "train.batch_size"),
     ],
 )
-def test_bad_options_are_told_in_a_sentence(spec: str, options: tuple[str, ...], sentence: str) -> None:
+def test_bad_options_are_told_in_a_sentence(spec: str, options: tuple[str, ...], message: str) -> None:
     code, out, err = ripieno("simulate", spec, *options)
     assert code == 2
-    assert sentence in err
+    assert message in err
     assert "Traceback" not in err + out

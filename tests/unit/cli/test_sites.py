@@ -65,11 +65,11 @@ def test_who_is_in_who_is_gone_and_who_has_not_come(tmp_path: Path) -> None:
     files.spec.write_text("{}")
     answer = Result(3, 1, "a", {}, {}, 0.1, 2.0)
     events: list[Event] = [Joined("a"), Joined("b"), answer, Left("b", Cause.LOST_WORKER)]
-    wakes = [EventBatch(float(number), [event]) for number, event in enumerate(events)]
-    append(files, Started("r-1", spec, "", "", {}, 0, ""), *wakes)
-    told = RejectionLog(files.rejection_log)
+    batches = [EventBatch(float(number), [event]) for number, event in enumerate(events)]
+    append(files, Started("r-1", spec, "", "", {}, 0, ""), *batches)
+    rejections = RejectionLog(files.rejection_log)
     for who, reason in (("a", "once"), ("192.0.2.7", "it shows no certificate"), ("c", "its certificate is old")):
-        told(who, reason)
+        rejections(who, reason)
     code, out, _ = ripieno("site", "status", "r-1", "--state", str(tmp_path))
     assert code == 0
     assert [line.split() for line in out.splitlines()[1:]] == [

@@ -39,21 +39,21 @@ def test_a_reader_that_left_is_no_news(stream: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("encoding", "shown"),
+    ("encoding", "expected"),
     [("ascii", b"4 ? 5 ?"), ("latin-1", "4 · 5 ?".encode("latin-1")), ("utf-8", "4 · 5 ≥".encode())],
 )
-def test_what_an_encoding_has_not_is_shown_as_something_else(encoding: str, shown: bytes) -> None:
+def test_what_an_encoding_has_not_is_shown_as_something_else(encoding: str, expected: bytes) -> None:
     raw = io.BytesIO()
     stream = wrap_stream(io.TextIOWrapper(raw, encoding=encoding))
     print("4 · 5 ≥", end="", file=stream, flush=True)
-    assert raw.getvalue() == shown
+    assert raw.getvalue() == expected
 
 
 def test_a_command_speaks_ascii_where_nothing_else_is_allowed() -> None:
     poor = {"PYTHONIOENCODING": "ascii", "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     for command in (["schema"], ["run", "--help"]):
-        ask = [sys.executable, "-m", "ripieno", *command]
-        ended = subprocess.run(ask, env=os.environ | poor, capture_output=True, check=False)
+        arguments = [sys.executable, "-m", "ripieno", *command]
+        ended = subprocess.run(arguments, env=os.environ | poor, capture_output=True, check=False)
         assert ended.returncode == 0, ended.stderr
         assert ended.stdout.isascii()
 

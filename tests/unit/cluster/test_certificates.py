@@ -51,9 +51,9 @@ def test_the_authoritys_key_is_handed_to_nobody(authority: Path) -> None:
 
 def test_further_sites_are_added_and_nothing_is_written_over(authority: Path) -> None:
     before = files(authority)
-    made = init_certificates(authority, [], ["south", "west"])
-    assert [path.name for path in made.new] == ["site-west"]
-    assert {path.name for path in made.kept} == {"server", "site-south"}
+    result = init_certificates(authority, [], ["south", "west"])
+    assert [path.name for path in result.new] == ["site-west"]
+    assert {path.name for path in result.kept} == {"server", "site-south"}
     after = files(authority)
     assert {name: after[name] for name in before} == before
     assert load_site(authority / "site-west").name == "west"
@@ -95,8 +95,8 @@ def test_whatever_does_not_go_together_is_told(authority: Path, tmp_path: Path) 
         "127.0.0.1, engine.example.*10.0.0.1": lambda: load_server(authority / "server", "10.0.0.1"),
         "cert.pem: .*signed.*ca.pem": lambda: _mixed(tmp_path / "m1", site, other, "ca.pem"),
         "key.pem: .*cert.pem": lambda: _mixed(tmp_path / "m2", site, authority / "site-south", "key.pem"),
-        "cert.pem: .*PEM certificate": lambda: _spoilt(tmp_path / "m3", site, "cert.pem"),
-        "key.pem: .*private key": lambda: _spoilt(tmp_path / "m4", site, "key.pem"),
+        "cert.pem: .*PEM certificate": lambda: _corrupt(tmp_path / "m3", site, "cert.pem"),
+        "key.pem: .*private key": lambda: _corrupt(tmp_path / "m4", site, "key.pem"),
         "nowhere/ca.pem: .*No such file": lambda: load_site(tmp_path / "nowhere"),
     }
     for reason, load in cases.items():
@@ -110,7 +110,7 @@ def _mixed(folder: Path, site: Path, other: Path, file: str) -> None:
     load_site(folder)
 
 
-def _spoilt(folder: Path, site: Path, file: str) -> None:
+def _corrupt(folder: Path, site: Path, file: str) -> None:
     shutil.copytree(site, folder)
     (folder / file).write_bytes(b"nothing")
     load_site(folder)

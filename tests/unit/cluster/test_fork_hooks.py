@@ -12,11 +12,11 @@ from ripieno.orchestrator.cli.interrupts import Interrupts
 from ripieno.orchestrator.journal.lock import JournalLock
 
 
-def in_a_fork(ask: Callable[[], bool]) -> bool:
+def in_a_fork(check: Callable[[], bool]) -> bool:
     """The answer of a forked process."""
     pid = os.fork()
     if pid == 0:
-        os._exit(0 if ask() else 1)
+        os._exit(0 if check() else 1)
     _, status = os.waitpid(pid, 0)
     return os.waitstatus_to_exitcode(status) == 0
 
@@ -78,14 +78,14 @@ def test_a_file_under_the_number_of_a_private_one_stays_open_in_forks() -> None:
 def test_a_fork_does_not_hold_the_lock_of_a_journal_beyond_its_parent(tmp_path: Path) -> None:
     lock = JournalLock(tmp_path)
     reader, writer = os.pipe()
-    there, here = os.pipe()
+    read_end, here = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.close(writer)
         os.write(here, b".")
         os.read(reader, 1)  # until it may end
         os._exit(0)
-    os.read(there, 1)
+    os.read(read_end, 1)
     os.close(lock._descriptor)  # as the end of a process does, which asks nobody
     cancel_close_on_fork(lock._descriptor)
     try:
@@ -93,5 +93,5 @@ def test_a_fork_does_not_hold_the_lock_of_a_journal_beyond_its_parent(tmp_path: 
     finally:
         os.close(writer)
         os.waitpid(pid, 0)
-        for descriptor in (reader, there, here):
+        for descriptor in (reader, read_end, here):
             os.close(descriptor)

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 
 HERE = "tests.unit.cluster.test_forkserver"
 WARM = "ripieno.trainers.errors"
@@ -73,7 +73,7 @@ def lives(pid: int) -> bool:
 def staying(fork_server: ForkServer, tmp_path: Path) -> Callable[..., Child]:
     def fork(**options: bool) -> Child:
         child = fork_server.fork(f"{HERE}:stay", str(tmp_path / "there"), path=sys.path, **options)
-        until((tmp_path / "there").exists)
+        wait_until((tmp_path / "there").exists)
         return child
 
     return fork
@@ -85,8 +85,8 @@ def test_a_child_has_the_imports_of_the_zygote_and_all_else_of_whoever_asked(
     before = os.umask(0)
     for number in range(2):
         os.umask(number)
-        with (tmp_path / "said").open("w") as said:
-            streams = (0, said.fileno(), said.fileno())
+        with (tmp_path / "said").open("w") as log:
+            streams = (0, log.fileno(), log.fileno())
             with fork_server.fork(
                 f"{HERE}:describe",
                 str(number),
@@ -122,7 +122,7 @@ def test_a_killed_child_is_told_and_takes_along_what_it_started(staying: Callabl
         child.kill()
         with pytest.raises(ChildEnded, match="status -9"):
             child.wait(60)
-        until(lambda: not lives(beside.pid))
+        wait_until(lambda: not lives(beside.pid))
 
 
 def test_a_child_that_hangs_ends_with_whoever_asked_for_it(staying: Callable[..., Child]) -> None:
@@ -130,7 +130,7 @@ def test_a_child_that_hangs_ends_with_whoever_asked_for_it(staying: Callable[...
     pid = child.pid
     os.kill(pid, signal.SIGSTOP)
     child.close()
-    until(lambda: not lives(pid))
+    wait_until(lambda: not lives(pid))
 
 
 def test_a_child_that_outlives_who_asked_goes_on(fork_server: ForkServer, staying: Callable[..., Child]) -> None:
@@ -146,11 +146,11 @@ def test_a_child_that_outlives_who_asked_goes_on(fork_server: ForkServer, stayin
 def test_children_end_with_a_killed_zygote_and_the_next_one_is_another(tmp_path: Path) -> None:
     fork_server = ForkServer.new()
     with fork_server.held(), fork_server.fork(f"{HERE}:stay", str(tmp_path / "there"), path=sys.path) as child:
-        until((tmp_path / "there").exists)
+        wait_until((tmp_path / "there").exists)
         os.kill(psutil.Process(child.pid).ppid(), signal.SIGKILL)
         with pytest.raises(ChildEnded, match="fork server"):
             child.wait(60)
-        until(lambda: not lives(child.pid))
+        wait_until(lambda: not lives(child.pid))
         with fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as again:
             again.wait(60)
 
@@ -160,7 +160,7 @@ def test_a_zygote_ends_when_nobody_needs_it_and_leaves_nothing() -> None:
     with fork_server.held(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
         assert home(fork_server).stat().st_mode & 0o777 == 0o700
         child.wait(60)
-    until(lambda: not home(fork_server).exists())
+    wait_until(lambda: not home(fork_server).exists())
 
 
 def test_a_folder_that_others_may_enter_is_not_trusted() -> None:

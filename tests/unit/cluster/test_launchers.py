@@ -52,7 +52,7 @@ def test_of_this_machine_only_gpus_can_be_too_few(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize(
-    ("needs", "nodes", "told"),
+    ("needs", "nodes", "expected"),
     [
         (
             [ResourceRequest(1, 1)] * 8,
@@ -97,11 +97,11 @@ def test_of_this_machine_only_gpus_can_be_too_few(monkeypatch: pytest.MonkeyPatc
     ],
 )
 def test_what_can_never_fit_is_refused_with_the_numbers(
-    needs: list[ResourceRequest], nodes: list[ResourceRequest], told: str
+    needs: list[ResourceRequest], nodes: list[ResourceRequest], expected: str
 ) -> None:
     with pytest.raises(CannotFit) as refused:
         require_capacity(needs, nodes, "the cluster")
-    assert refused.match(told)
+    assert refused.match(expected)
 
 
 def test_fractions_of_a_gpu_share_it() -> None:

@@ -59,10 +59,10 @@ def test_every_kind_of_output_survives_a_crash(tmp_path, capsys, secret, host):
 
 
 def test_a_flood_is_bounded_and_keeps_its_first_and_last_lines(tmp_path, capsys):
-    stored, shown = launch(tmp_path, "flood", "24"), capsys.readouterr().err
+    stored, echoed = launch(tmp_path, "flood", "24"), capsys.readouterr().err
     assert relay.BURST_BYTES * 0.9 < len(stored) < relay.BURST_BYTES * 1.5
-    assert len(shown) < TERMINAL.burst
-    for text in (stored, shown):
+    assert len(echoed) < TERMINAL.burst
+    for text in (stored, echoed):
         assert "(worker-0) first\n" in text
         assert "(worker-0) last\n" in text
         assert "skipped" in text
@@ -110,11 +110,11 @@ def test_secrets_are_hidden_when_quoted_or_on_several_lines(monkeypatch, secret)
 
 @pytest.mark.slow
 def test_an_engine_s_own_output_has_no_secret(tmp_path, secret):
-    entry, said = "ripieno.orchestrator.cli.forkserver_entry_point:command", tmp_path / "said"
-    with Command(entry, json.dumps(["run", SECRET]), said=said, folder=tmp_path) as engine:
+    entry, log_file = "ripieno.orchestrator.cli.forkserver_entry_point:command", tmp_path / "said"
+    with Command(entry, json.dumps(["run", SECRET]), output=log_file, folder=tmp_path) as engine:
         assert engine.wait(60) != 0
-    until(lambda: "***" in said.read_text())
-    assert "s3cr3t" not in said.read_text()
+    until(lambda: "***" in log_file.read_text())
+    assert "s3cr3t" not in log_file.read_text()
 
 
 def until(condition):
@@ -123,22 +123,22 @@ def until(condition):
 
 def test_repeats_are_folded_and_counted():
     echo = OutputEcho(TERMINAL, "output.log")
-    shown = echo.add("a", ["same", "same", "other", "same"], 0.0) + echo.add("b", ["same", "own"], 0.1)
-    assert shown == ["(a) same", "(a) other", "(a) same", "(b) own"]
+    echoed = echo.add("a", ["same", "same", "other", "same"], 0.0) + echo.add("b", ["same", "own"], 0.1)
+    assert echoed == ["(a) same", "(a) other", "(a) same", "(b) own"]
     assert echo.tick(1.0) == []
     assert echo.tick(6.0) == ["(a, b) same [repeated 2x]"]
     assert echo.add("b", ["same"], 7.0) == ["(b) same"]
 
 
 def test_a_flood_does_not_hide_the_last_lines_of_another_worker():
-    echo, shown = OutputEcho(TERMINAL, "output.log"), []
+    echo, echoed = OutputEcho(TERMINAL, "output.log"), []
     for second in range(60):
-        shown += echo.add("a", [f"{second} {number} {'x' * 50}" for number in range(2000)], second)
-        shown += echo.add("b", ["crash"] * (second == 30), second) + echo.tick(second)
-    shown += echo.finish()
-    assert "(b) crash" in shown
-    assert shown[-TAIL_LINES].startswith(f"(a) 59 {2000 - TAIL_LINES} ")
-    assert sum(map(len, shown)) < 1.1 * (TERMINAL.burst + 60 * TERMINAL.per_s)
+        echoed += echo.add("a", [f"{second} {number} {'x' * 50}" for number in range(2000)], second)
+        echoed += echo.add("b", ["crash"] * (second == 30), second) + echo.tick(second)
+    echoed += echo.finish()
+    assert "(b) crash" in echoed
+    assert echoed[-TAIL_LINES].startswith(f"(a) 59 {2000 - TAIL_LINES} ")
+    assert sum(map(len, echoed)) < 1.1 * (TERMINAL.burst + 60 * TERMINAL.per_s)
 
 
 def test_long_output_keeps_its_start_and_its_end(tmp_path, monkeypatch):

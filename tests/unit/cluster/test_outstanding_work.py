@@ -73,10 +73,10 @@ class Owing(RuleBasedStateMachine):
     @rule(draw=data())
     def some_is_acknowledged(self, draw: DataObject) -> None:
         count = draw.draw(integers(self.acknowledged, len(self.wire)))
-        news = self.wire[self.acknowledged : count]
+        unacknowledged = self.wire[self.acknowledged : count]
         self.acknowledged = count
-        assert [result.attempt.work_id for result in self.ledger.acknowledge(count)] == news
-        self.owed -= set(news)
+        assert [result.attempt.work_id for result in self.ledger.acknowledge(count)] == unacknowledged
+        self.owed -= set(unacknowledged)
 
     @rule(resumed=booleans())
     def the_stream_breaks(self, resumed: bool) -> None:

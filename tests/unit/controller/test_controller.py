@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.queue import Entry, Queue
 from ripieno.orchestrator.controller.reconciliation import NO_NODE, Controller
 from ripieno.orchestrator.scheduling import POLICIES
 from ripieno.protos import controller_pb2 as pb
-from tests.support.virtual_engines import Virtual
+from tests.support.virtual_engines import VirtualEngines
 
 CAPACITY = {"CPU": 4, "GPU": 2}
 HOUR_S = 3600.0
@@ -37,9 +37,9 @@ class Cluster:
         policy: str = "goodput",
         growth: Autoscaling | None = None,
         memory_gb: Mapping[str, float] = {},
-        engines: Virtual | None = None,
+        engines: VirtualEngines | None = None,
     ) -> None:
-        self.engines, self.now_s = engines or Virtual(), 0.0
+        self.engines, self.now_s = engines or VirtualEngines(), 0.0
         self._beats = Heartbeats(lambda: self.now_s)
         self._controller = Controller(
             queue, self.engines, self._beats, capacity, POLICIES[policy](), limits, growth, memory_gb
@@ -48,7 +48,7 @@ class Cluster:
     def look(self, now_s: float) -> None:
         self.now_s = now_s
         self._controller.reconcile(now_s)
-        for run in self.engines.at_it:
+        for run in self.engines.running:
             self.engines.done[run] += 0 if self.engines.stuck else self.engines.workers[run]
             for _ in range(2):  # the second says that it has done as it was told
                 self.engines.beat(run, self._beats)
@@ -107,16 +107,16 @@ def test_a_run_has_no_workers_that_would_not_help_it(queue: Queue, doubled_speed
 
 
 def test_what_an_engine_said_before_an_order_is_no_answer_to_it() -> None:
-    beats = Heartbeats(lambda: 0.0)
+    heartbeats = Heartbeats(lambda: 0.0)
     two = pb.Progress(run="elastic", workers=2)
-    beats.order("elastic", 6)
-    assert beats.record(two) == 6, "which it is about to have"
-    beats.order("elastic", 2)
-    assert beats.get_confirmed_workers("elastic") is None
-    assert not beats.reconcile_requested.is_set()
-    beats.record(two)
-    assert beats.get_confirmed_workers("elastic") == 2
-    assert beats.reconcile_requested.is_set(), "others wait for what it has given back"
+    heartbeats.order("elastic", 6)
+    assert heartbeats.record(two) == 6, "which it is about to have"
+    heartbeats.order("elastic", 2)
+    assert heartbeats.get_confirmed_workers("elastic") is None
+    assert not heartbeats.reconcile_requested.is_set()
+    heartbeats.record(two)
+    assert heartbeats.get_confirmed_workers("elastic") == 2
+    assert heartbeats.reconcile_requested.is_set(), "others wait for what it has given back"
 
 
 def test_runs_start_in_order_and_who_waits_knows_why(queue: Queue) -> None:
@@ -178,11 +178,11 @@ def test_others_make_room_for_the_cpus_of_a_run_on_gpus_unless_they_are_not_to_b
     queue.add(structs.replace(entry("on a GPU", kind="GPU"), cpus=0.5, cpus_each=2.0))
     for second in range(300, 330, 10):
         cluster.look(second)
-    assert (engines.workers, engines.told) == ({"elastic": 1, "stays": 1, "on a GPU": 1}, set())
+    assert (engines.workers, engines.stop_requested) == ({"elastic": 1, "stays": 1, "on a GPU": 1}, set())
     queue.add(structs.replace(entry("on all GPUs", kind="GPU"), cpus_each=3.0))
     for second in range(330, 360, 10):
         cluster.look(second)
-    assert engines.told == {"elastic"}
+    assert engines.stop_requested == {"elastic"}
 
 
 def test_elastic_runs_make_room_for_who_finds_no_node_for_a_worker_of_several_gpus(queue: Queue) -> None:
@@ -192,14 +192,14 @@ def test_elastic_runs_make_room_for_who_finds_no_node_for_a_worker_of_several_gp
     for second in range(0, 100, 10):
         cluster.look(second)
     queue.add(entry("wide", 4, "GPU"))
-    engines.homeless.add("wide")
+    engines.unplaced.add("wide")
     had = []
     for second in range(100, 300, 10):
         cluster.look(second)
         had.append(engines.workers["elastic"])
     assert [workers for workers, _ in groupby(had)] == [4, 1, 4], "not for ever"
     assert queue.get("wide").why == NO_NODE
-    engines.homeless.clear()
+    engines.unplaced.clear()
     for second in range(300, 320, 10):
         cluster.look(second)
     assert not queue.get("wide").why
@@ -239,14 +239,14 @@ def test_what_has_too_little_room_when_nodes_go_is_stopped_and_goes_on_when_othe
     cluster.look(1.0)
     capacity["CPU"] = 2
     cluster.look(2.0)
-    assert engines.told == {"wide"}
+    assert engines.stop_requested == {"wide"}
     engines.ended("wide", "interrupted")
     cluster.look(3.0)
-    assert {*engines.at_it} == {"small"}
+    assert {*engines.running} == {"small"}
     assert re.search("4 CPUs.* 2$", queue.get("wide").why)
     capacity["CPU"] = 6
     cluster.look(4.0)
-    assert {*engines.at_it} == {"small", "wide"}
+    assert {*engines.running} == {"small", "wide"}
 
 
 def test_whose_engine_died_with_its_nodes_holds_up_nobody(queue: Queue) -> None:
@@ -258,17 +258,17 @@ def test_whose_engine_died_with_its_nodes_holds_up_nobody(queue: Queue) -> None:
     cluster.engines.ended("wide", "")
     capacity["CPU"] = 2
     cluster.look(2.0)
-    assert {*cluster.engines.at_it} == {"small"}
+    assert {*cluster.engines.running} == {"small"}
 
 
 def test_a_cluster_is_asked_to_grow_for_who_waits_as_far_as_it_can_and_for_nobody_else(queue: Queue) -> None:
-    capacity, asked = {"CPU": 2, "GPU H100": 0}, list[Sequence[ResourceRequest]]()
+    capacity, requests = {"CPU": 2, "GPU H100": 0}, list[Sequence[ResourceRequest]]()
 
-    def ask(needs: Sequence[ResourceRequest]) -> bool:
-        asked.append(needs)
-        return len(asked) > 1  # the first time it does not hear
+    def request_capacity(needs: Sequence[ResourceRequest]) -> bool:
+        requests.append(needs)
+        return len(requests) > 1  # the first time it does not hear
 
-    cluster = Cluster(queue, capacity, growth=Autoscaling({"CPU": 4, "GPU H100": 4}, ask))
+    cluster = Cluster(queue, capacity, growth=Autoscaling({"CPU": 4, "GPU H100": 4}, request_capacity))
     for run, size, kind in (
         ("runs", 2, "CPU"),
         ("waits", 2, "CPU"),
@@ -279,27 +279,27 @@ def test_a_cluster_is_asked_to_grow_for_who_waits_as_far_as_it_can_and_for_nobod
     for now_s in (1.0, 2.0, 3.0):
         cluster.look(now_s)
     gpus = ResourceRequest(0.0, 3, {GPU_TYPE: "H100"})
-    assert asked == [[ResourceRequest(2), ResourceRequest(2), gpus]] * 2
+    assert requests == [[ResourceRequest(2), ResourceRequest(2), gpus]] * 2
     assert re.search("3 H100 GPUs.* none", queue.get("on GPUs").why)
     capacity["GPU H100"] = 4
     cluster.look(4.0)
-    assert "on GPUs" in cluster.engines.at_it
-    assert asked[2:] == [], "it does not use them yet, and they would go again"
+    assert "on GPUs" in cluster.engines.running
+    assert requests[2:] == [], "it does not use them yet, and they would go again"
     cluster.look(10.0)
     cluster.look(11.0)
     queue.set_desired_state("too much", DesiredState.CANCEL, 11.5)
     cluster.engines.ended("runs", "done")
     for now_s in (12.0, 13.0, 20.0, 21.0):
         cluster.look(now_s)
-    assert asked[2:] == [[ResourceRequest(2), ResourceRequest(2)], [ResourceRequest(2)], []]
+    assert requests[2:] == [[ResourceRequest(2), ResourceRequest(2)], [ResourceRequest(2)], []]
 
 
 def test_a_cluster_is_asked_for_nodes_that_hold_the_part_of_a_worker_on_each_of_its_hosts(queue: Queue) -> None:
-    asked = list[Sequence[ResourceRequest]]()
-    cluster = Cluster(queue, {"GPU": 0}, growth=Autoscaling({"GPU": 16}, lambda needs: not asked.append(needs)))
+    requests = list[Sequence[ResourceRequest]]()
+    cluster = Cluster(queue, {"GPU": 0}, growth=Autoscaling({"GPU": 16}, lambda needs: not requests.append(needs)))
     queue.add(structs.replace(entry("run", 16, "GPU"), hosts=2))
     cluster.look(1.0)
-    assert asked == [[ResourceRequest(0.0, 8.0)] * 2]
+    assert requests == [[ResourceRequest(0.0, 8.0)] * 2]
 
 
 def test_a_run_of_higher_priority_gets_the_room_of_lower_ones_which_go_on_afterwards(queue: Queue) -> None:
@@ -311,22 +311,22 @@ def test_a_run_of_higher_priority_gets_the_room_of_lower_ones_which_go_on_afterw
     cluster.look(1.0)
     queue.add(structs.replace(entry("urgent", 2), priority=1))
     cluster.look(2.0)
-    assert not engines.told, "all of them have only just begun"
+    assert not engines.stop_requested, "all of them have only just begun"
     cluster.look(10.0)
     cluster.look(100.0)
-    assert engines.told == {"first", "lowest"}
+    assert engines.stop_requested == {"first", "lowest"}
     assert re.search("2 of 4 CPUs.* 0 .*free.*release", queue.get("urgent").why)
     for run in ("first", "lowest"):
         cluster.look(101.0)
-        assert "urgent" not in engines.at_it
+        assert "urgent" not in engines.running
         engines.ended(run, "interrupted")
     cluster.look(102.0)
-    assert "urgent" in engines.at_it
-    assert len(engines.told) == 2, "nobody else had to make room meanwhile"
+    assert "urgent" in engines.running
+    assert len(engines.stop_requested) == 2, "nobody else had to make room meanwhile"
     assert [queue.get(run).status for run in ("first", "lowest")] == ["waiting", "waiting"]
     engines.ended("urgent", "done")
     cluster.look(103.0)
-    assert {*engines.at_it} == {"low", "kept", "first", "lowest"}
+    assert {*engines.running} == {"low", "kept", "first", "lowest"}
     assert [queue.get(run).evictions for run in ("low", "first")] == [0, 1]
     assert queue.get("first").waited_s == 3.0, "1 s at first, and since its engine had ended"
 
@@ -340,11 +340,11 @@ def test_a_run_that_takes_long_to_begin_is_not_stopped_before_it_has_got_anywher
     engines.stuck = True
     for now_s in range(60, 900, 60):
         cluster.look(now_s)
-    assert not engines.told
+    assert not engines.stop_requested
     engines.stuck = False
     for now_s in range(900, 1000, 10):
         cluster.look(now_s)
-    assert engines.told == {"large"}
+    assert engines.stop_requested == {"large"}
 
 
 def test_a_paused_run_holds_up_nobody_and_goes_on_when_it_is_wanted(queue: Queue) -> None:

@@ -21,12 +21,12 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.orchestrator.workers.resources import NODES_VARIABLE
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 
 def test_an_engine_that_dies_before_it_goes_on_has_not_ended_as_the_one_before_it(tmp_path: Path) -> None:
     stop = StopAfter(3)
-    start(digits_spec(tmp_path), open_pool=inline, name="run", stop=stop, observers=[stop])
+    start(digits_spec(tmp_path), open_pool=open_inline_pool, name="run", stop=stop, observers=[stop])
     entry = Entry(run="run", spec={"state": str(tmp_path)}, cwd="", folder="", kind="CPU", submitted_s=0.0)
     engines = LocalEngines(tmp_path, ForkServer.new())
     (tmp_path / "run.json").touch()  # where earlier releases put it

@@ -35,7 +35,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome_file import save_outcome
 from ripieno.orchestrator.tracking.run_id_file import save_identity
 from ripieno.protos import controller_pb2 as pb
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 from tests.support.tracked_runs import started
 from tests.unit.cli.test_run_listing import DONE, an_outcome, append, make
 
@@ -84,8 +84,8 @@ def test_a_run_is_submitted_told_changed_and_read(controlled: Controlled) -> Non
     run = client.run("a")
     assert (run.status, run.done, run.total, run.unit, run.workers) == ("waiting", 1.5, 3.0, "epochs", 2)
     get_log_path(controlled.queue.folder, "a").write_text("it has said so")
-    text, told = client.read("a", 7)
-    assert (text, told.done, run.spec["task"]) == (b"said so", 1.5, DIGITS["task"])
+    text, info = client.read("a", 7)
+    assert (text, info.done, run.spec["task"]) == (b"said so", 1.5, DIGITS["task"])
     client.pause("a")
     assert controlled.queue.get("a").wish == "pause"
     folder = make(controlled.queue.state, "b", started_s=0.0)
@@ -179,9 +179,9 @@ def test_what_was_refused_is_in_the_audit_log_whoever_asked(controlled: Controll
     ],
 )
 def test_a_run_that_could_never_start_is_refused_with_what_would(rules: AdmissionRules, refused: str) -> None:
-    room = RunResources("CPU", 0.5, 1.0, least=4, most=8)
+    resources = RunResources("CPU", 0.5, 1.0, least=4, most=8)
     with pytest.raises(Refused, match=refused) if refused else nullcontext():
-        rules.admit_run("tests.support.digits_task:Digits", room, "ann")
+        rules.admit_run("tests.support.digits_task:Digits", resources, "ann")
 
 
 @pytest.mark.parametrize(
@@ -317,7 +317,7 @@ def test_an_engine_does_as_it_is_told_whatever_becomes_of_its_controller(
             observer.seen(EventBatch(9.0, ()), Actions())
         for workers in (4, 2):
             controlled.beats.order("a", workers)
-            until(lambda: controlled.beats.get_confirmed_workers("a") is not None)
+            wait_until(lambda: controlled.beats.get_confirmed_workers("a") is not None)
             controlled.goes()
             with pytest.raises(NobodyServes):
                 controlled.client.runs()
@@ -347,4 +347,4 @@ def test_of_a_chain_one_hears_what_its_stage_is_at(controlled: Controlled, monke
     spec = Spec.model_validate(DIGITS)
     with send_heartbeats(spec, NeverStop()) as (scaling, _, _):
         scaling(started("a.1-train")._replace(parent="a"), spec, lambda workers: None)
-        until(lambda: controlled.client.run("a").unit == "epochs")
+        wait_until(lambda: controlled.client.run("a").unit == "epochs")

@@ -33,16 +33,19 @@ nodes = st.builds(
 
 @given(st.lists(nodes))
 def test_each_node_lies_in_one_part_and_is_found_by_that_ones_labels_alone(here: list[ResourceRequest]) -> None:
-    there = count_pools(here)
+    capacity = count_pools(here)
     found = {
-        part: [node for node in here if matches_labels(node.labels, make_label_selector(part, there))] for part in there
+        part: [node for node in here if matches_labels(node.labels, make_label_selector(part, capacity))]
+        for part in capacity
     }
     for part, of_it in found.items():
-        assert there[part] == sum(getattr(node, get_resource_kind(part).lower()) for node in of_it)
+        assert capacity[part] == sum(getattr(node, get_resource_kind(part).lower()) for node in of_it)
     for node in here:
         for kind in ("CPU", "GPU"):
             assert (
-                sum(node in of_it for part, of_it in found.items() if get_resource_kind(part) == kind and there[part])
+                sum(
+                    node in of_it for part, of_it in found.items() if get_resource_kind(part) == kind and capacity[part]
+                )
                 <= 1
             )
 
@@ -52,9 +55,9 @@ def test_a_part_fits_whoever_wants_nothing_that_its_nodes_lack(
     here: list[ResourceRequest], kind: str, own: Mapping[str, str], type_: Mapping[str, str]
 ) -> None:
     wanted = {**own, **(type_ if kind == "GPU" else {})}
-    there = count_pools(here)
-    alike = sum(there[part] for part in match_pools(make_pool_name(kind, wanted), there))
-    assert alike == sum(getattr(node, kind.lower()) for node in here if matches_labels(node.labels, wanted))
+    capacity = count_pools(here)
+    matching = sum(capacity[part] for part in match_pools(make_pool_name(kind, wanted), capacity))
+    assert matching == sum(getattr(node, kind.lower()) for node in here if matches_labels(node.labels, wanted))
 
 
 def test_parts_are_told_in_words() -> None:

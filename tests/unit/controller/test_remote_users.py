@@ -34,7 +34,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.model_integrity import hash_model_files
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.protos import controller_pb2 as pb
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 from tests.support.user_projects import commit_all, write_files
 from tests.unit.cli.test_run_listing import append
 from tests.unit.controller.test_code_package import needs_git
@@ -287,14 +287,14 @@ def test_a_hanging_command_is_killed_and_frees_its_slot(users, monkeypatch):
     monkeypatch.setattr(remote_commands, "POLL_S", 0.01)
     assert users["ann"].execute("list", (), (), None, lambda _, error: errors.append(error)) == 1
     assert b"time limit" in b"".join(errors)
-    until(lambda: not held)
+    wait_until(lambda: not held)
 
 
 def test_a_client_that_stops_reading_loses_its_slot(users, monkeypatch):
     held = replace_command(monkeypatch, "while True: print('x' * 100_000)")
     monkeypatch.setattr(remote_commands, "STALL_S", 0.2)
     with pytest.raises(Refused):
-        users["ann"].execute("list", (), (), None, lambda *_: until(lambda: not held))
+        users["ann"].execute("list", (), (), None, lambda *_: wait_until(lambda: not held))
 
 
 def test_one_user_cannot_hold_every_slot_for_code():

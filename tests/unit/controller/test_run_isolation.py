@@ -41,8 +41,8 @@ def test_list_shows_text_literally(controlled, monkeypatch, tmp_path, text):
     controlled.client.admit("ann").write(tmp_path / "ann.json")
     monkeypatch.setenv(VARIABLE, str(tmp_path / "ann.json"))
     code, output, _ = ripieno("list")
-    shown = text.encode("unicode_escape").decode()
-    assert (code, f"<{shown}>" in output, f"({shown})" in output) == (0, True, True), output
+    escaped = text.encode("unicode_escape").decode()
+    assert (code, f"<{escaped}>" in output, f"({escaped})" in output) == (0, True, True), output
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_an_error_about_one_engine_fails_only_its_run(queue, method):
     for run in "ab":
         queue.add(entry(run))
     cluster.look(1.0)
-    cluster.engines.at_it.pop("a", None)
+    cluster.engines.running.pop("a", None)
     cluster.look(2.0)
     assert method == "start" or queue.get("a").status == "running", "a passing error ends no run"
     cluster.look(2.0 + UNCHECKED_S)
@@ -179,7 +179,7 @@ def test_a_reason_is_bounded_and_printable(queue):
 def test_an_unreachable_cluster_shows_in_the_metrics(queue):
     cluster = Cluster(queue)
     for why, value in (("", 4), ("no answer", 0), ("", 4)):
-        cluster.engines.away_why = why
+        cluster.engines.outage_reason = why
         cluster.look(1.0)
         assert prometheus_metrics.REGISTRY.get_sample_value("ripieno_capacity", {"kind": "CPU"}) == value
 

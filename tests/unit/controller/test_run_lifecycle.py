@@ -12,7 +12,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.queue import NameTaken, Queue
 from ripieno.orchestrator.controller.reconciliation import Controller
 from ripieno.orchestrator.scheduling import POLICIES
-from tests.support.virtual_engines import Virtual
+from tests.support.virtual_engines import VirtualEngines
 from tests.unit.controller.test_controller import CAPACITY, Cluster, entry
 
 
@@ -26,7 +26,7 @@ def test_a_cancelled_run_is_told_once_and_has_its_room_until_it_ends(queue: Queu
     queue.change("waiting", wish=DesiredState.CANCEL)
     for now_s in (2.0, 3.0):
         cluster.look(now_s)
-        assert (engines.told, engines.started) == ({"running"}, ["running"])
+        assert (engines.stop_requested, engines.started) == ({"running"}, ["running"])
     engines.ended("running", "interrupted")
     cluster.look(4.0)
     assert [queue.get(run).status for run in ("running", "waiting", "next")] == [
@@ -37,19 +37,19 @@ def test_a_cancelled_run_is_told_once_and_has_its_room_until_it_ends(queue: Queu
 
 
 def test_an_engine_that_no_signal_reaches_hears_by_its_beat_that_it_is_to_stop(queue: Queue) -> None:
-    engines, beats = Virtual(), Heartbeats()
+    engines, heartbeats = VirtualEngines(), Heartbeats()
     queue.add(entry("elsewhere"))
-    Controller(queue, engines, beats, CAPACITY, POLICIES["fifo"]()).reconcile(0.0)
+    Controller(queue, engines, heartbeats, CAPACITY, POLICIES["fifo"]()).reconcile(0.0)
     queue.set_desired_state("elsewhere", DesiredState.PAUSE, 1.0)
     for second in (1, 2):  # by a controller that has just taken over
-        Controller(queue, engines, beats := Heartbeats(), CAPACITY, POLICIES["fifo"]()).reconcile(second)
-    assert beats.stopped("elsewhere")
+        Controller(queue, engines, heartbeats := Heartbeats(), CAPACITY, POLICIES["fifo"]()).reconcile(second)
+    assert heartbeats.stopped("elsewhere")
     engines.ended("elsewhere", "interrupted")
     queue.set_desired_state("elsewhere", DesiredState.RUN, 3.0)
-    controller = Controller(queue, engines, beats, CAPACITY, POLICIES["fifo"]())
+    controller = Controller(queue, engines, heartbeats, CAPACITY, POLICIES["fifo"]())
     for second in (3, 4):
         controller.reconcile(second)
-    assert (queue.get("elsewhere").status, beats.stopped("elsewhere")) == ("running", False)
+    assert (queue.get("elsewhere").status, heartbeats.stopped("elsewhere")) == ("running", False)
 
 
 def test_an_engine_that_dies_again_and_again_is_given_up_with_what_it_said(queue: Queue) -> None:
@@ -74,12 +74,12 @@ def test_whose_engine_goes_with_its_cluster_goes_on_when_that_is_back_however_la
     queue.add(entry("run"))
     cluster.look(1.0)
     engines.ended("run", "")
-    engines.away_why = "the cluster does not answer"
+    engines.outage_reason = "the cluster does not answer"
     queue.add(entry("next"))
     for now_s in range(2, 100):
         cluster.look(now_s)
     assert (engines.started, queue.get("next").why) == (["run"], "the cluster does not answer")
-    engines.away_why = ""
+    engines.outage_reason = ""
     cluster.look(100.0)
     cluster.look(110.0)
     assert (engines.started[1:], queue.get("run").deaths) == (["next", "run"], 1)

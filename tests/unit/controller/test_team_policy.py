@@ -135,10 +135,10 @@ def test_an_engine_that_does_not_stop_is_killed(controlled, cause, status):
     }[cause]()
     for after_s in (0, STOP_GRACE_S - 1):
         cluster.look(2 * HOUR_S + after_s)
-        assert (queue.get("a").status, [*cluster.engines.at_it]) == ("stopping", ["a"])
+        assert (queue.get("a").status, [*cluster.engines.running]) == ("stopping", ["a"])
     for after_s in (1, 2):
         cluster.look(2 * HOUR_S + STOP_GRACE_S + after_s)
-    assert (queue.get("a").status, queue.get("a").deaths, cluster.engines.at_it) == (status, 0, {})
+    assert (queue.get("a").status, queue.get("a").deaths, cluster.engines.running) == (status, 0, {})
 
 
 def test_only_operators_go_beyond_the_priority_limit_or_administer(controlled):
@@ -168,7 +168,7 @@ def test_non_preemptible_runs_stay_within_the_guarantee(controlled):
     controlled.client.set_policy({"default": {"guaranteed_cpus": 1}})
     add(queue, "urgent", 2, user="ben", priority=1)
     cluster.look(HOUR_S)
-    assert cluster.engines.told == {"b", "d"}
+    assert cluster.engines.stop_requested == {"b", "d"}
 
 
 def test_the_time_limit_counts_time_with_resources_and_restarts_on_resume(controlled):
@@ -180,7 +180,7 @@ def test_the_time_limit_counts_time_with_resources_and_restarts_on_resume(contro
     def look(hour):
         for _ in range(2):
             cluster.look(hour * HOUR_S)
-            for run in cluster.engines.told & cluster.engines.at_it.keys():
+            for run in cluster.engines.stop_requested & cluster.engines.running.keys():
                 cluster.engines.ended(run, "interrupted")
 
     look(0)
@@ -208,7 +208,7 @@ def test_memory_limits_starts_and_growth_and_follows_priority(queue):
     assert (cluster.engines.workers, "60 GB" in queue.get("waits").why) == ({"big": 1, "elastic": 2}, True)
     queue.change("waits", priority=1)
     cluster.look(100.0)
-    assert (cluster.engines.told, queue.get("waits").status) == ({"big"}, "waiting")
+    assert (cluster.engines.stop_requested, queue.get("waits").status) == ({"big"}, "waiting")
     cluster.engines.ended("big", "interrupted")
     cluster.look(101.0)
     assert queue.get("waits").status == "running"
@@ -234,7 +234,7 @@ def test_hold_starts_nothing_and_drain_requeues_every_run(controlled):
     assert (queue.get("a").status, "new drivers" in queue.get("b").why) == ("running", True)
     assert ripieno("controller", "drain", "--detach")[0] == 0
     cluster.look(HOUR_S + 1)
-    assert cluster.engines.told == {"a"}
+    assert cluster.engines.stop_requested == {"a"}
     cluster.engines.ended("a", "interrupted")
     cluster.look(HOUR_S + 2)
     assert [(run.status, run.deaths) for run in queue.open()] == [("waiting", 0)] * 2

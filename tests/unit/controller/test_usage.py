@@ -31,20 +31,22 @@ def entry(run: str, status: Status, workers: int, most: int) -> Entry:
 
 def test_an_elastic_run_says_what_its_next_worker_is_worth_and_a_rigid_one_nothing() -> None:
     now = iter(range(0, 1000, 10))
-    beats = Heartbeats(lambda: float(next(now)))
-    figures = ProgressTracker(Goal("epoch", 1.0, "epochs"))
-    figures.add(
+    heartbeats = Heartbeats(lambda: float(next(now)))
+    tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
+    tracker.add(
         EventBatch(0.0, tuple(Joined(f"w-{n}", labels={HOST: "gpu-1" if n else "gpu-2"}) for n in range(3))), Actions()
     )
-    frame = msgspec.msgpack.encode(figures.frame())
+    frame = msgspec.msgpack.encode(tracker.frame())
     for done in range(5):
         for run in ("elastic", "rigid"):
-            beats.record(
+            heartbeats.record(
                 pb.Progress(run=run, done=done, total=99, present=2, workers=2, frame=frame, doubled_speed=1.5)
             )
     running = [entry("elastic", Status.RUNNING, 2, 8), entry("rigid", Status.RUNNING, 2, 2)]
     running[1] = msgspec.structs.replace(running[1], least=2)
-    cluster = describe_usage([*running, entry("waits", Status.WAITING, 2, 8)], {"GPU": 8, "CPU": 4}, beats, "head:8265")
+    cluster = describe_usage(
+        [*running, entry("waits", Status.WAITING, 2, 8)], {"GPU": 8, "CPU": 4}, heartbeats, "head:8265"
+    )
     assert dict(cluster.parts) == {"GPU": 8, "CPU": 4}
     elastic, rigid = cluster.holders
     assert (elastic.run, elastic.size, dict(elastic.hosts)) == ("elastic", 2, {"gpu-1": 2, "gpu-2": 1})

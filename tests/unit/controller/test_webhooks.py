@@ -12,7 +12,7 @@ from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.main_loop import run_background_tasks
 from ripieno.orchestrator.controller.team_policy import parse_policy, save_setting
 from ripieno.orchestrator.controller.webhooks import RETRY_DELAYS_S, deliver_notifications
-from tests.support.remote_worker import until
+from tests.support.remote_worker import wait_until
 from tests.unit.controller.test_controller import Cluster
 from tests.unit.controller.test_team_policy import add
 
@@ -72,7 +72,7 @@ def test_a_failed_delivery_is_repeated_by_the_next_leader(queue, server):
     assert len(server.received) == 2
     server.status = 200
     with run_background_tasks(queue):
-        until(lambda: len(server.received) == 4)
+        wait_until(lambda: len(server.received) == 4)
 
 
 def test_redirects_are_not_followed_and_retries_end(queue, server):

@@ -30,7 +30,7 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.running.engine import list_cancelled_work
 from ripieno.orchestrator.values.garbage_collection_roots import find_irreplaceable_refs, find_live_refs
-from tests.support.invariant_checking_core import CheckedCore, by_snapshot
+from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 
 
 class Script:
@@ -323,7 +323,7 @@ def test_a_state_of_every_kind_survives_json() -> None:
     stage = Stage(Script(*works), WaitFor(2), workers="abc")
     stage.wake(answer(1, "b", failure=failing(Cause.NON_FINITE)))
     stage.wake(answer(0, "a"))
-    other = by_snapshot(stage.core, CheckedCore(Script(), WaitFor(2)))
+    other = copy_by_snapshot(stage.core, CheckedCore(Script(), WaitFor(2)))
     assert other.state == stage.core.state
     assert find_live_refs(other) == find_live_refs(stage.core)
 

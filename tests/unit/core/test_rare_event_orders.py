@@ -39,7 +39,7 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.running.engine import list_cancelled_work
-from tests.support.invariant_checking_core import CheckedCore, by_snapshot
+from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 from tests.unit.core.test_core import Script, Stage, WaitFor, answer, failing, given, gradient
 
 
@@ -48,8 +48,8 @@ def beside(number: int, counts: Counts, late: Late = Late.DROP) -> Work:
     return Work(number, 0, "beside", {}, {}, Place(role=AGGREGATOR), counts, late)
 
 
-def ids(told: Sequence[WorkResult]) -> list[int]:
-    return [item.work.id for item in told]
+def ids(completed: Sequence[WorkResult]) -> list[int]:
+    return [item.work.id for item in completed]
 
 
 def test_what_waits_for_an_aggregator_outlives_the_quorum_of_its_round() -> None:
@@ -62,9 +62,9 @@ def test_what_waits_for_an_aggregator_outlives_the_quorum_of_its_round() -> None
 
 def test_only_late_quorum_work_is_interrupted() -> None:
     late = gradient(1, "b", late=Late.INTERRUPT)
-    aside = beside(2, Counts.ASIDE, Late.INTERRUPT)
+    background = beside(2, Counts.ASIDE, Late.INTERRUPT)
     other = gradient(3, "a", round_=1, late=Late.INTERRUPT)
-    stage = Stage(Script(gradient(0, "a"), late, aside, other), WaitFor(1), workers="ab")
+    stage = Stage(Script(gradient(0, "a"), late, background, other), WaitFor(1), workers="ab")
     assert list_cancelled_work(stage.core) == []
     assert stage.wake(answer(0, "a")).cancel == [1]
     assert list_cancelled_work(stage.core) == [
@@ -193,16 +193,16 @@ class Whim:
             Place(),
             *(Place(worker) if draw.random() < 0.5 else Place(prefer=worker) for worker in sorted(idle.free)),
         ]
-        asked = [self.one(draw, place, Counts.QUORUM) for place in places]
+        works = [self.one(draw, place, Counts.QUORUM) for place in places]
         if draw.random() < 0.3:
             counts = draw.choice(list(Counts))
             place = Place(draw.choice([*sorted(idle.joined), "nobody"])) if counts in CONTROL else Place()
-            asked.append(self.one(draw, place, counts))
+            works.append(self.one(draw, place, counts))
         if draw.random() < 0.1:
-            asked.append(self.one(draw, Place(role=AGGREGATOR), draw.choice([Counts.ASIDE, Counts.REQUIRED])))
+            works.append(self.one(draw, Place(role=AGGREGATOR), draw.choice([Counts.ASIDE, Counts.REQUIRED])))
         if draw.random() < 0.1:
-            asked.append(self.one(draw, Place("nobody"), Counts.QUORUM))
-        return asked
+            works.append(self.one(draw, Place("nobody"), Counts.QUORUM))
+        return works
 
     def one(self, draw: Random, place: Place, counts: Counts) -> Work:
         works = self.state.works
@@ -310,7 +310,7 @@ def test_whatever_comes_all_that_is_kept_is_told_once_and_a_snapshot_is_the_whol
 
     core, mob = new(), Mob(seed)
     for _ in range(2000):
-        twin = by_snapshot(core, new())
+        twin = copy_by_snapshot(core, new())
         wake = mob.wake()
         try:
             actions = core.handle(wake)
@@ -324,13 +324,13 @@ def test_whatever_comes_all_that_is_kept_is_told_once_and_a_snapshot_is_the_whol
         assert (twin.state, twin.strategy.state) == (core.state, core.strategy.state)
         core = twin
         mob.take(actions)
-    whim = core.strategy
-    assert isinstance(whim, Whim)
-    works, told = whim.state.works, whim.state.told
+    strategy = core.strategy
+    assert isinstance(strategy, Whim)
+    works, completed = strategy.state.works, strategy.state.told
     assert len(works) >= Whim.MOST
-    assert len(set(told)) == len(told)
+    assert len(set(completed)) == len(completed)
     kept = {work.id for work in works.values() if work.counts is not Counts.QUORUM or work.late is Late.KEEP}
-    assert kept <= set(told)
+    assert kept <= set(completed)
 
 
 def test_work_is_spread_over_workers_that_take_several_pieces() -> None:

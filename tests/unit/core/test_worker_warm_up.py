@@ -21,7 +21,7 @@ from ripieno.orchestrator.core.records import (
     Result,
 )
 from ripieno.orchestrator.errors import RunFailed
-from tests.support.invariant_checking_core import CheckedCore, by_snapshot
+from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 from tests.unit.core.test_core import Script, WaitFor, answer, failing, given, gradient
 
 PARAMS: Mapping[str, Mapping[str, Json]] = {WORKER: {"splits": ["train"]}, AGGREGATOR: {"splits": []}}
@@ -90,8 +90,8 @@ def test_getting_ready_is_not_held_against_patience_but_missing_workers_are() ->
     stage = Preparing(Script(gradient(0)), WaitFor(1), workers=1, patience_s=10)
     stage.at(0.0, Joined("a"), Joined("agg", role=AGGREGATOR))
     assert re.match(r"0 .* 1 .*ready", stage.at(500.0).waiting)
-    gone = (answer(-1, "a", failure=failing(Cause.LOST_WORKER)), Left("a", Cause.LOST_WORKER))
-    assert re.match(r"0 .* 1 .*connected", stage.at(501.0, *gone).waiting)
+    lost = (answer(-1, "a", failure=failing(Cause.LOST_WORKER)), Left("a", Cause.LOST_WORKER))
+    assert re.match(r"0 .* 1 .*connected", stage.at(501.0, *lost).waiting)
     with pytest.raises(RunFailed, match="connected for 10 s"):
         stage.at(511.0)
 
@@ -102,11 +102,11 @@ def test_who_cannot_get_ready_is_asked_all_the_same_unless_nobody_can() -> None:
     stage.at(0.0, Joined("a"), Joined("b"))
     stage.at(1.0, answer(-1, "a", failure=failure))
     assert given(stage.at(2.0, answer(-2, "b"))) == [(0, "a", 1), (1, "b", 1)]
-    nobody = Preparing(Script(), WaitFor(1))
-    nobody.at(0.0, Joined("a"), Joined("b"), Joined("agg", role=AGGREGATOR))
-    nobody.at(1.0, answer(-1, "a", failure=failure))
+    unprepared = Preparing(Script(), WaitFor(1))
+    unprepared.at(0.0, Joined("a"), Joined("b"), Joined("agg", role=AGGREGATOR))
+    unprepared.at(1.0, answer(-1, "a", failure=failure))
     with pytest.raises(RunFailed, match="every connected worker raised KeyError: 1") as told:
-        nobody.at(2.0, answer(-2, "b", failure=failure))
+        unprepared.at(2.0, answer(-2, "b", failure=failure))
     assert told.value.traceback == "Traceback: user code"
 
 
@@ -138,14 +138,14 @@ def test_when_the_results_came_of_a_round_that_lost_everybody_is_no_arrival() ->
 
 
 def test_a_core_in_the_midst_of_getting_ready_is_the_same_after_it_was_stored() -> None:
-    def begun() -> Preparing:
+    def start_core() -> Preparing:
         stage = Preparing(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(1), workers=3)
         stage.at(0.0, Joined("a"), Joined("b"), Joined("agg", role=AGGREGATOR))
         stage.at(1.0, answer(-1, "a"))
         return stage
 
-    stage, again = begun(), Preparing(Script(), WaitFor(1), workers=3)
-    by_snapshot(stage.core, again.core)
+    stage, again = start_core(), Preparing(Script(), WaitFor(1), workers=3)
+    copy_by_snapshot(stage.core, again.core)
     assert again.core.deadline_s == stage.core.deadline_s == 31.0
     assert again.core.state == stage.core.state
     for core in (stage.core, again.core):
@@ -154,8 +154,8 @@ def test_a_core_in_the_midst_of_getting_ready_is_the_same_after_it_was_stored() 
         assert given(core.handle(EventBatch(3.0, (answer(-4, "c"),)))) == [(0, "a", 1), (1, "b", 1)]
 
 
-def told(work_id: int, worker: str, likeness: float) -> Result:
-    return answer(work_id, worker, 1.0)._replace(metrics={"likeness.train": likeness, "train_samples": 10.0})
+def told(work_id: int, worker: str, fingerprint: float) -> Result:
+    return answer(work_id, worker, 1.0)._replace(metrics={"likeness.train": fingerprint, "train_samples": 10.0})
 
 
 def test_a_worker_that_finds_other_samples_ends_the_run_before_they_count() -> None:
@@ -179,10 +179,10 @@ def test_what_machines_round_otherwise_and_what_another_process_found_there_befo
 
 def test_so_does_one_that_judges_by_other_samples() -> None:
     """Which it reads only then."""
-    asked = [
+    works = [
         gradient(number, worker)._replace(kind="evaluate", counts=Counts.ASIDE) for number, worker in enumerate("ab")
     ]
-    stage = Preparing(Script(*asked), WaitFor(1))
+    stage = Preparing(Script(*works), WaitFor(1))
     stage.at(0.0, Joined("a"), Joined("b"))
     stage.at(1.0, answer(-1, "a"), answer(-2, "b"))
     stage.at(2.0, answer(0, "a")._replace(metrics={"likeness.test": 7.25}))

@@ -30,7 +30,7 @@ LARGE = {
     "mlflow": {"enabled": True},
     "ui": {"enabled": True, "ingress": {"host": "ripieno.example", "tlsSecret": "tls"}},
 }
-ELSEWHERE = {"ray": {"address": "ray.example:6379"}}
+EXTERNAL_RAY = {"ray": {"address": "ray.example:6379"}}
 
 # KubeRay's resources are unknown to the schemas of Kubernetes: what we use of them, by KubeRay 1.6.
 GROUP = {"rayStartParams", "template"}
@@ -106,13 +106,13 @@ def test_helm_finds_nothing_to_complain_of() -> None:
     assert re.findall(r"^\[.*", done.stdout, re.MULTILINE) == ["[INFO] Chart.yaml: icon is recommended"]
 
 
-@pytest.mark.parametrize("values", [{}, LARGE, ELSEWHERE], ids=["defaults", "large", "another Ray cluster"])
+@pytest.mark.parametrize("values", [{}, LARGE, EXTERNAL_RAY], ids=["defaults", "large", "another Ray cluster"])
 def test_every_document_of_the_chart_is_valid(values: Document) -> None:
     for document in rendered(values):
         require_valid(document)
 
 
-@pytest.mark.parametrize("values", [{}, LARGE, ELSEWHERE], ids=["defaults", "large", "another Ray cluster"])
+@pytest.mark.parametrize("values", [{}, LARGE, EXTERNAL_RAY], ids=["defaults", "large", "another Ray cluster"])
 def test_every_volume_and_claim_of_a_pod_is_there_and_nobody_is_root(values: Document) -> None:
     documents = rendered(values)
     claims = {document["metadata"]["name"] for document in documents if document["kind"] == "PersistentVolumeClaim"}
@@ -127,14 +127,14 @@ def test_every_volume_and_claim_of_a_pod_is_there_and_nobody_is_root(values: Doc
 
 
 def test_a_ray_cluster_elsewhere_is_used_and_none_is_made() -> None:
-    documents = rendered(ELSEWHERE)
+    documents = rendered(EXTERNAL_RAY)
     assert "RayCluster" not in {document["kind"] for document in documents}
-    controller = find_pods(ELSEWHERE)["controller"]["containers"][0]
+    controller = find_pods(EXTERNAL_RAY)["controller"]["containers"][0]
     assert {"name": "RAY_ADDRESS", "value": "ray.example:6379"} in controller["env"]
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "expected"),
     [
         (
             {"controller": {"replicas": 2}, "state": {"accessMode": "ReadWriteOnce"}},
@@ -147,10 +147,10 @@ def test_a_ray_cluster_elsewhere_is_used_and_none_is_made() -> None:
         ({"ray": {"address": "ray://ray.example:10001"}}, "/ray/address"),
     ],
 )
-def test_values_that_cannot_work_are_refused(values: Document, said: str) -> None:
+def test_values_that_cannot_work_are_refused(values: Document, expected: str) -> None:
     done = template(values)
     assert done.returncode != 0
-    assert said in done.stderr
+    assert expected in done.stderr
 
 
 def test_the_job_for_kuberay_is_valid() -> None:

@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.support import arrow_task
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
 VERBS: dict[str, dict[str, Any]] = {
@@ -44,7 +44,8 @@ def test_mapped_data_train_to_the_bits_of_data_in_memory(
     arrow_task.write_digits(tmp_path)
     monkeypatch.setattr(arrow_task.Digits, "folder", tmp_path, raising=False)
     mapped, in_memory = (
-        start(spec(verb, module, tmp_path), open_pool=inline, name=module) for module in ("arrow_task", "digits_task")
+        start(spec(verb, module, tmp_path), open_pool=open_inline_pool, name=module)
+        for module in ("arrow_task", "digits_task")
     )
     assert mapped.outcome == in_memory.outcome == "done"
     assert mapped.weights_sha256 == in_memory.weights_sha256 != ""

@@ -17,6 +17,6 @@ def test_the_log_has_where_it_went_wrong_and_nothing_of_what_the_run_knows(capsy
     with ending.tolerate_failure("a picture"):
         draw(uri)
     assert ending.missing == [("not written", "a picture: ValueError: no room")]
-    told = capsys.readouterr().err
-    assert "in draw" in told
-    assert "SECRET" not in told
+    output = capsys.readouterr().err
+    assert "in draw" in output
+    assert "SECRET" not in output

@@ -18,11 +18,11 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
-from tests.support.digits_runs import inline, virtual
+from tests.support.digits_runs import make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
-STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
+FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 BOTH = {"model.width": {"choice": [8, 32]}, "optimizer.lr": {"log": [0.05, 1.0]}}
 
 
@@ -67,9 +67,9 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("case", ["fresh, two of four", "kept", *seldom("fresh", "young, as many as pay")])
+@pytest.mark.parametrize("case", ["fresh, two of four", "kept", *soak_only("fresh", "young, as many as pay")])
 def test_a_stormy_search_ends_with_a_model_and_gives_the_bits_of_its_replay(tmp_path: Path, case: str) -> None:
-    outcome = start(searched(tmp_path, **CASES[case]), open_pool=virtual(STORM))
+    outcome = start(searched(tmp_path, **CASES[case]), open_pool=make_virtual_opener(FAULTS))
     assert outcome.metrics["test_accuracy"] > 0.5
     assert replay(outcome.folder).same
 
@@ -78,7 +78,7 @@ def test_a_stormy_search_ends_with_a_model_and_gives_the_bits_of_its_replay(tmp_
 def test_validation_samples_are_added_until_they_yield_the_metric(tmp_path: Path, metric: str, late: bool) -> None:
     spec = searched(tmp_path, updates=3, validation_samples=16, late=late, quorum={"static": {"k": 2}}).model_dump()
     spec["search"] |= {"metric": metric, "epochs": 0.2, "confirm": {"top": 1, "seeds": 2}, "keep": 1}
-    outcome = start(Spec.model_validate(spec | {"task": f"{__name__}:RareClass"}), open_pool=virtual())
+    outcome = start(Spec.model_validate(spec | {"task": f"{__name__}:RareClass"}), open_pool=make_virtual_opener())
     policy = pa.ipc.open_file(pa.memory_map(str(outcome.folder / "results" / "policy.arrow"))).read_all()
     assert (outcome.outcome, policy["update"].to_pylist()) == ("done", [1, 2, 3])
     assert min(policy["reward"].to_pylist()) == 0.5
@@ -87,15 +87,15 @@ def test_validation_samples_are_added_until_they_yield_the_metric(tmp_path: Path
 
 
 def test_a_search_in_this_process_leaves_tables_pictures_and_models(tmp_path: Path) -> None:
-    outcome = start(searched(tmp_path, cost={"flops": 5000}), open_pool=inline)
+    outcome = start(searched(tmp_path, cost={"flops": 5000}), open_pool=open_inline_pool)
     table = pa.ipc.open_file(pa.memory_map(str(outcome.folder / "results" / "trials.arrow"))).read_all()
     assert table.num_rows == 4
     assert sorted(rank for rank in table["rank"].to_pylist() if rank) == [1, 2, 3]
     policy = pa.ipc.open_file(pa.memory_map(str(outcome.folder / "results" / "policy.arrow"))).read_all()
     assert policy["update"].to_pylist() == list(range(1, 9))
     assert all(0 < confidence < 1 for confidence in policy["confidence"].to_pylist())
-    for picture in ("trials.png", "policy.png"):
-        assert (outcome.folder / "results" / picture).read_bytes().startswith(b"\x89PNG")
+    for plot in ("trials.png", "policy.png"):
+        assert (outcome.folder / "results" / plot).read_bytes().startswith(b"\x89PNG")
     models = sorted((outcome.folder / "models").iterdir())
     assert [file.name[:3] for file in models] == ["01-", "02-", "03-"]
     width = read_model_arguments(models[0])["width"]

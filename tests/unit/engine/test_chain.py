@@ -19,8 +19,8 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.stages import list_stage_names
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.digits_runs import StopAfter, inline
-from tests.support.soak_marks import seldom
+from tests.support.digits_runs import StopAfter, open_inline_pool
+from tests.support.soak_marks import soak_only
 from tests.unit.cli.test_commands import ripieno
 
 SEARCH = {
@@ -55,8 +55,8 @@ class Stages(StopAfter):
     def do(self, spec: Spec, run: str, parent: str) -> Outcome:
         folder = Path(spec.state) / run
         if folder.exists():
-            return resume(folder, open_pool=inline, observers=[self], stop=self)
-        return start(spec, open_pool=inline, name=run, parent=parent, observers=[self], stop=self)
+            return resume(folder, open_pool=open_inline_pool, observers=[self], stop=self)
+        return start(spec, open_pool=open_inline_pool, name=run, parent=parent, observers=[self], stop=self)
 
 
 def test_each_stage_starts_from_what_the_one_before_it_left(tmp_path: Path) -> None:
@@ -87,16 +87,16 @@ def test_a_stage_may_have_a_task_of_its_own(tmp_path: Path) -> None:
         check({**tasks, "train": train, "state": str(tmp_path), "then": [{"task": "nowhere:Task", "train": train}]})
 
 
-@pytest.mark.parametrize("wakes", [12, *seldom(3, 20)])
-def test_a_chain_that_was_stopped_goes_on_and_every_stage_equals_its_replay(tmp_path: Path, wakes: int) -> None:
-    stopped = run_chain(chain_spec(tmp_path), do=Stages(wakes).do, name="c")
+@pytest.mark.parametrize("batches", [12, *soak_only(3, 20)])
+def test_a_chain_that_was_stopped_goes_on_and_every_stage_equals_its_replay(tmp_path: Path, batches: int) -> None:
+    stopped = run_chain(chain_spec(tmp_path), do=Stages(batches).do, name="c")
     assert stopped.outcome == "interrupted"
     done = resume_chain(tmp_path / "c", do=Stages(10**9).do)
     assert (done.outcome, done.done) == ("done", 3.0)
     assert len(list_stage_folders(tmp_path / "c")) == 3
-    code, shown, _ = ripieno("show", "c", "--why", "--state", str(tmp_path))
+    code, output, _ = ripieno("show", "c", "--why", "--state", str(tmp_path))
     assert code == 0
-    assert [line for line in shown.splitlines() if line.startswith("c.")] == [
+    assert [line for line in output.splitlines() if line.startswith("c.")] == [
         folder.name for folder in list_stage_folders(tmp_path / "c")
     ]
     assert all(replay(folder).same for folder in list_stage_folders(tmp_path / "c"))
@@ -124,7 +124,7 @@ def test_a_name_that_is_taken_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("then", "sentence"),
+    ("then", "message"),
     [
         (
             [{"merge": MERGE, "federate": FEDERATE}],
@@ -138,8 +138,8 @@ def test_a_name_that_is_taken_is_refused(tmp_path: Path) -> None:
     ],
 )
 def test_all_stages_are_looked_at_before_the_first_one_starts(
-    tmp_path: Path, then: list[dict[str, Any]], sentence: str
+    tmp_path: Path, then: list[dict[str, Any]], message: str
 ) -> None:
     with pytest.raises(SpecInvalid) as invalid:
         check(chain_spec(tmp_path, then=then))
-    assert [problem.message for problem in invalid.value.problems] == [sentence]
+    assert [problem.message for problem in invalid.value.problems] == [message]

@@ -11,8 +11,8 @@ from safetensors.torch import load_file
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.trainers import fingerprint
-from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
-from tests.support.soak_marks import seldom
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
+from tests.support.soak_marks import soak_only
 
 EVERY = {"checkpoints": {"every": {"epochs": 0.5}, "keep": 2, "best": {}}, "evaluate_every": {"epochs": 0.5}}
 
@@ -22,7 +22,7 @@ def files(run: Path) -> list[str]:
 
 
 def test_the_newest_and_the_best_lie_on_disk_and_can_be_opened(tmp_path: Path) -> None:
-    outcome = start(digits_spec(tmp_path, **EVERY), open_pool=inline)
+    outcome = start(digits_spec(tmp_path, **EVERY), open_pool=open_inline_pool)
     assert files(outcome.folder) == ["best.safetensors", "step-00000009.safetensors", "step-00000012.safetensors"]
     for name in files(outcome.folder):
         file = outcome.folder / "checkpoints" / name
@@ -31,14 +31,14 @@ def test_the_newest_and_the_best_lie_on_disk_and_can_be_opened(tmp_path: Path) -
 
 
 def test_a_resumed_run_keeps_what_the_uninterrupted_one_would(tmp_path: Path) -> None:
-    whole = start(digits_spec(tmp_path / "whole", **EVERY), open_pool=inline, name="r")
+    whole = start(digits_spec(tmp_path / "whole", **EVERY), open_pool=open_inline_pool, name="r")
     spec = digits_spec(tmp_path / "cut", **EVERY)
-    cut = start(spec, open_pool=inline, name="r", stop=(stop := StopAfter(25)), observers=[stop])
+    cut = start(spec, open_pool=open_inline_pool, name="r", stop=(stop := StopAfter(25)), observers=[stop])
     assert cut.outcome == "interrupted"
     (
         cut.folder / "checkpoints" / "step-00000001.safetensors"
     ).touch()  # of an engine that was killed before it removed it
-    resumed = resume(cut.folder, open_pool=inline)
+    resumed = resume(cut.folder, open_pool=open_inline_pool)
     assert files(resumed.folder) == files(whole.folder)
     for name in files(whole.folder):
         both = [load_file(run.folder / "checkpoints" / name) for run in (whole, resumed)]
@@ -52,12 +52,12 @@ def test_a_disk_that_takes_no_checkpoint_stops_nobody(tmp_path: Path) -> None:
     class Blocks:
         """Puts a file where the folder of checkpoints would be."""
 
-        def seen(self, wake: Any, actions: Any) -> None:
+        def seen(self, batch: Any, actions: Any) -> None:
             folder = tmp_path / "state" / "r" / "checkpoints"
             if not folder.exists():
                 folder.touch()
 
-    outcome = start(spec, open_pool=inline, name="r", observers=[Blocks()])
+    outcome = start(spec, open_pool=open_inline_pool, name="r", observers=[Blocks()])
     assert outcome.outcome == "done"
 
 
@@ -93,9 +93,9 @@ IN_FULL: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize(
-    "way", ["interrupt", "float16", "local sgd", *seldom("local adamw", "lawa and knee", "early stopping")]
+    "exchange", ["interrupt", "float16", "local sgd", *soak_only("local adamw", "lawa and knee", "early stopping")]
 )
-def test_training_in_full_learns_the_digits(tmp_path: Path, way: str) -> None:
-    outcome = start(digits_spec(tmp_path, **IN_FULL[way]), open_pool=virtual())
+def test_training_in_full_learns_the_digits(tmp_path: Path, exchange: str) -> None:
+    outcome = start(digits_spec(tmp_path, **IN_FULL[exchange]), open_pool=make_virtual_opener())
     assert outcome.outcome == "done", outcome.reason
     assert outcome.metrics["test_accuracy"] > 0.8  # chance is 0.1

@@ -24,7 +24,7 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 OLD = CodeVersion("0.0.9", "0" * 64, get_code_version().computes)
 QUORUM = {"static": {"k": 3}}
@@ -34,9 +34,11 @@ def other_decision(self: Static, evidence: Evidence) -> Decision:
     return Decision(1, "another mind")
 
 
-def stopped(state: Path, wakes: int = 20) -> Outcome:
-    stop = StopAfter(wakes)
-    return start(digits_spec(state, quorum=QUORUM, epochs=1), open_pool=inline, observers=[stop], stop=stop, name="run")
+def stopped(state: Path, batches: int = 20) -> Outcome:
+    stop = StopAfter(batches)
+    return start(
+        digits_spec(state, quorum=QUORUM, epochs=1), open_pool=open_inline_pool, observers=[stop], stop=stop, name="run"
+    )
 
 
 @pytest.fixture
@@ -50,12 +52,12 @@ def old_code(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
 
 def test_every_record_says_which_ripieno_wrote_it(tmp_path: Path) -> None:
     run = stopped(tmp_path)
-    resume(run.folder, open_pool=inline)
+    resume(run.folder, open_pool=open_inline_pool)
     records = list(JournalReader(run.folder / "journal").records())
     written = [record.code for record in records if isinstance(record, Started | Resumed | Snapshot)]
     assert len(written) >= 4
     assert set(written) == {get_code_version()}
-    assert all(wake.decisions for wake in [record for record in records if isinstance(record, EventBatch)][-10:])
+    assert all(batch.decisions for batch in [record for record in records if isinstance(record, EventBatch)][-10:])
 
 
 def test_a_resume_that_would_decide_otherwise_is_refused_with_both_versions_and_changes_nothing(
@@ -67,12 +69,12 @@ def test_a_resume_that_would_decide_otherwise_is_refused_with_both_versions_and_
     with monkeypatch.context() as otherwise:
         otherwise.setattr(Static, "decide", other_decision)
         with pytest.raises(DecidesOtherwise) as refused:
-            resume(run.folder, open_pool=inline)
+            resume(run.folder, open_pool=open_inline_pool)
         assert refused.value.exit_code == 2
         assert str(OLD) in str(refused.value)
         assert str(get_code_version()) in str(refused.value)
     assert list(JournalReader(run.folder / "journal").records()) == before
-    assert resume(run.folder, open_pool=inline).outcome == "done"
+    assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
 
 
 @pytest.mark.parametrize("snapshot", [True, False], ids=["stopped", "killed before its first snapshot"])
@@ -85,10 +87,10 @@ def test_what_was_decided_since_the_last_snapshot_is_compared_too(
             file.unlink()
     monkeypatch.setattr(Static, "decide", other_decision)
     if snapshot:  # the same code, so nothing before it is doubted
-        assert resume(run.folder, open_pool=inline).outcome == "done"
+        assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
     else:
         with pytest.raises(DecidesOtherwise):
-            resume(run.folder, open_pool=inline)
+            resume(run.folder, open_pool=open_inline_pool)
 
 
 def test_work_that_would_have_been_asked_otherwise_is_a_decision_too(
@@ -96,14 +98,14 @@ def test_work_that_would_have_been_asked_otherwise_is_a_decision_too(
 ) -> None:
     run = stopped(tmp_path)
     old_code.undo()
-    ask = SyncTraining.ask
+    original_ask = SyncTraining.ask
 
     def other_work(self: SyncTraining, idle: WorkerAvailability) -> Sequence[Work]:
-        return [work._replace(params={**work.params, "new": 1}) for work in ask(self, idle)]
+        return [work._replace(params={**work.params, "new": 1}) for work in original_ask(self, idle)]
 
     monkeypatch.setattr(SyncTraining, "ask", other_work)
     with pytest.raises(DecidesOtherwise):
-        resume(run.folder, open_pool=inline)
+        resume(run.folder, open_pool=open_inline_pool)
 
 
 def test_code_that_only_says_it_better_goes_on(
@@ -113,10 +115,10 @@ def test_code_that_only_says_it_better_goes_on(
     old_code.undo()
     decide = Static.decide
     monkeypatch.setattr(Static, "decide", lambda self, evidence: decide(self, evidence)._replace(why="put better"))
-    with capture_logs() as told:
-        done = resume(run.folder, open_pool=inline)
+    with capture_logs() as logs:
+        done = resume(run.folder, open_pool=open_inline_pool)
     assert done.outcome == "done"
-    (other,) = [line for line in told if line["event"] == "other_code"]
+    (other,) = [line for line in logs if line["event"] == "other_code"]
     assert (other["before"], other["now"]) == (str(OLD), str(get_code_version()))
     again = replay(run.folder)
     assert again.same
@@ -126,7 +128,7 @@ def test_code_that_only_says_it_better_goes_on(
 def test_a_replay_that_differs_names_the_code_that_it_needs(
     tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run = start(digits_spec(tmp_path, quorum=QUORUM, epochs=1), open_pool=inline)
+    run = start(digits_spec(tmp_path, quorum=QUORUM, epochs=1), open_pool=open_inline_pool)
     old_code.undo()
     assert replay(run.folder).same
     monkeypatch.setattr(Static, "decide", other_decision)
@@ -160,11 +162,11 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def test_a_task_that_changed_meanwhile_is_told_with_its_files(project: Path) -> None:
     stop = StopAfter(20)
     spec = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"})
-    run = start(spec, open_pool=inline, observers=[stop], stop=stop)
+    run = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
     (project / "helper.py").write_text("WIDTH = 32\n")
-    with capture_logs() as told:
-        resume(run.folder, open_pool=inline)
-    assert [line["files"] for line in told if line["event"] == "task_changed"] == ["helper.py"]
+    with capture_logs() as logs:
+        resume(run.folder, open_pool=open_inline_pool)
+    assert [line["files"] for line in logs if line["event"] == "task_changed"] == ["helper.py"]
     assert ["helper.py" in need for need in replay(run.folder).needs] == [True]
 
 
@@ -191,9 +193,9 @@ def test_data_that_changed_meanwhile_are_told_by_replay_and_resume(
     (project / "own_task.py").write_text(FROM_A_FILE)
     (project / "rows").write_text(" ".join(map(str, range(1000))))
     spec, stop = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"}), StopAfter(20)
-    run = start(spec, open_pool=inline, observers=[stop], stop=stop)
+    run = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
     (project / "rows").write_text(" ".join(map(str, rows)))
     assert [need.split()[-3] for need in replay(run.folder).needs] == splits
-    with capture_logs() as told:
-        assert resume(run.folder, open_pool=inline).outcome == "done"
-    assert [line["splits"] for line in told if line["event"] == "data_changed"] == splits
+    with capture_logs() as logs:
+        assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
+    assert [line["splits"] for line in logs if line["event"] == "data_changed"] == splits

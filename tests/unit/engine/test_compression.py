@@ -18,8 +18,8 @@ from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Tensors
 from ripieno.trainers.weights.resident_placeholder import make_remote_ref
-from tests.support.digits_runs import StopAfter, digits_spec, in_turn, inline
-from tests.support.soak_marks import seldom
+from tests.support.digits_runs import StopAfter, digits_spec, make_deterministic_pool, open_inline_pool
+from tests.support.soak_marks import soak_only
 
 
 class OfAnotherHost(SharedValues):
@@ -38,12 +38,14 @@ class OfAnotherHost(SharedValues):
         return self._own[ref] if ref in self._own else super().get(ref)
 
 
-def elsewhere(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-    return in_turn(spec.section.max_worker_count, LocalTask(spec, started.paths).execute(OfAnotherHost(values)))
+def open_remote(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+    return make_deterministic_pool(
+        spec.section.max_worker_count, LocalTask(spec, started.paths).execute(OfAnotherHost(values))
+    )
 
 
-@pytest.mark.parametrize("open_pool", [inline, elsewhere])
-@pytest.mark.parametrize("compression", ["int4", *seldom("int8", "top_k", "subspace")])
+@pytest.mark.parametrize("open_pool", [open_inline_pool, open_remote])
+@pytest.mark.parametrize("compression", ["int4", *soak_only("int8", "top_k", "subspace")])
 def test_a_run_that_was_stopped_goes_on_and_ends_as_its_replay(
     tmp_path: Path, compression: str, open_pool: Any
 ) -> None:

@@ -18,7 +18,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec, Train
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.orchestrator.summary.outcome import Outcome
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 pytestmark = pytest.mark.slow
 
@@ -60,7 +60,7 @@ def make_spec(state: Path, task: str = "Overfitting", seed: int = 0, **train: An
 def run(spec: Spec, name: str | None = None) -> tuple[Outcome, list[str]]:
     """Return the outcome and the logged warnings."""
     with capture_logs() as logs:
-        outcome = start(spec, open_pool=inline, name=name)
+        outcome = start(spec, open_pool=open_inline_pool, name=name)
     assert outcome.outcome == "done", outcome.reason
     return outcome, [log["message"] for log in logs if log["event"] in ("continues_differently", "data_leakage")]
 

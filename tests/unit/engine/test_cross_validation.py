@@ -12,7 +12,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, Split, Task, run_kind
 from ripieno.trainers.operations.search.cross_validation import make_fold
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 INPUTS = torch.randn(50, 4, generator=torch.Generator().manual_seed(0))
 LABELS = (INPUTS.sum(1) > 1).long()
@@ -78,7 +78,7 @@ def describe(state, **search):
 
 @pytest.mark.slow
 def test_a_search_scores_the_mean_and_delivers_a_model_of_all_samples(tmp_path):
-    outcome = start(check(describe(tmp_path)), open_pool=inline)
+    outcome = start(check(describe(tmp_path)), open_pool=open_inline_pool)
     rows = pa.ipc.open_file(outcome.folder / "results" / "trials.arrow").read_all().to_pylist()
     assert {row["status"] for row in rows} == {"done", "stopped"}
     for row in rows:

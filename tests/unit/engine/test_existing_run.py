@@ -14,12 +14,12 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.run_folder_creation import create_run_folder
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 
 def interrupted(spec: Spec, name: str) -> Path:
     stop = StopAfter(6)
-    outcome = start(spec, open_pool=inline, name=name, stop=stop, observers=[stop])
+    outcome = start(spec, open_pool=open_inline_pool, name=name, stop=stop, observers=[stop])
     assert outcome.outcome == "interrupted"
     return outcome.folder
 
@@ -28,10 +28,10 @@ def test_the_same_spec_finds_its_run_and_goes_on_to_the_weights_of_a_run_that_no
     spec = digits_spec(tmp_path, epochs=0.5)
     folder = interrupted(spec, "again")
     resources = {"resources": {"per_worker": {"cpu": 2}}}
-    elsewhere = Spec.model_validate(spec.model_dump(exclude={"threads"}) | resources)  # which has more threads
-    assert find_existing_run(spec, "again") == find_existing_run(elsewhere, "again") == folder
-    done = resume(folder, open_pool=inline)
-    whole = start(spec, open_pool=inline, name="whole")
+    moved = Spec.model_validate(spec.model_dump(exclude={"threads"}) | resources)  # which has more threads
+    assert find_existing_run(spec, "again") == find_existing_run(moved, "again") == folder
+    done = resume(folder, open_pool=open_inline_pool)
+    whole = start(spec, open_pool=open_inline_pool, name="whole")
     assert done.weights_sha256 == whole.weights_sha256
     assert find_existing_run(spec, "again") == folder, "a run that is done stays done"
 
@@ -61,7 +61,7 @@ def test_a_run_that_was_killed_before_its_first_record_is_begun_anew(tmp_path: P
     files = create_run_folder(spec, "again")
     if journal:
         FileJournal(files.journal, "again").close()
-    assert start(spec, open_pool=inline, name="again").outcome == "done"
+    assert start(spec, open_pool=open_inline_pool, name="again").outcome == "done"
 
 
 @pytest.mark.parametrize("file", ["spec.json", "notes.txt"])
@@ -69,7 +69,7 @@ def test_a_folder_that_is_no_runs_is_left_as_it_is(tmp_path: Path, file: str) ->
     (tmp_path / "src").mkdir()
     (tmp_path / "src" / file).touch()
     (tmp_path / "src" / "task.py").write_text("pass")
-    for attempt in (find_existing_run, lambda spec, name: start(spec, open_pool=inline, name=name)):
+    for attempt in (find_existing_run, lambda spec, name: start(spec, open_pool=open_inline_pool, name=name)):
         with pytest.raises(FolderTaken):
             attempt(digits_spec(tmp_path), "src")
     assert {path.name for path in (tmp_path / "src").iterdir()} == {file, "task.py"}

@@ -19,9 +19,9 @@ from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.trainers import Split
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 from tests.unit.engine.test_chain import Stages
 from tests.unit.engine.test_reported_metrics import SPECS, require_own_figures, scores
 
@@ -70,10 +70,10 @@ def spec_of(name: str, state: Path, **more: Any) -> Spec:
     return check({**about, **SPECS[name], **more})
 
 
-@pytest.mark.parametrize("name", ["federate", "merge", *seldom("train, stopped early", "search", "search, autohas")])
+@pytest.mark.parametrize("name", ["federate", "merge", *soak_only("train, stopped early", "search", "search, autohas")])
 def test_a_test_that_fails_leaves_the_model_and_is_made_up_for(tmp_path: Path, name: str) -> None:
     BROKEN.add("test")
-    failed = start(spec_of(name, tmp_path), open_pool=inline)
+    failed = start(spec_of(name, tmp_path), open_pool=open_inline_pool)
     assert failed.outcome == "failed"
     assert "a label of the test data is -1" in failed.reason
     assert "resume" in failed.reason
@@ -82,9 +82,9 @@ def test_a_test_that_fails_leaves_the_model_and_is_made_up_for(tmp_path: Path, n
     scored = {metric: value for metric, value in failed.metrics.items() if metric != "loss"}  # the last round's
     assert all(value == pytest.approx(known[metric], rel=1e-5) for metric, value in scored.items())
     assert not [metric for metric in failed.metrics if metric.startswith("test_")]
-    assert resume(failed.folder, open_pool=inline).outcome == "failed"
+    assert resume(failed.folder, open_pool=open_inline_pool).outcome == "failed"
     BROKEN.clear()
-    done = resume(failed.folder, open_pool=inline)
+    done = resume(failed.folder, open_pool=open_inline_pool)
     require_own_figures(done)
     assert done.weights_sha256 == failed.weights_sha256
     assert done.rounds >= failed.rounds
@@ -94,27 +94,27 @@ def test_a_test_that_fails_leaves_the_model_and_is_made_up_for(tmp_path: Path, n
 
 
 def test_a_run_that_failed_in_the_midst_goes_on_once_its_cause_is_mended(tmp_path: Path) -> None:
-    whole = start(spec_of("train", tmp_path), open_pool=inline)
+    whole = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
     BROKEN.add("loss")
     Mistaken.calls = 0
-    failed = start(spec_of("train", tmp_path), open_pool=inline)
+    failed = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
     assert (failed.outcome, failed.model_file) == ("failed", None)
     assert 0 < failed.rounds < whole.rounds
     for calls, where in ((0, "gradient"), (20, "recomputed")):
         Mistaken.calls = calls
-        again = resume(failed.folder, open_pool=inline)
+        again = resume(failed.folder, open_pool=open_inline_pool)
         assert again.outcome == "failed"
         assert "step 20 was not thought of" in again.reason
         assert where in again.reason
     BROKEN.clear()
-    done = resume(failed.folder, open_pool=inline)
+    done = resume(failed.folder, open_pool=open_inline_pool)
     require_own_figures(done)
     assert done.done == whole.done
     assert load_outcome(done.folder) == done
     assert replay(done.folder).same
     summary = summarize_journal(spec_of("train", tmp_path), JournalReader(done.folder / "journal").records())
     assert not summary.failovers.engine_s  # its engine was ended by the run's failure, and not killed
-    assert resume(done.folder, open_pool=inline) == done
+    assert resume(done.folder, open_pool=open_inline_pool) == done
 
 
 def test_a_chain_goes_on_with_the_stage_that_failed(tmp_path: Path) -> None:
@@ -134,22 +134,22 @@ class InTheWay:
     def __init__(self, state: Path) -> None:
         self.state = state
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         for folder in self.state.iterdir():
             (folder / "results").write_text("")
 
 
-@pytest.mark.parametrize("name", ["federate", *seldom("train", "search", "merge")])
+@pytest.mark.parametrize("name", ["federate", *soak_only("train", "search", "merge")])
 def test_pictures_that_cannot_be_drawn_cost_no_run(tmp_path: Path, name: str) -> None:
-    done = start(spec_of(name, tmp_path), open_pool=inline, observers=[InTheWay(tmp_path)])
+    done = start(spec_of(name, tmp_path), open_pool=open_inline_pool, observers=[InTheWay(tmp_path)])
     require_own_figures(done)
-    missing = [told for what, told in done.rows if what == "not written"]
+    missing = [text for what, text in done.rows if what == "not written"]
     assert missing
-    assert all("FileExistsError" in told for told in missing)
+    assert all("FileExistsError" in text for text in missing)
 
 
 def test_without_test_data_there_is_a_model_with_figures_of_validation_data(tmp_path: Path) -> None:
     BROKEN.add("no test data")
-    done = start(spec_of("train", tmp_path), open_pool=inline)
+    done = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
     assert done.outcome == "done"
     assert done.metrics.keys() - {"loss"} == {"validation_accuracy", "validation_loss"}

@@ -15,12 +15,12 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from tests.support.digits_runs import StopAfter, inline, virtual
-from tests.support.soak_marks import seldom
+from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
+from tests.support.soak_marks import soak_only
 
 pytestmark = pytest.mark.slow
 
-STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
+FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 
 
 def federated(state: Path, **federate: Any) -> Spec:
@@ -66,10 +66,10 @@ RULES: dict[str, dict[str, Any]] = {
 OFTEN = ("fedlaw", "scaffold, half of the clients", "buffered", "dynamic", "three clients at once")
 
 
-@pytest.mark.parametrize("rule", [*OFTEN, *seldom(*(rule for rule in RULES if rule not in OFTEN))])
+@pytest.mark.parametrize("rule", [*OFTEN, *soak_only(*(rule for rule in RULES if rule not in OFTEN))])
 def test_a_stormy_federation_learns_and_gives_the_bits_of_its_replay(tmp_path: Path, rule: str) -> None:
     local = {"epochs": 2, "batch_size": 20, "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9}}
-    outcome = start(federated(tmp_path, **{"local": local, **RULES[rule]}), open_pool=virtual(STORM))
+    outcome = start(federated(tmp_path, **{"local": local, **RULES[rule]}), open_pool=make_virtual_opener(FAULTS))
     assert outcome.outcome == "done", outcome.reason
     again = replay(outcome.folder)
     assert again.same
@@ -79,9 +79,9 @@ def test_a_stormy_federation_learns_and_gives_the_bits_of_its_replay(tmp_path: P
 
 def test_a_journal_that_forgets_leaves_tables_of_the_rounds_that_it_knows(tmp_path: Path) -> None:
     spec = federated(tmp_path, rounds=6).model_copy(update={"keep_journal": "since_snapshot"})
-    outcome = start(spec, open_pool=inline, observers=[stop := StopAfter(20)], stop=stop)
+    outcome = start(spec, open_pool=open_inline_pool, observers=[stop := StopAfter(20)], stop=stop)
     while outcome.outcome == "interrupted":
-        outcome = resume(outcome.folder, open_pool=inline, observers=[stop := StopAfter(20)], stop=stop)
+        outcome = resume(outcome.folder, open_pool=open_inline_pool, observers=[stop := StopAfter(20)], stop=stop)
     rows = dict(outcome.rows)
     assert "not written" not in rows
     assert "keep_journal" in rows["not drawn"]
@@ -92,9 +92,9 @@ def test_a_journal_that_forgets_leaves_tables_of_the_rounds_that_it_knows(tmp_pa
 
 def test_equal_specs_give_equal_weights_and_another_seed_does_not(tmp_path: Path) -> None:
     spec = federated(tmp_path)
-    weights = [start(each, open_pool=inline).weights_sha256 for each in (spec, spec)]
+    weights = [start(each, open_pool=open_inline_pool).weights_sha256 for each in (spec, spec)]
     assert weights[0] == weights[1]
-    assert start(spec.model_copy(update={"seed": 1}), open_pool=inline).weights_sha256 != weights[0]
+    assert start(spec.model_copy(update={"seed": 1}), open_pool=open_inline_pool).weights_sha256 != weights[0]
 
 
 @pytest.mark.parametrize(
@@ -106,26 +106,26 @@ def test_clients_trained_together_make_the_model_that_they_make_one_after_anothe
     """But for rounding; and every worker but the first may be missing."""
     more = {"aggregation": "fedavg", "clients_per_round": 7, **more}
     specs = [federated(tmp_path, together=most, **more) for most in (1, 3, 7)]
-    alone, *others = (load_file(start(spec, open_pool=inline).folder / "model.safetensors") for spec in specs)
+    alone, *others = (load_file(start(spec, open_pool=open_inline_pool).folder / "model.safetensors") for spec in specs)
     for other in others:
         torch.testing.assert_close(other, alone, rtol=0, atol=1e-5)
     one_worker = federated(tmp_path, together=3, workers=1, **more)
-    hashes = {start(spec, open_pool=inline).weights_sha256 for spec in (specs[1], one_worker)}
+    hashes = {start(spec, open_pool=open_inline_pool).weights_sha256 for spec in (specs[1], one_worker)}
     assert len(hashes) == 1
 
 
 def test_a_run_ends_when_all_that_are_trained_together_diverge(tmp_path: Path) -> None:
     local = {"epochs": 9, "optimizer": {"name": "sgd", "lr": 1e6, "weight_decay": 1.0}}
-    outcome = start(federated(tmp_path, together=4, local=local), open_pool=inline)
+    outcome = start(federated(tmp_path, together=4, local=local), open_pool=open_inline_pool)
     assert outcome.outcome == "failed"
     assert all(part in outcome.reason for part in ("round 1", "3 times", "non-finite:"))
 
 
 def test_the_partition_and_the_rounds_are_left_as_tables_and_pictures(tmp_path: Path) -> None:
-    outcome = start(federated(tmp_path), open_pool=inline)
+    outcome = start(federated(tmp_path), open_pool=open_inline_pool)
     results = outcome.folder / "results"
-    pictures = {file.name for file in results.iterdir() if file.read_bytes().startswith(b"\x89PNG")}
-    assert pictures == {"partition.png", "rounds.png"}
+    plots = {file.name for file in results.iterdir() if file.read_bytes().startswith(b"\x89PNG")}
+    assert plots == {"partition.png", "rounds.png"}
     with pa.OSFile(str(results / "partition.arrow")) as file:
         partition = pa.ipc.open_file(file).read_all().to_pylist()
     assert [row["client"] for row in partition] == list(range(10))
@@ -143,18 +143,18 @@ def test_the_partition_and_the_rounds_are_left_as_tables_and_pictures(tmp_path: 
 
 
 def test_with_one_client_that_has_all_samples_it_is_training_by_that_client(tmp_path: Path) -> None:
-    outcome = start(federated(tmp_path, clients=1, partition="iid", aggregation="fedavg"), open_pool=inline)
+    outcome = start(federated(tmp_path, clients=1, partition="iid", aggregation="fedavg"), open_pool=open_inline_pool)
     assert outcome.metrics["test_accuracy"] > 0.85
 
 
 def test_fedlaw_without_epochs_on_the_server_is_fedavg_bit_for_bit(tmp_path: Path) -> None:
     rules: list[Any] = [{"fedlaw": {"epochs": 0}}, "fedavg", {"fine_tuning": {"epochs": 0}}]
-    hashes = {start(federated(tmp_path, aggregation=rule), open_pool=inline).weights_sha256 for rule in rules}
+    hashes = {start(federated(tmp_path, aggregation=rule), open_pool=open_inline_pool).weights_sha256 for rule in rules}
     assert len(hashes) == 1
 
 
 @pytest.mark.parametrize(
-    ("private", "said"),
+    ("private", "expected"),
     [
         ({"privacy": {"noise_multiplier": 0.5}}, "privacy"),
         ({"local": {"privacy": {"noise_multiplier": 0.5}, "batch_size": 20}}, "privacy of samples"),
@@ -162,23 +162,25 @@ def test_fedlaw_without_epochs_on_the_server_is_fedavg_bit_for_bit(tmp_path: Pat
     ids=["of clients", "of samples"],
 )
 def test_a_private_run_has_noise_that_nobody_can_make_again_and_its_replay_the_same_weights(
-    tmp_path: Path, private: dict[str, Any], said: str
+    tmp_path: Path, private: dict[str, Any], expected: str
 ) -> None:
     private = {"aggregation": "fedavg", **private}
-    one, other = (start(federated(tmp_path, **private), open_pool=inline) for _ in range(2))
+    one, other = (start(federated(tmp_path, **private), open_pool=open_inline_pool) for _ in range(2))
     assert one.weights_sha256 != other.weights_sha256
     assert replay(one.folder).same
-    assert dict(one.rows)[said].startswith("epsilon ")
+    assert dict(one.rows)[expected].startswith("epsilon ")
 
 
 def test_a_model_tells_what_those_before_it_have_told_of_its_clients(tmp_path: Path) -> None:
     private: dict[str, Any] = {"aggregation": "fedavg", "privacy": {"noise_multiplier": 2.0}}
     specs = [federated(tmp_path, rounds=4, **private), federated(tmp_path, rounds=1, **private)]
-    whole, _ = (start(spec, open_pool=inline, name=name) for spec, name in zip(specs, ("whole", "begun"), strict=True))
+    whole, _ = (
+        start(spec, open_pool=open_inline_pool, name=name) for spec, name in zip(specs, ("whole", "begun"), strict=True)
+    )
     after = federated(tmp_path, rounds=3, start="run:begun", **private)
-    told = dict(start(after, open_pool=inline).rows)["privacy"]
-    assert told.split()[:2] == dict(whole.rows)["privacy"].split()[:2]
-    assert "3 rounds and 1 " in told
+    text = dict(start(after, open_pool=open_inline_pool).rows)["privacy"]
+    assert text.split()[:2] == dict(whole.rows)["privacy"].split()[:2]
+    assert "3 rounds and 1 " in text
     private["privacy"]["epsilon"] = 0.5
     with pytest.raises(SpecInvalid, match=r"epsilon is 0\.5, .*federate\.start .* [1-9]"):
         check(federated(tmp_path, start="run:begun", **private).model_dump(mode="json"))
@@ -193,32 +195,34 @@ def test_a_model_tells_what_those_before_it_have_told_of_its_clients_samples(tmp
         "local": {"privacy": privacy},
     }
     specs = [federated(tmp_path, rounds=rounds, **private) for rounds in (4, 1)]
-    whole, _ = (start(spec, open_pool=inline, name=name) for spec, name in zip(specs, ("whole", "begun"), strict=True))
-    after = start(federated(tmp_path, rounds=3, start="run:begun", **private), open_pool=inline, name="after")
-    told = dict(after.rows)["privacy of samples"]
-    assert told.startswith(dict(whole.rows)["privacy of samples"])
-    assert "earlier runs" in told
+    whole, _ = (
+        start(spec, open_pool=open_inline_pool, name=name) for spec, name in zip(specs, ("whole", "begun"), strict=True)
+    )
+    after = start(federated(tmp_path, rounds=3, start="run:begun", **private), open_pool=open_inline_pool, name="after")
+    text = dict(after.rows)["privacy of samples"]
+    assert text.startswith(dict(whole.rows)["privacy of samples"])
+    assert "earlier runs" in text
     assert replay(after.folder).same
-    most = float(told.split()[1]) * 1.05
+    most = float(text.split()[1]) * 1.05
     private["local"] = {"privacy": {**privacy, "epsilon": most}}
-    limited = start(federated(tmp_path, rounds=1, start="run:begun", **private), open_pool=inline)
+    limited = start(federated(tmp_path, rounds=1, start="run:begun", **private), open_pool=open_inline_pool)
     assert "left out" not in dict(limited.rows)
     with pytest.raises(SpecInvalid, match=r"120 samples .*earlier runs"):
         check(federated(tmp_path, rounds=1, start="run:after", **private).model_dump(mode="json"))
 
 
 def test_it_goes_on_from_a_model_that_was_there_before(tmp_path: Path) -> None:
-    first = start(federated(tmp_path, rounds=4), open_pool=inline, name="before")
+    first = start(federated(tmp_path, rounds=4), open_pool=open_inline_pool, name="before")
     assert first.model_file is not None
     for source in ("run:before", str(first.model_file)):
-        second = start(federated(tmp_path, rounds=1, start=source), open_pool=inline)
+        second = start(federated(tmp_path, rounds=1, start=source), open_pool=open_inline_pool)
         assert second.metrics["test_accuracy"] > first.metrics["test_accuracy"] - 0.1
         assert replay(second.folder).same
 
 
 def test_clients_with_heads_of_their_own_are_judged_by_them_and_the_replay_gives_the_same_bits(tmp_path: Path) -> None:
     personal: dict[str, Any] = {"aggregation": "fedavg", "personal": ["2.*"], "rounds": 6}
-    outcome = start(federated(tmp_path, **personal), open_pool=virtual(STORM))
+    outcome = start(federated(tmp_path, **personal), open_pool=make_virtual_opener(FAULTS))
     assert replay(outcome.folder).same
     with pa.OSFile(str(outcome.folder / "results" / "rounds.arrow")) as file:
         *_, last = pa.ipc.open_file(file).read_all().to_pylist()
@@ -228,4 +232,4 @@ def test_clients_with_heads_of_their_own_are_judged_by_them_and_the_replay_gives
 
 def test_trimmed_mean_says_when_it_trims_nothing(tmp_path: Path) -> None:
     spec = federated(tmp_path, rounds=1, clients_per_round=4, aggregation="trimmed_mean")
-    assert "trims nothing" in dict(start(spec, open_pool=inline).rows)["warning"]
+    assert "trims nothing" in dict(start(spec, open_pool=open_inline_pool).rows)["warning"]

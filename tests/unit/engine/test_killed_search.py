@@ -18,7 +18,7 @@ from ripieno.orchestrator.running.restore_from_journal import restore_core
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.forked_command import Command
 from tests.unit.engine.test_search_run import search_spec
@@ -29,10 +29,10 @@ RUN = "killed"
 class Killer:
     """Ends its own process at once after so many wakes."""
 
-    def __init__(self, wakes: int) -> None:
-        self.left = wakes
+    def __init__(self, batches: int) -> None:
+        self.left = batches
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.left -= 1
         if not self.left:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -46,7 +46,7 @@ def use_own_memory(patch: pytest.MonkeyPatch, folder: Path) -> None:
 
 def search(state: str) -> None:
     use_own_memory(pytest.MonkeyPatch(), Path(state) / "memory")
-    start(search_spec(Path(state)), open_pool=inline, observers=[Killer(15)], name=RUN)
+    start(search_spec(Path(state)), open_pool=open_inline_pool, observers=[Killer(15)], name=RUN)
 
 
 def test_the_next_engine_trains_nothing_again_that_was_journalled(
@@ -54,8 +54,8 @@ def test_the_next_engine_trains_nothing_again_that_was_journalled(
 ) -> None:
     (tmp_path / "memory").mkdir()
     use_own_memory(monkeypatch, tmp_path / "memory")
-    with Command(f"{__name__}:search", str(tmp_path), said=tmp_path / "said", folder=Path.cwd()) as killed:
-        assert killed.wait() == -signal.SIGKILL, killed.said()
+    with Command(f"{__name__}:search", str(tmp_path), output=tmp_path / "said", folder=Path.cwd()) as killed:
+        assert killed.wait() == -signal.SIGKILL, killed.read_output()
     files = RunFolder(tmp_path / RUN)
     with closing(FileJournal(files.journal, RUN)) as journal, monkeypatch.context() as patched:
         records = list(journal.records())
@@ -66,4 +66,4 @@ def test_the_next_engine_trains_nothing_again_that_was_journalled(
             needed = find_live_refs(restore_core(run, None)[0])
             assert len(needed) > 5
             assert set(run.shared.names()) == needed
-    assert resume(files.path, open_pool=inline).outcome == "done"
+    assert resume(files.path, open_pool=open_inline_pool).outcome == "done"

@@ -18,18 +18,18 @@ from ripieno.orchestrator.running.stop_signal import NeverStop
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.trainers.training.lr_range_curve import RangeCurve
-from tests.support.digits_runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, open_inline_pool
 
 
 class Rates(list[float]):
     """The learning rates of a run's steps."""
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def seen(self, batch: EventBatch, actions: Actions) -> None:
         self.extend(row.metrics["learning_rate"] for row in actions.rows if "loss" in row.metrics)
 
 
 def do(tested: Spec, measured: CurveRecorder) -> Outcome:
-    return start(tested, open_pool=inline, observers=[measured], stop=measured)
+    return start(tested, open_pool=open_inline_pool, observers=[measured], stop=measured)
 
 
 def test_the_best_learning_rate_lies_within_its_bounds(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_the_best_learning_rate_lies_within_its_bounds(tmp_path: Path) -> None:
         return digits_spec(tmp_path / "runs", workers=2, optimizer={"name": "adamw", "lr": learning_rate}, epochs=3)
 
     def loss(learning_rate: float) -> float:
-        return start(spec(learning_rate), open_pool=inline).metrics["test_loss"]
+        return start(spec(learning_rate), open_pool=open_inline_pool).metrics["test_loss"]
 
     found = range_test(spec(1.0), do, NeverStop())
     assert found is not None
@@ -54,7 +54,7 @@ def test_the_bounds_for_a_search_hold_the_best_learning_rate_of_its_trials(tmp_p
     found = range_test(spec(space={"model.width": {"choice": [16, 64]}}), do, NeverStop())
     assert found is not None
     rates = {"optimizer.lr": {"choice": [10.0**power for power in range(-6, 2)]}}
-    outcome = start(spec(space=rates, method="grid", epochs=2, model={"width": 16}), open_pool=inline)
+    outcome = start(spec(space=rates, method="grid", epochs=2, model={"width": 16}), open_pool=open_inline_pool)
     best = json.loads(outcome.tags["ripieno.chosen"])["optimizer.lr"]
     assert found.search_low < best < found.most
 
@@ -63,7 +63,7 @@ def test_the_curve_is_drawn_over_the_learning_rates_that_the_steps_had(tmp_path:
     rates = Rates()
 
     def noted(tested: Spec, measured: CurveRecorder) -> Outcome:
-        return start(tested, open_pool=inline, observers=[measured, rates], stop=measured)
+        return start(tested, open_pool=open_inline_pool, observers=[measured, rates], stop=measured)
 
     found = range_test(digits_spec(tmp_path, workers=1), noted, NeverStop())
     assert found is not None

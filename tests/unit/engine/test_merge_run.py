@@ -28,11 +28,11 @@ from ripieno.trainers import Split, build_model, unflatten
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Stacked
 from ripieno.trainers.merging.io.checkpoint_reader import SafetensorsFile
 from ripieno.trainers.weights.flat_layout import Layout
-from tests.support.digits_runs import StopAfter, digits_spec, inline, virtual
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.invalid_tasks import Price
 from tests.support.quantiles_task import Demand
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 PARENTS = {"count": 3, "start_epochs": 1.0, "epochs": 1.0, "batch_size": 50}
 SEEING_DATA = ["fisher", "regmean", "git_re_basin"]
@@ -49,12 +49,12 @@ def merge_spec(state: Path, **merge: Any) -> dict[str, Any]:
     }
 
 
-def merged(state: Path, open_pool: OpenPool = inline, name: str = "merge", **merge: Any) -> Outcome:
+def merged(state: Path, open_pool: OpenPool = open_inline_pool, name: str = "merge", **merge: Any) -> Outcome:
     return start(check(merge_spec(state, **merge)), open_pool=open_pool, name=name)
 
 
 def trained(state: Path, name: str, **train: Any) -> Outcome:
-    return start(digits_spec(state, epochs=1, **train), open_pool=inline, name=name)
+    return start(digits_spec(state, epochs=1, **train), open_pool=open_inline_pool, name=name)
 
 
 def accuracy(outcome: Outcome) -> float:
@@ -104,7 +104,7 @@ def test_parents_trained_here_are_merged_by_every_method_and_the_best_is_the_mod
 def test_every_pool_comes_to_the_same_model(tmp_path: Path) -> None:
     outcomes = [
         merged(tmp_path, open_pool, f"merge-{number}", method=EVERYTHING)
-        for number, open_pool in enumerate([inline, virtual(Faults(crash=0.05, lost=0.05))])
+        for number, open_pool in enumerate([open_inline_pool, make_virtual_opener(Faults(crash=0.05, lost=0.05))])
     ]
     assert len({outcome.weights_sha256 for outcome in outcomes}) == 1
     assert all(replay(outcome.folder).same for outcome in outcomes)
@@ -114,7 +114,7 @@ def test_every_pool_comes_to_the_same_model(tmp_path: Path) -> None:
 def test_numbers_are_predicted_by_an_ensemble_too(tmp_path: Path, weights: str, kind: type[nn.Module]) -> None:
     method = {"ensemble": {"weights": weights}}
     spec = merge_spec(tmp_path, method=method, metric="loss", parents={**PARENTS, "batch_size": 2})
-    outcome = start(check({**spec, "task": "tests.support.invalid_tasks:Price"}), open_pool=inline)
+    outcome = start(check({**spec, "task": "tests.support.invalid_tasks:Price"}), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     assert replay(outcome.folder).same
     module = load(outcome.run, state=tmp_path)
@@ -126,7 +126,7 @@ def test_numbers_are_predicted_by_an_ensemble_too(tmp_path: Path, weights: str, 
 def test_an_ensemble_of_quantiles_covers_what_it_promises(tmp_path: Path) -> None:
     method = {"ensemble": {"weights": ["exact", "greedy", "stacked", "equal"]}}
     spec = merge_spec(tmp_path, method=method, metric="loss")
-    outcome = start(check({**spec, "task": "tests.support.quantiles_task:Demand"}), open_pool=inline)
+    outcome = start(check({**spec, "task": "tests.support.quantiles_task:Demand"}), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     assert replay(outcome.folder).same
     inputs, targets = map(torch.stack, zip(*Demand().data(Split.TEST), strict=True))  # type: ignore[call-overload]
@@ -164,8 +164,8 @@ def test_runs_files_and_folders_are_sources_and_the_manifest_names_them(tmp_path
     assert replay(outcome.folder).same
 
 
-@pytest.mark.parametrize("wakes", [4, *seldom(1, 9)])
-def test_a_stopped_merge_goes_on_though_its_sources_are_gone(tmp_path: Path, wakes: int) -> None:
+@pytest.mark.parametrize("batches", [4, *soak_only(1, 9)])
+def test_a_stopped_merge_goes_on_though_its_sources_are_gone(tmp_path: Path, batches: int) -> None:
     files = [
         trained(tmp_path, name, optimizer={"name": "sgd", "lr": lr}).model_file
         for name, lr in (("a", 0.05), ("b", 0.1))
@@ -175,14 +175,14 @@ def test_a_stopped_merge_goes_on_though_its_sources_are_gone(tmp_path: Path, wak
         "method": ["uniform", "greedy_soup", "ensemble"],
     }
     whole = merged(tmp_path, name="whole", **settings)
-    stop = StopAfter(wakes)
+    stop = StopAfter(batches)
     spec = check(merge_spec(tmp_path, **settings))
-    stopped = start(spec, open_pool=inline, name="stopped", observers=[stop], stop=stop)
+    stopped = start(spec, open_pool=open_inline_pool, name="stopped", observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"
     for file in files:
         assert file is not None
         file.unlink()
-    resumed = resume(stopped.folder, open_pool=inline)
+    resumed = resume(stopped.folder, open_pool=open_inline_pool)
     assert resumed.outcome == "done"
     assert resumed.weights_sha256 == whole.weights_sha256
     assert table(resumed).to_pylist() == table(whole).to_pylist()
@@ -219,40 +219,42 @@ def test_what_cannot_be_merged_is_refused_before_anything_starts(tmp_path: Path)
     trained(tmp_path, "one")
     trained(tmp_path, "wide", model={"width": 16})
     torch.manual_seed(5)
-    stranger = tmp_path / "stranger.safetensors"
+    unrelated = tmp_path / "stranger.safetensors"
     from safetensors.torch import save_file
 
-    save_file(dict(Digits().model().state_dict()), stranger)
+    save_file(dict(Digits().model().state_dict()), unrelated)
     broken = tmp_path / "broken.safetensors"
     bad = load_file(tmp_path / "one" / "model.safetensors")
     bad["2.bias"][3] = float("nan")
     save_file(bad, broken)
 
-    assert "median cosine" in problems(tmp_path, sources=["run:one", str(stranger)])
-    check(merge_spec(tmp_path, sources=["run:one", str(stranger)], allow_unrelated=True))
-    check(merge_spec(tmp_path, sources=["run:one", str(stranger)], method="ensemble"))
-    said = problems(tmp_path, sources=["run:one", str(broken)])
-    assert "1 of the 10 elements of tensor '2.bias'" in said
-    check(merge_spec(tmp_path, sources=["run:one", str(stranger)], method="git_re_basin"))
-    said = problems(tmp_path, sources=["run:one", str(stranger)], base="run:one", method="tise")
-    assert said.startswith("merge.method ")
-    assert "did you mean 'ties'" in said
-    assert len(said.splitlines()) == 1
+    assert "median cosine" in problems(tmp_path, sources=["run:one", str(unrelated)])
+    check(merge_spec(tmp_path, sources=["run:one", str(unrelated)], allow_unrelated=True))
+    check(merge_spec(tmp_path, sources=["run:one", str(unrelated)], method="ensemble"))
+    messages = problems(tmp_path, sources=["run:one", str(broken)])
+    assert "1 of the 10 elements of tensor '2.bias'" in messages
+    check(merge_spec(tmp_path, sources=["run:one", str(unrelated)], method="git_re_basin"))
+    messages = problems(tmp_path, sources=["run:one", str(unrelated)], base="run:one", method="tise")
+    assert messages.startswith("merge.method ")
+    assert "did you mean 'ties'" in messages
+    assert len(messages.splitlines()) == 1
     assert problems(tmp_path, sources=["run:one", str(broken)], method="ensemble").startswith("merge.sources.1 ")
-    said = problems(tmp_path, sources=["run:one", "run:wide"])
-    assert "arguments {'width': 16}" in said
+    messages = problems(tmp_path, sources=["run:one", "run:wide"])
+    assert "arguments {'width': 16}" in messages
     check(merge_spec(tmp_path, sources=["run:one", "run:wide"], method="ensemble"))
-    said = problems(tmp_path, sources=["run:none", "search:one/top:3", "nowhere", "mlflow:../x"])
+    messages = problems(tmp_path, sources=["run:none", "search:one/top:3", "nowhere", "mlflow:../x"])
     for clause in (
         "merge.sources.0 'run:none' cannot be found",
         "merge.sources.1 'search:one/top:3' has no saved trial",
         "merge.sources.2 'nowhere' does not exist",
         "merge.sources.3 'mlflow:../x' is not of the form mlflow:RUN_ID",
     ):
-        assert clause in said
-    said = problems(tmp_path, sources=["run:one", {"path": str(stranger), "model": {"width": "x"}}], method="ensemble")
-    assert "merge.sources.1 cannot be loaded: Digits.model(width='x') raised TypeError" in said
-    assert "{path: …, model: {…}}" in said
+        assert clause in messages
+    messages = problems(
+        tmp_path, sources=["run:one", {"path": str(unrelated), "model": {"width": "x"}}], method="ensemble"
+    )
+    assert "merge.sources.1 cannot be loaded: Digits.model(width='x') raised TypeError" in messages
+    assert "{path: …, model: {…}}" in messages
     assert not (tmp_path / "merge").exists()
 
 
@@ -260,7 +262,7 @@ def test_a_spec_of_files_that_have_gone_bad_since_the_gate_is_refused_too(tmp_pa
     trained(tmp_path, "one")
     spec = Spec.model_validate(merge_spec(tmp_path, sources=["run:one", "run:gone"]))
     with pytest.raises(ModelsRefused, match="run:gone"):
-        start(spec, open_pool=inline, name="merge")
+        start(spec, open_pool=open_inline_pool, name="merge")
     assert not (tmp_path / "merge").exists()
 
 
@@ -272,7 +274,7 @@ def test_sources_are_looked_through_once_unless_they_change(tmp_path: Path, monk
     spec = check(merge_spec(tmp_path, sources=["run:a", "run:b"], method="uniform"))
     at_the_gate = reads.copy()
     assert len(at_the_gate) == 2 * len(set(at_the_gate))
-    start(spec, open_pool=inline, name="merge")
+    start(spec, open_pool=open_inline_pool, name="merge")
     assert len(reads) == 2 * len(at_the_gate)  # taken into the run
     assert models[0].model_file is not None
     models[0].model_file.write_bytes(models[0].model_file.read_bytes())

@@ -11,7 +11,7 @@ import pytest
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.running import lifecycle
-from tests.support.digits_runs import StopAfter, digits_spec, virtual
+from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 
 
 def read_files(folder: Path) -> dict[Path, bytes]:
@@ -22,7 +22,9 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 def test_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str) -> None:
     monkeypatch.setattr(lifecycle, "FileJournal", partial(FileJournal, segment_bytes=2500))
     stop = StopAfter(80)
-    folder = lifecycle.start(digits_spec(tmp_path, epochs=4), open_pool=virtual(), observers=[stop], stop=stop).folder
+    folder = lifecycle.start(
+        digits_spec(tmp_path, epochs=4), open_pool=make_virtual_opener(), observers=[stop], stop=stop
+    ).folder
     _, second, third, _, *later = sorted(folder.glob("journal/segment-*"))
     assert later
     if damage == "missing":
@@ -31,5 +33,5 @@ def test_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dam
         copyfile(second, third)
     before = read_files(folder)
     with pytest.raises(JournalDamaged):
-        lifecycle.resume(folder, open_pool=virtual())
+        lifecycle.resume(folder, open_pool=make_virtual_opener())
     assert read_files(folder) == before

@@ -137,10 +137,10 @@ def test_a_file_of_something_else_is_no_model(state: Path) -> None:
         find_models(str(file), state)
 
 
-@pytest.mark.parametrize("said", ["{no json", "[1]", "5"])
-def test_a_file_whose_metadata_say_no_arguments_is_named(state: Path, said: str) -> None:
+@pytest.mark.parametrize("metadata", ["{no json", "[1]", "5"])
+def test_a_file_whose_metadata_say_no_arguments_is_named(state: Path, metadata: str) -> None:
     file = state / "odd.safetensors"
-    save_file({"weight": torch.ones(1)}, file, {ARGUMENTS: said})
+    save_file({"weight": torch.ones(1)}, file, {ARGUMENTS: metadata})
     with pytest.raises(SourceMissing, match=r"odd\.safetensors' .*metadata"):
         find_models(str(file), state)
 

@@ -24,13 +24,13 @@ def test_it_comes_back_equal(tmp_path: Path) -> None:
     assert load_outcome(tmp_path) == outcome(tmp_path)
 
 
-@pytest.mark.parametrize("figure", [nan, inf, -inf])
-def test_a_figure_that_is_no_finite_number_comes_back_too(tmp_path: Path, figure: float) -> None:
-    save_outcome(replace(outcome(tmp_path), metrics={"test_loss": 0.25, "test_odd": figure}))
+@pytest.mark.parametrize("value", [nan, inf, -inf])
+def test_a_figure_that_is_no_finite_number_comes_back_too(tmp_path: Path, value: float) -> None:
+    save_outcome(replace(outcome(tmp_path), metrics={"test_loss": 0.25, "test_odd": value}))
     again = load_outcome(tmp_path)
     assert again is not None
     assert again.metrics["test_loss"] == 0.25
-    assert str(again.metrics["test_odd"]) == str(figure)
+    assert str(again.metrics["test_odd"]) == str(value)
 
 
 @pytest.mark.parametrize("text", ["null", "[]", "{}", '{"metrics": 3}', '{"metrics": null}', "{", ""])

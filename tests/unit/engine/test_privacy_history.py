@@ -13,7 +13,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.federate.privacy_report import report_client_privacy, report_sample_privacy_bound
 from ripieno.trainers.training.privacy_accounting import compute_epsilon
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 from tests.support.merge_command import run_merge_command
 
 PRIVATE = {"privacy": {"noise_multiplier": 2.0}}
@@ -44,7 +44,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "sgd": federate(state, **DP_SGD),
         "old": federate(state, start="run:first", **PRIVATE),
     }.items():
-        assert start(spec, open_pool=inline, name=name).outcome == "done"
+        assert start(spec, open_pool=open_inline_pool, name=name).outcome == "done"
     left, right, old = (state / name / "model.safetensors" for name in ("left", "right", "old"))
     assert run_merge_command(["uniform", "--allow-unrelated", "--out", str(root / "soup"), str(left), str(right)]) == 0
     for name in ("merged", "sgd"):

@@ -16,7 +16,7 @@ from ripieno.orchestrator.replay.run_bundle import NotABundle, open_bundle, writ
 from ripieno.orchestrator.replay.weight_verification import replay_all
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from tests.support.digits_runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, open_inline_pool
 
 MODULES = ("mine", "mine.net", "mine.task")
 TASK = """
@@ -66,19 +66,19 @@ def ran(project: Path, **train: object) -> Path:
     tracking = spec.tracking.model_copy(update={"uri": "postgresql://ann:hunter2@db/mlflow"})
     spec = spec.model_copy(update={"task": "mine.task:Mine", "tracking": tracking})
     with suppress(RunFailed):
-        start(spec, open_pool=inline, name="r")
+        start(spec, open_pool=open_inline_pool, name="r")
     return project / "runs" / "r"
 
 
-def moved(run: Path, project: Path, elsewhere: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def moved(run: Path, project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The run in its bundle, when all that it was made of is gone."""
-    write_bundle(run, elsewhere.with_suffix(".tar.gz"))
-    elsewhere.mkdir()
-    monkeypatch.chdir(elsewhere)
+    write_bundle(run, other_folder.with_suffix(".tar.gz"))
+    other_folder.mkdir()
+    monkeypatch.chdir(other_folder)
     monkeypatch.setattr(sys, "path", [folder for folder in sys.path if folder != str(project)])
     forget_modules()
     rmtree(project)
-    return open_bundle(elsewhere.with_suffix(".tar.gz"), elsewhere)
+    return open_bundle(other_folder.with_suffix(".tar.gz"), other_folder)
 
 
 def test_a_run_that_failed_fails_again_elsewhere(

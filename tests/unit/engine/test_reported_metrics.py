@@ -30,9 +30,9 @@ from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.trainers import Split, build_model
-from tests.support.digits_runs import StopAfter, inline
+from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.digits_task import Digits
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 from tests.unit.engine.test_chain import Stages
 
 pytestmark = pytest.mark.slow
@@ -92,7 +92,7 @@ def spec_of(name: str, state: Path) -> Spec:
 
 def scores(file: Path) -> dict[str, float]:
     """Of the model in a file, on all validation and test data, computed as anybody would."""
-    task, figures = Digits(), dict[str, float]()
+    task, metrics = Digits(), dict[str, float]()
     model = build_model(task, read_model_arguments(file))
     load_model(model, file)
     model.eval()
@@ -100,9 +100,9 @@ def scores(file: Path) -> dict[str, float]:
         x, y = task.data(split).tensors  # type: ignore[attr-defined]
         with torch.no_grad():
             outputs = model(x)
-        figures[f"{split}_accuracy"] = float((outputs.argmax(1) == y).double().mean())
-        figures[f"{split}_loss"] = float(functional.cross_entropy(outputs.double(), y))
-    return figures
+        metrics[f"{split}_accuracy"] = float((outputs.argmax(1) == y).double().mean())
+        metrics[f"{split}_loss"] = float(functional.cross_entropy(outputs.double(), y))
+    return metrics
 
 
 def require_own_figures(outcome: Outcome) -> None:
@@ -115,10 +115,10 @@ def require_own_figures(outcome: Outcome) -> None:
     assert load_outcome(outcome.folder) == outcome
 
 
-@pytest.mark.parametrize("name", [*(name for name in SPECS if name not in SELDOM), *seldom(*SELDOM)])
+@pytest.mark.parametrize("name", [*(name for name in SPECS if name not in SELDOM), *soak_only(*SELDOM)])
 def test_what_is_reported_is_what_the_file_scores(tmp_path: Path, name: str) -> None:
     spec = spec_of(name, tmp_path)
-    outcome = start(spec, open_pool=inline)
+    outcome = start(spec, open_pool=open_inline_pool)
     require_own_figures(outcome)
     journalled = summarize_journal(spec, JournalReader(outcome.folder / "journal").records())
     assert (outcome.rounds, outcome.elapsed_s, outcome.time_saved) == (
@@ -130,19 +130,21 @@ def test_what_is_reported_is_what_the_file_scores(tmp_path: Path, name: str) -> 
     assert (outcome.goodput, outcome.useful_time) == (journalled.goodput, journalled.useful_time)
 
 
-@pytest.mark.parametrize("name", ["train, stopped early", "search", *seldom("federate, fedbuff", "merge, greedy soup")])
+@pytest.mark.parametrize(
+    "name", ["train, stopped early", "search", *soak_only("federate, fedbuff", "merge, greedy soup")]
+)
 def test_so_it_is_of_a_run_that_was_stopped_and_resumed(tmp_path: Path, name: str) -> None:
-    whole = start(spec_of(name, tmp_path), open_pool=inline, name="whole")
+    whole = start(spec_of(name, tmp_path), open_pool=open_inline_pool, name="whole")
     stop = StopAfter(6)
-    stopped = start(spec_of(name, tmp_path), open_pool=inline, observers=[stop], stop=stop)
+    stopped = start(spec_of(name, tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"
-    resumed = resume(stopped.folder, open_pool=inline)
+    resumed = resume(stopped.folder, open_pool=open_inline_pool)
     require_own_figures(resumed)
     assert resumed.metrics.keys() == whole.metrics.keys()
 
 
 def test_a_run_that_stopped_early_says_so_and_what_it_kept(tmp_path: Path) -> None:
-    outcome = start(spec_of("train, stopped early", tmp_path), open_pool=inline)
+    outcome = start(spec_of("train, stopped early", tmp_path), open_pool=open_inline_pool)
     read = read_run(outcome.folder)
     history = [
         (row.step, row.metrics["validation_accuracy"])
@@ -152,16 +154,16 @@ def test_a_run_that_stopped_early_says_so_and_what_it_kept(tmp_path: Path) -> No
     ]
     step, value = max(history, key=lambda seen: (seen[1], -seen[0]))
     assert len([seen for seen in history if seen[0] > step]) == 4  # its patience
-    told = dict(outcome.rows)
-    assert ("accuracy" in told["stopped early"], " 4 " in told["stopped early"]) == (True, True)
-    assert f"after step {step:,}," in told["kept"]
+    rows = dict(outcome.rows)
+    assert ("accuracy" in rows["stopped early"], " 4 " in rows["stopped early"]) == (True, True)
+    assert f"after step {step:,}," in rows["kept"]
     assert outcome.tags["ripieno.kept_step"] == str(step)
     assert outcome.tags["ripieno.stopped_early"] == "true"
     assert outcome.metrics["validation_accuracy"] == value
     printed = StringIO()
     Console(file=printed, width=200).print(render_outcome(outcome))
     assert format_progress(outcome.done, 9, "epochs") in printed.getvalue()
-    whole = start(spec_of("train", tmp_path), open_pool=inline)
+    whole = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
     assert "stopped early" not in dict(whole.rows)
 
 
@@ -175,7 +177,7 @@ class Unheard(Digits):
 def test_so_does_one_that_stopped_for_a_metric_that_was_never_a_number(tmp_path: Path) -> None:
     stopping = {**TRAIN, "epochs": 9, "evaluate_every": {"rounds": 3}, "early_stopping": {"metric": "auc"}}
     spec = spec_of("train", tmp_path).model_dump(mode="json")
-    outcome = start(check({**spec, "task": f"{__name__}:Unheard", "train": stopping}), open_pool=inline)
+    outcome = start(check({**spec, "task": f"{__name__}:Unheard", "train": stopping}), open_pool=open_inline_pool)
     assert outcome.done < 9
     assert outcome.tags["ripieno.stopped_early"] == "true"
     assert f"after step {outcome.rounds}," in dict(outcome.rows)["kept"]

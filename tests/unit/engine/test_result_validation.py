@@ -130,7 +130,7 @@ def test_a_site_that_gets_ready_says_what_its_engine_looks_at_and_no_more(folder
 
 
 @pytest.mark.parametrize(
-    ("kind", "output", "told", "reason"),
+    ("kind", "output", "tensor", "reason"),
     [
         ("secure_keys", "keys", torch.zeros(1, 64, dtype=torch.uint8), ""),
         ("secure_shares", "sealed", torch.zeros(3, 148, dtype=torch.uint8), ""),
@@ -141,11 +141,11 @@ def test_a_site_that_gets_ready_says_what_its_engine_looks_at_and_no_more(folder
     ],
 )
 def test_a_part_of_a_secure_sum_has_its_form(
-    folder: SharedFolder, kind: str, output: str, told: Tensor, reason: str
+    folder: SharedFolder, kind: str, output: str, tensor: Tensor, reason: str
 ) -> None:
     work = Work(8, 0, kind, {"weights": Ref("3.weights")}, {"client": "north", "sites": ["east", "north", "south"]})
-    folder.write("8.told", encode({"numbers" if kind == "secure_update" else "bytes": told}))
-    seen = {name: figure for name, figure in METRICS.items() if name != "update_norm"}
+    folder.write("8.told", encode({"numbers" if kind == "secure_update" else "bytes": tensor}))
+    seen = {name: value for name, value in METRICS.items() if name != "update_norm"}
     result = answer({output: "8.told"}, seen if kind == "secure_update" else {})
     found = make_result_validator(folder)(work, result)
     assert found == Mentions(reason) if reason else not found

@@ -34,11 +34,17 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.training.epoch_batches import make_permutation
-from tests.support.digits_runs import StopAfter, digits_spec, in_turn, inline, virtual
+from tests.support.digits_runs import (
+    StopAfter,
+    digits_spec,
+    make_deterministic_pool,
+    make_virtual_opener,
+    open_inline_pool,
+)
 from tests.support.digits_task import Digits
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
-STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
+FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 
 
 def plain_training_loop(spec: Any) -> dict[str, torch.Tensor]:
@@ -58,7 +64,7 @@ def plain_training_loop(spec: Any) -> dict[str, torch.Tensor]:
 
 def test_one_worker_that_all_wait_for_is_the_plain_training_loop_bit_for_bit(tmp_path: Path) -> None:
     spec = digits_spec(tmp_path, workers=1)
-    outcome = start(spec, open_pool=inline)
+    outcome = start(spec, open_pool=open_inline_pool)
     assert outcome.model_file is not None
     ours, plain = load_file(outcome.model_file), plain_training_loop(spec)
     assert ours.keys() == plain.keys()
@@ -67,8 +73,8 @@ def test_one_worker_that_all_wait_for_is_the_plain_training_loop_bit_for_bit(tmp
 
 def test_four_workers_that_all_wait_for_are_one_with_batches_four_times_as_large(tmp_path: Path) -> None:
     """1,200 samples: 24 blocks of 50 on four workers against 6 of 200 on one, for less than 10 steps."""
-    four = start(digits_spec(tmp_path, batch_size=50, epochs=1), open_pool=inline)
-    one = start(digits_spec(tmp_path, batch_size=200, epochs=1, workers=1), open_pool=inline)
+    four = start(digits_spec(tmp_path, batch_size=50, epochs=1), open_pool=open_inline_pool)
+    one = start(digits_spec(tmp_path, batch_size=200, epochs=1, workers=1), open_pool=open_inline_pool)
     assert four.model_file is not None
     assert one.model_file is not None
     ours, theirs = load_file(four.model_file), load_file(one.model_file)
@@ -76,9 +82,9 @@ def test_four_workers_that_all_wait_for_are_one_with_batches_four_times_as_large
         assert float((ours[name] - theirs[name]).norm() / theirs[name].norm()) <= 1e-6
 
 
-@pytest.mark.parametrize("quorum", ["full", "dynamic", *seldom({"static": {"k": 3}}, "dbw", "rate", "adasync")])
+@pytest.mark.parametrize("quorum", ["full", "dynamic", *soak_only({"static": {"k": 3}}, "dbw", "rate", "adasync")])
 def test_a_stormy_run_gives_the_bits_of_its_replay(tmp_path: Path, quorum: Any) -> None:
-    outcome = start(digits_spec(tmp_path, quorum=quorum), open_pool=virtual(STORM))
+    outcome = start(digits_spec(tmp_path, quorum=quorum), open_pool=make_virtual_opener(FAULTS))
     again = replay(outcome.folder)
     assert outcome.outcome == "done"
     assert again.same
@@ -88,14 +94,15 @@ def test_a_stormy_run_gives_the_bits_of_its_replay(tmp_path: Path, quorum: Any) 
 
 def test_equal_specs_and_seeds_give_equal_runs(tmp_path: Path) -> None:
     one, other = (
-        start(digits_spec(tmp_path, quorum="dynamic"), open_pool=virtual(STORM), name=name) for name in ("one", "other")
+        start(digits_spec(tmp_path, quorum="dynamic"), open_pool=make_virtual_opener(FAULTS), name=name)
+        for name in ("one", "other")
     )
     assert one.weights_sha256 == other.weights_sha256
     assert list(replay_decisions(one.folder)) == list(replay_decisions(other.folder))
 
 
 def test_a_run_leaves_its_model_its_journal_and_nothing_in_shared_memory(tmp_path: Path) -> None:
-    outcome = start(digits_spec(tmp_path), open_pool=inline, name="kept")
+    outcome = start(digits_spec(tmp_path), open_pool=open_inline_pool, name="kept")
     model = Digits().model()
     assert outcome.model_file is not None
     load_model(model, outcome.model_file)
@@ -109,10 +116,10 @@ def test_a_run_leaves_its_model_its_journal_and_nothing_in_shared_memory(tmp_pat
 
 def test_a_run_that_was_stopped_goes_on_and_ends_as_its_replay(tmp_path: Path) -> None:
     stop = StopAfter(40)
-    stopped = start(digits_spec(tmp_path), open_pool=inline, observers=[stop], stop=stop)
+    stopped = start(digits_spec(tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"
     assert not stopped.weights_sha256
-    done = resume(stopped.folder, open_pool=inline)
+    done = resume(stopped.folder, open_pool=open_inline_pool)
     assert done.outcome == "done"
     assert done.rounds > stopped.rounds > 0
     assert replay(done.folder).weights_sha256 == done.weights_sha256
@@ -121,10 +128,12 @@ def test_a_run_that_was_stopped_goes_on_and_ends_as_its_replay(tmp_path: Path) -
 
 def test_it_goes_on_from_a_model_that_was_there_before_as_if_its_optimizer_had_forgotten(tmp_path: Path) -> None:
     plain = {"name": "sgd", "lr": 0.1}
-    first = start(digits_spec(tmp_path, workers=1, epochs=1, optimizer=plain), open_pool=inline, name="before")
+    first = start(
+        digits_spec(tmp_path, workers=1, epochs=1, optimizer=plain), open_pool=open_inline_pool, name="before"
+    )
     stood = start(
         digits_spec(tmp_path, workers=1, epochs=0.1, optimizer={"name": "sgd", "lr": 1e-30}, start="run:before"),
-        open_pool=inline,
+        open_pool=open_inline_pool,
     )
     assert stood.weights_sha256 == first.weights_sha256
     assert replay(stood.folder).same
@@ -138,9 +147,11 @@ def test_a_training_that_another_one_continues_is_one_training(tmp_path: Path) -
         "learning_rate_schedule": {"name": "CosineAnnealingLR", "T_max": 60},
         "checkpoints": {"every": {"epochs": 1}},
     }
-    start(digits_spec(tmp_path, epochs=2, **settings), open_pool=inline, name="first")
-    second = start(digits_spec(tmp_path, epochs=3, continues="fir", **settings), open_pool=inline, name="second")
-    whole = start(digits_spec(tmp_path, epochs=3, **settings), open_pool=inline, name="whole")
+    start(digits_spec(tmp_path, epochs=2, **settings), open_pool=open_inline_pool, name="first")
+    second = start(
+        digits_spec(tmp_path, epochs=3, continues="fir", **settings), open_pool=open_inline_pool, name="second"
+    )
+    whole = start(digits_spec(tmp_path, epochs=3, **settings), open_pool=open_inline_pool, name="whole")
     assert second.weights_sha256 == whole.weights_sha256
     assert second.rounds == 24  # an epoch
     assert replay(second.folder).same
@@ -157,18 +168,18 @@ def test_a_training_that_another_one_continues_is_one_training(tmp_path: Path) -
 
 def test_persisted_values_that_are_damaged_are_made_again(tmp_path: Path) -> None:
     stop = StopAfter(40)
-    stopped = start(digits_spec(tmp_path), open_pool=inline, observers=[stop], stop=stop)
+    stopped = start(digits_spec(tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
     persisted = list((stopped.folder / "values").iterdir())
     assert persisted
     for file in persisted:
         file.write_bytes(file.read_bytes()[:-1])
-    done = resume(stopped.folder, open_pool=inline)
+    done = resume(stopped.folder, open_pool=open_inline_pool)
     assert done.outcome == "done"
     assert replay(done.folder).weights_sha256 == done.weights_sha256
 
 
 def test_a_run_that_is_done_keeps_the_values_of_its_end_only(tmp_path: Path) -> None:
-    done = start(digits_spec(tmp_path, epochs=20), open_pool=virtual())
+    done = start(digits_spec(tmp_path, epochs=20), open_pool=make_virtual_opener())
     assert len(list((done.folder / "snapshots").iterdir())) > 1
     assert sorted(file.name.split(".")[1] for file in (done.folder / "values").iterdir()) == ["optimizer", "weights"]
     assert load_final_checkpoint(done.run, tmp_path).epoch == 20
@@ -184,35 +195,35 @@ def test_what_nobody_can_go_on_with_is_on_the_disk_once(tmp_path: Path) -> None:
             "search": search,
         }
     )
-    done = start(spec, open_pool=inline)
+    done = start(spec, open_pool=open_inline_pool)
     assert len(list((done.folder / "models").iterdir())) == 3
     assert not list((done.folder / "values").iterdir())
     assert replay(done.folder).weights_sha256 == done.weights_sha256
-    assert resume(done.folder, open_pool=inline).weights_sha256 == done.weights_sha256
+    assert resume(done.folder, open_pool=open_inline_pool).weights_sha256 == done.weights_sha256
 
 
 def test_resuming_a_run_that_is_done_says_the_same_again(tmp_path: Path) -> None:
-    done = start(digits_spec(tmp_path), open_pool=inline)
+    done = start(digits_spec(tmp_path), open_pool=open_inline_pool)
     records = len(list(JournalReader(done.folder / "journal").records()))
-    assert resume(done.folder, open_pool=inline) == done
+    assert resume(done.folder, open_pool=open_inline_pool) == done
     assert len(list(JournalReader(done.folder / "journal").records())) == records
 
 
 def test_a_name_that_is_taken_is_refused_and_what_is_there_stays(tmp_path: Path) -> None:
-    start(digits_spec(tmp_path, epochs=0.1), open_pool=inline, name="mine")
+    start(digits_spec(tmp_path, epochs=0.1), open_pool=open_inline_pool, name="mine")
     before = {path: path.read_bytes() for path in (tmp_path / "mine").rglob("*") if path.is_file()}
     with pytest.raises(RunExists, match="ripieno resume mine"):
-        start(digits_spec(tmp_path), open_pool=inline, name="mine")
+        start(digits_spec(tmp_path), open_pool=open_inline_pool, name="mine")
     assert {path: path.read_bytes() for path in (tmp_path / "mine").rglob("*") if path.is_file()} == before
 
 
 def test_a_task_that_raises_fails_the_run_with_its_own_traceback_first(tmp_path: Path) -> None:
     spec = digits_spec(tmp_path).model_copy(update={"task": "tests.unit.engine.test_run:Broken"})
-    outcome = start(spec, open_pool=inline)
+    outcome = start(spec, open_pool=open_inline_pool)
     assert outcome.outcome == "failed"
     assert outcome.reason.startswith("Traceback")
     assert "the user's own mistake" in outcome.reason
-    assert resume(outcome.folder, open_pool=inline).outcome == "failed"
+    assert resume(outcome.folder, open_pool=open_inline_pool).outcome == "failed"
 
 
 class Broken(Digits):
@@ -226,10 +237,10 @@ def test_a_journal_that_may_forget_is_copied_and_resumed_all_the_same(tmp_path: 
     spec = digits_spec(tmp_path / "runs", epochs=20, quorum={"static": {"k": 2}}).model_copy(
         update={"keep_journal": "since_snapshot", "storage": str(storage)}
     )
-    stopped = start(spec, open_pool=virtual(), observers=[stop], stop=stop)
+    stopped = start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop)
     with pytest.raises(JournalDamaged, match="keep_journal"):
         list(JournalReader(stopped.folder / "journal").records())
-    done = resume(stopped.folder, open_pool=virtual())
+    done = resume(stopped.folder, open_pool=make_virtual_opener())
     assert done.outcome == "done"
     assert "keep_journal" in dict(done.rows)["not counted"]
     assert done.metrics["test_accuracy"] > 0.8
@@ -241,12 +252,12 @@ def test_a_run_that_lost_its_disk_goes_on_from_its_copy(tmp_path: Path) -> None:
     storage, state = tmp_path / "elsewhere", tmp_path / "runs"
     spec = digits_spec(state).model_copy(update={"storage": str(storage)})
     stop = StopAfter(40)
-    stopped = start(spec, open_pool=inline, observers=[stop], stop=stop)
+    stopped = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
     with pytest.raises(RunExists):
         fetch_run(str(storage), stopped.run, state)
     rmtree(state)
     assert fetch_run(str(storage), stopped.run, state) == ()
-    done = resume(stopped.folder, open_pool=inline)
+    done = resume(stopped.folder, open_pool=open_inline_pool)
     assert done.outcome == "done"
     assert replay(done.folder).weights_sha256 == done.weights_sha256
     with pytest.raises(JournalDamaged):
@@ -255,9 +266,9 @@ def test_a_run_that_lost_its_disk_goes_on_from_its_copy(tmp_path: Path) -> None:
 
 def test_a_run_whose_name_is_taken_in_its_storage_is_refused_before_anything_is_written(tmp_path: Path) -> None:
     storage = {"storage": str(tmp_path / "elsewhere")}
-    start(digits_spec(tmp_path / "lost").model_copy(update=storage), open_pool=inline, name="mine")
+    start(digits_spec(tmp_path / "lost").model_copy(update=storage), open_pool=open_inline_pool, name="mine")
     with pytest.raises(RunStored, match="ripieno restore mine --storage"):
-        start(digits_spec(tmp_path / "runs").model_copy(update=storage), open_pool=inline, name="mine")
+        start(digits_spec(tmp_path / "runs").model_copy(update=storage), open_pool=open_inline_pool, name="mine")
     assert not (tmp_path / "runs" / "mine").exists()
 
 
@@ -265,23 +276,23 @@ def test_an_engine_whose_copy_is_taken_over_by_another_ends_with_that(tmp_path: 
     storage = tmp_path / "elsewhere"
     stop = StopAfter(40)
     spec = digits_spec(tmp_path / "runs").model_copy(update={"storage": str(storage)})
-    stopped = start(spec, open_pool=inline, observers=[stop], stop=stop)
+    stopped = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
     copytree(tmp_path / "runs", tmp_path / "twin")
-    resume(tmp_path / "twin" / stopped.run, open_pool=inline)
+    resume(tmp_path / "twin" / stopped.run, open_pool=open_inline_pool)
     with pytest.raises(CopyConflict):
-        resume(stopped.folder, open_pool=virtual())
+        resume(stopped.folder, open_pool=make_virtual_opener())
 
 
 def test_how_an_earlier_engine_ended_is_not_how_the_run_did(tmp_path: Path) -> None:
     """Killed between the journal's last record and the file."""
     stop = StopAfter(40)
-    stopped = start(digits_spec(tmp_path), open_pool=inline, observers=[stop], stop=stop)
+    stopped = start(digits_spec(tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
     before = (stopped.folder / "outcome.json").read_bytes()
-    done = resume(stopped.folder, open_pool=inline)
+    done = resume(stopped.folder, open_pool=open_inline_pool)
     (stopped.folder / "outcome.json").write_bytes(before)
-    again = resume(stopped.folder, open_pool=inline)
+    again = resume(stopped.folder, open_pool=open_inline_pool)
     assert (again.outcome, again.weights_sha256) == ("done", done.weights_sha256)
-    assert resume(stopped.folder, open_pool=inline) == again
+    assert resume(stopped.folder, open_pool=open_inline_pool) == again
 
 
 def test_memory_that_is_full_is_not_the_end_of_a_run(tmp_path: Path) -> None:
@@ -293,12 +304,12 @@ def test_memory_that_is_full_is_not_the_end_of_a_run(tmp_path: Path) -> None:
                 raise SharedMemoryFull("/dev/shm/r", 9768, 4096)
             return execute(work)
 
-        return in_turn(4, or_full)
+        return make_deterministic_pool(4, or_full)
 
     spec = digits_spec(tmp_path, epochs=1)
     with pytest.raises(NoRoom, match=r"9.8 kB.*4.1 kB.*ripieno resume full"):
         start(spec, open_pool=full_at_work_20, name="full")
-    done = resume(tmp_path / "full", open_pool=inline)
+    done = resume(tmp_path / "full", open_pool=open_inline_pool)
     assert (done.outcome, replay(done.folder).same) == ("done", True)
 
 
@@ -307,7 +318,7 @@ def test_nothing_that_a_run_leaves_can_be_read_by_others(tmp_path: Path) -> None
     try:
         storage = tmp_path / "elsewhere"
         spec = digits_spec(tmp_path / "runs", epochs=0.5).model_copy(update={"storage": str(storage)})
-        done = start(spec, open_pool=inline)
+        done = start(spec, open_pool=open_inline_pool)
         fetch_run(str(storage), done.run, tmp_path / "again")
         assert os.umask(0o022) == 0o022, "it is the caller's again"
     finally:
@@ -321,7 +332,7 @@ def test_a_restore_that_broke_off_leaves_nothing_and_can_be_done_again(tmp_path:
     storage, state = tmp_path / "elsewhere", tmp_path / "runs"
     spec = digits_spec(state, epochs=0.5).model_copy(update={"storage": str(storage)})
     stop = StopAfter(10)
-    stopped = start(spec, open_pool=inline, observers=[stop], stop=stop)
+    stopped = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
     rmtree(state)
     *_, last = sorted((storage / stopped.run / "journal").glob("s*"))  # segments, snapshots
     data = last.read_bytes()
@@ -334,11 +345,11 @@ def test_a_restore_that_broke_off_leaves_nothing_and_can_be_done_again(tmp_path:
     last.write_bytes(data)
     assert fetch_run(str(storage), stopped.run, state) == ()
     assert [path.name for path in state.iterdir()] == [stopped.run]
-    assert resume(stopped.folder, open_pool=inline).outcome == "done"
+    assert resume(stopped.folder, open_pool=open_inline_pool).outcome == "done"
 
 
 def test_the_decisions_say_how_many_and_why(tmp_path: Path) -> None:
-    outcome = start(digits_spec(tmp_path, quorum="dynamic"), open_pool=virtual())
+    outcome = start(digits_spec(tmp_path, quorum="dynamic"), open_pool=make_virtual_opener())
     decided = [record for record in replay_decisions(outcome.folder) if isinstance(record, DecisionRecord)]
     assert decided[-1].decision.wait_for <= 3  # the fourth is five times slower
     assert all(record.decision.why for record in decided)
@@ -353,7 +364,7 @@ def test_context_is_what_the_workers_have() -> None:
 
 
 def test_a_replay_by_code_that_decides_otherwise_says_where_it_parts_and_stops(tmp_path: Path) -> None:
-    outcome = start(digits_spec(tmp_path, epochs=1), open_pool=inline)
+    outcome = start(digits_spec(tmp_path, epochs=1), open_pool=open_inline_pool)
     other = ReplayCheck(build_core(digits_spec(tmp_path, epochs=1, quorum={"static": {"k": 1}})))
     other.run(JournalReader(outcome.folder / "journal").records())
     assert len(other.differing) == 1
@@ -363,4 +374,4 @@ def test_a_replay_by_code_that_decides_otherwise_says_where_it_parts_and_stops(t
 def test_a_learning_rate_that_falls_to_nothing_ends_no_run_whose_quorum_reckons_with_it(tmp_path: Path) -> None:
     falls = {"name": "ExponentialLR", "gamma": 1e-99}
     spec = digits_spec(tmp_path, epochs=0.5, local_steps=2, quorum="dynamic", learning_rate_schedule=falls)
-    assert start(spec, open_pool=inline).outcome == "done"
+    assert start(spec, open_pool=open_inline_pool).outcome == "done"

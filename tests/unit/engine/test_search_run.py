@@ -27,11 +27,11 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import FinishedRun, get_verb
 from ripieno.orchestrator.workers.in_process_task import LocalTask, read_model_arguments
 from ripieno.trainers import Split
-from tests.support.digits_runs import StopAfter, virtual
+from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.digits_task import Digits
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
-STORM = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
+FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 NUMBERS = {"optimizer.lr": {"log": [0.01, 1.0]}, "batch_size": {"int": [32, 128]}}
 WHOLE = {**NUMBERS, "model.width": {"choice": [4, 16, 64]}, "optimizer.name": {"choice": ["sgd", "adamw"]}}
 
@@ -58,7 +58,7 @@ def search_spec(state: Path, method: Any = "asha", **search: Any) -> Spec:
 
 
 def test_a_stormy_search_gives_the_bits_of_its_replay(tmp_path: Path, method: str) -> None:
-    outcome = start(search_spec(tmp_path, method), open_pool=virtual(STORM))
+    outcome = start(search_spec(tmp_path, method), open_pool=make_virtual_opener(FAULTS))
     again = replay(outcome.folder)
     assert outcome.outcome == "done"
     assert again.same
@@ -66,14 +66,14 @@ def test_a_stormy_search_gives_the_bits_of_its_replay(tmp_path: Path, method: st
     assert outcome.metrics["test_accuracy"] > 0.6
 
 
-@pytest.fixture(params=["asha", "pbt", *seldom("random", "successive_halving", "tpe")])
+@pytest.fixture(params=["asha", "pbt", *soak_only("random", "successive_halving", "tpe")])
 def method(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
 @pytest.fixture(scope="module")
 def done(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    return start(search_spec(tmp_path_factory.mktemp("search")), open_pool=virtual(STORM))
+    return start(search_spec(tmp_path_factory.mktemp("search")), open_pool=make_virtual_opener(FAULTS))
 
 
 def accuracy(file: Path, split: Split) -> float:
@@ -120,7 +120,7 @@ def test_the_best_trials_models_are_files_with_the_accuracy_of_the_table(done: O
 def test_trials_that_are_kept_as_residuals_are_found_as_the_models_that_they_were(tmp_path: Path, share: float) -> None:
     search: dict[str, Any] = {"space": NUMBERS, "trials": 3, "confirm": None, "model": {"width": 64}}
     whole, small = (
-        start(search_spec(tmp_path, "random", residuals=residuals, **search), open_pool=virtual())
+        start(search_spec(tmp_path, "random", residuals=residuals, **search), open_pool=make_virtual_opener())
         for residuals in (None, {"share": share})
     )
     expected, found = (find_models(f"search:{outcome.run}", tmp_path) for outcome in (whole, small))
@@ -133,43 +133,43 @@ def test_trials_that_are_kept_as_residuals_are_found_as_the_models_that_they_wer
     (found[2].path / "residual.safetensors").write_bytes((found[1].path / "residual.safetensors").read_bytes())
     with pytest.raises(SourceMissing, match="SHA-256"):
         find_models(f"search:{small.run}", tmp_path)
-    assert resume(small.folder, open_pool=virtual()).outcome == "done"
+    assert resume(small.folder, open_pool=make_virtual_opener()).outcome == "done"
     assert find_models(f"search:{small.run}", tmp_path) == found
 
 
 @pytest.mark.parametrize(("space", "share"), [({"model.width": {"choice": [4, 8]}}, 0), (NUMBERS, 0.001)])
 def test_a_trial_of_which_there_can_be_no_residual_stays_whole(tmp_path: Path, space: Any, share: float) -> None:
     spec = search_spec(tmp_path, "random", space=space, trials=2, confirm=None, residuals={"share": share})
-    outcome = start(spec, open_pool=virtual())
+    outcome = start(spec, open_pool=make_virtual_opener())
     assert [file.suffix for file in RunFolder(outcome.folder).models.iterdir()] == [".safetensors"] * 2
     assert "search.residuals.share" in dict(outcome.rows)["kept"]
 
 
 def test_there_is_a_picture(done: Outcome) -> None:
-    picture = (RunFolder(done.folder).results / "trials.png").read_bytes()
-    assert picture.startswith(b"\x89PNG")
+    image = (RunFolder(done.folder).results / "trials.png").read_bytes()
+    assert image.startswith(b"\x89PNG")
 
 
 def test_the_end_is_told_in_rows(done: Outcome) -> None:
-    told = dict(done.rows)
-    assert told["trials"].startswith("9: ")
-    assert "mean of 2 runs from scratch" in told["chosen"]
-    assert "optimizer.lr" in told[""]
+    rows = dict(done.rows)
+    assert rows["trials"].startswith("9: ")
+    assert "mean of 2 runs from scratch" in rows["chosen"]
+    assert "optimizer.lr" in rows[""]
 
 
 def test_a_search_that_was_stopped_goes_on_and_ends_as_its_replay(tmp_path: Path) -> None:
     stop = StopAfter(12)
-    stopped = start(search_spec(tmp_path), open_pool=virtual(), observers=[stop], stop=stop)
+    stopped = start(search_spec(tmp_path), open_pool=make_virtual_opener(), observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"
-    done = resume(stopped.folder, open_pool=virtual())
+    done = resume(stopped.folder, open_pool=make_virtual_opener())
     assert done.outcome == "done"
     assert replay(done.folder).weights_sha256 == done.weights_sha256
 
 
 def test_equal_specs_and_seeds_give_equal_searches_and_another_seed_another(tmp_path: Path) -> None:
     spec = search_spec(tmp_path)
-    one, other = (start(spec, open_pool=virtual(STORM), name=name) for name in ("one", "other"))
-    another = start(spec.model_copy(update={"seed": 1}), open_pool=virtual(STORM), name="another")
+    one, other = (start(spec, open_pool=make_virtual_opener(FAULTS), name=name) for name in ("one", "other"))
+    another = start(spec.model_copy(update={"seed": 1}), open_pool=make_virtual_opener(FAULTS), name="another")
     assert one.weights_sha256 == other.weights_sha256 != another.weights_sha256
 
 
@@ -191,7 +191,9 @@ def test_the_best_trials_are_nested_runs_with_settings_curves_and_models(done: O
 
 
 def test_a_search_by_several_objectives_leaves_its_pareto_front(tmp_path: Path) -> None:
-    outcome = start(search_spec(tmp_path, "nsga2", objectives={"parameters": "min"}), open_pool=virtual(STORM))
+    outcome = start(
+        search_spec(tmp_path, "nsga2", objectives={"parameters": "min"}), open_pool=make_virtual_opener(FAULTS)
+    )
     results = RunFolder(outcome.folder).results
     with pa.OSFile(str(results / "trials.arrow")) as file:
         rows = pa.ipc.open_file(file).read_all().to_pylist()

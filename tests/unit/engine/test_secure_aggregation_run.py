@@ -49,10 +49,10 @@ class Watched:
         outputs, metrics = self.execute(work)
         if work.kind == "secure_sum":
             assert not self._has(*(update for _, update in self.clear[work.round].values()))
-            there = work.params["there"]
-            assert isinstance(there, Mapping)
+            present = work.params["there"]
+            assert isinstance(present, Mapping)
             weights, found = (self.shared.get(ref)[PARAMETERS] for ref in (work.inputs["weights"], outputs["update"]))
-            self.sums[work.round] = there, found.clone(), weights.clone()  # type: ignore[assignment]
+            self.sums[work.round] = present, found.clone(), weights.clone()  # type: ignore[assignment]
         return outputs, metrics
 
     def _note(self, site: str, work: Work) -> None:
@@ -95,10 +95,12 @@ def test_the_server_finds_the_sum_of_whoever_stayed_and_nothing_of_anybody(tmp_p
     outcome = start(Spec.model_validate(spec), open_pool=open_pool)
     (world,) = watched
     for round_, kind in enumerate(KINDS, 1):
-        there, found, before = world.sums[round_]
-        assert len(there) == (SITES if kind == "secure_opening" else SITES - LEAVE)
-        ways = [(world.clear[round_][site][1].double() - before.double()) * weight for site, weight in there.items()]
-        exact = before.double() + torch.stack(ways).sum(0) / sum(there.values())
-        step = len(there) / 2 / (SCALE * sum(there.values()))
+        present, found, before = world.sums[round_]
+        assert len(present) == (SITES if kind == "secure_opening" else SITES - LEAVE)
+        deltas = [
+            (world.clear[round_][site][1].double() - before.double()) * weight for site, weight in present.items()
+        ]
+        exact = before.double() + torch.stack(deltas).sum(0) / sum(present.values())
+        step = len(present) / 2 / (SCALE * sum(present.values()))
         assert float((found.double() - exact).abs().max()) <= step + 2.0**-24 * float(exact.abs().max())
     assert replay(outcome.folder).same

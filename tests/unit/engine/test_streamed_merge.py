@@ -130,8 +130,8 @@ def test_twenty_kills_change_no_bit_and_no_part_passes_for_the_whole(tmp_path: P
                 whole = max((out / UNFINISHED).glob("*.safetensors"))
                 os.truncate(whole, whole.stat().st_size // 2)
             if random.random() < 0.2:
-                told = (out / UNFINISHED / LEDGER).read_bytes()
-                (out / UNFINISHED / LEDGER).write_bytes(told[: len(told) // 2] + bytes(len(told) // 2) + b"\n")
+                log = (out / UNFINISHED / LEDGER).read_bytes()
+                (out / UNFINISHED / LEDGER).write_bytes(log[: len(log) // 2] + bytes(len(log) // 2) + b"\n")
             continue
         assert digests(out) == digests(tmp_path / "whole")
         assert (out / MANIFEST).read_text() == (tmp_path / "whole" / MANIFEST).read_text().replace("/whole/", "/out/")
@@ -152,7 +152,7 @@ def test_a_merge_goes_on_behind_its_last_whole_shard_unless_it_is_another_one(tm
 
 
 @pytest.mark.parametrize(
-    ("merge", "sentence"),
+    ("merge", "message"),
     [
         ({"method": "greedy_soup"}, "merge.method is greedy_soup"),
         ({"method": ["ties", "uniform"]}, "merge.method describes several merged models"),
@@ -165,10 +165,10 @@ def test_a_merge_goes_on_behind_its_last_whole_shard_unless_it_is_another_one(tm
         ({"registered_as": "mine"}, "merge.registered_as "),
     ],
 )
-def test_what_needs_a_task_is_refused_without_one(tmp_path: Path, merge: dict[str, Any], sentence: str) -> None:
+def test_what_needs_a_task_is_refused_without_one(tmp_path: Path, merge: dict[str, Any], message: str) -> None:
     with pytest.raises(SpecInvalid) as refused:
         spec_of(tmp_path, **merge)
-    assert sentence in str(refused.value)
+    assert message in str(refused.value)
 
 
 def test_a_merge_larger_than_the_disk_is_refused_before_it_starts(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from ripieno.orchestrator.replay.run_listing import list_all_runs
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.summary.outcome import Outcome
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +71,7 @@ def endless_model(ours: Path, theirs: Path) -> None:
     (ours / "model.safetensors").symlink_to("/dev/zero")
 
 
-def gone(pattern: str) -> Change:
+def delete(pattern: str) -> Change:
     def change(ours: Path, theirs: Path) -> None:
         for file in ours.glob(pattern):
             file.unlink()
@@ -82,12 +82,12 @@ def gone(pattern: str) -> Change:
 CHANGES: dict[str, Change] = {
     "a bit of the model": flipped("model.safetensors"),
     "their model": foreign("model.safetensors"),
-    "no model": gone("model.safetensors"),
+    "no model": delete("model.safetensors"),
     "a model without end": endless_model,
     "their outcome": foreign("outcome.json"),
     "a bit of the outcome": flipped("outcome.json", 60),
     "their spec": foreign("spec.json"),
-    "no spec": gone("spec.json"),
+    "no spec": delete("spec.json"),
     "their values": foreign("values/*"),
     "their bytes in our values": their_bytes_in_our_values,
     "one value copied over another": exchanged("values/*"),
@@ -97,7 +97,7 @@ CHANGES: dict[str, Change] = {
     "a bit of the snapshots": flipped("snapshots/*"),
     "their newest segment": foreign("journal/segment-000002*"),
     "their first segment": foreign("journal/segment-000001*"),
-    "no first segment": gone("journal/segment-000001*"),
+    "no first segment": delete("journal/segment-000001*"),
     "segments exchanged": exchanged("journal/segment-*"),
 }
 
@@ -108,10 +108,10 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     place = tmp_path_factory.mktemp("runs")
     for seed in (0, 1):
         spec = digits_spec(place / f"done-{seed}", epochs=0.5).model_copy(update={"seed": seed})
-        start(spec, open_pool=inline, name=RUN)
+        start(spec, open_pool=open_inline_pool, name=RUN)
         stop = StopAfter(15)
         halfway = spec.model_copy(update={"state": str(place / f"stopped-{seed}")})
-        start(halfway, open_pool=inline, name=RUN, observers=[stop], stop=stop)
+        start(halfway, open_pool=open_inline_pool, name=RUN, observers=[stop], stop=stop)
     return place
 
 
@@ -150,7 +150,7 @@ def test_a_changed_folder_comes_to_the_same_weights_or_is_refused(
     assert not isinstance(listed.outcome, Outcome) or listed.outcome.weights_sha256 in ("", weights)
     try:
         assert replay(ours).weights_sha256 == weights or state == "stopped"
-        ended = resume(ours, open_pool=inline)
+        ended = resume(ours, open_pool=open_inline_pool)
     except BadInput:
         return
     assert (ended.outcome, ended.weights_sha256) == ("done", weights)

@@ -9,7 +9,7 @@ from ripieno.orchestrator.pools.latency_models import Constant, Latency, Shifted
 from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
-from tests.support.recorded_events import SAMPLES, played, spec_of
+from tests.support.recorded_events import SAMPLES, make_spec, simulate_run
 
 STEPS = 10
 
@@ -28,7 +28,7 @@ def test_each_timed_worker_takes_its_own_time_whatever_it_is_called(
         waited_for=[2] * STEPS,
         init=SAMPLES,
     )
-    saved = estimate_time_saved(spec_of(workers=4, min_workers=4), timings)
+    saved = estimate_time_saved(make_spec(workers=4, min_workers=4), timings)
     assert saved is not None
     assert saved.full_s == pytest.approx(8.0 * STEPS)
     assert saved.actual_s == pytest.approx(2.0 * STEPS)
@@ -40,14 +40,14 @@ def test_where_late_gradients_are_interrupted_nobody_knows_how_long_all_would_ha
         waited_for=[1] * STEPS,
         init=SAMPLES,
     )
-    assert estimate_time_saved(spec_of(workers=2), timings) is not None
-    assert estimate_time_saved(spec_of(workers=2, late="interrupt", micro_batch_size=1), timings) is None
+    assert estimate_time_saved(make_spec(workers=2), timings) is not None
+    assert estimate_time_saved(make_spec(workers=2, late="interrupt", micro_batch_size=1), timings) is None
 
 
 def timings_of(spec: Spec, latency: Latency) -> Timings:
     timings = Timings()
-    for wake, actions in played(spec, latency):
-        timings.seen(wake, actions)
+    for batch, actions in simulate_run(spec, latency):
+        timings.seen(batch, actions)
     return timings
 
 
@@ -55,7 +55,7 @@ QUICK = {"init": Constant(0.0), "aggregate": Constant(0.0), "evaluate": Constant
 
 
 def test_a_worker_that_never_finished_a_gradient_takes_at_least_as_long_as_it_was_at_one() -> None:
-    spec = spec_of(quorum={"static": {"k": 3}}, epochs=0.5)
+    spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
     timings = timings_of(spec, Latency(Constant(1.0), factors={3: 1000.0}, by_kind=QUICK))
     (never_s,) = timings.unfinished_s().values()
     assert list(timings.gradients_s) == ["worker-0", "worker-1", "worker-2"]
@@ -68,7 +68,7 @@ def test_a_worker_that_never_finished_a_gradient_takes_at_least_as_long_as_it_wa
 
 
 def test_a_last_gradient_that_was_only_begun_says_nothing_of_how_long_they_take() -> None:
-    spec = spec_of(quorum={"static": {"k": 3}}, epochs=0.5)
+    spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
     timings = timings_of(spec, Latency(Constant(1.0), factors={3: 2.5}, by_kind=QUICK))
     assert timings.unfinished_s() == {}
     assert {trip for trips in timings.collect_gradient_times().values() for trip in trips} == {1.0, 2.5}
@@ -76,7 +76,7 @@ def test_a_last_gradient_that_was_only_begun_says_nothing_of_how_long_they_take(
 
 @pytest.mark.parametrize("seconds", [0.0, 40.0])
 def test_how_long_getting_ready_took_changes_no_figure_of_what_was_saved(seconds: float) -> None:
-    spec = spec_of(quorum={"static": {"k": 3}}, epochs=0.5)
+    spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
     kinds = {**QUICK, PREPARE: Constant(seconds)}
     timings = timings_of(spec, Latency(Constant(1.0), factors={3: 5.0}, by_kind=kinds))
     assert max(max(trips) for trips in timings.collect_gradient_times().values()) == pytest.approx(5.0)
@@ -96,13 +96,13 @@ def test_waiting_for_all_is_not_charged_with_the_contention_that_late_workers_ca
         waited_for=[1] * STEPS,
         init=SAMPLES,
     )
-    saved = estimate_time_saved(spec_of(workers=2), timings)
+    saved = estimate_time_saved(make_spec(workers=2), timings)
     assert saved is not None
     assert (saved.actual_s, saved.same_data_s) == pytest.approx((3.0 * STEPS, 3.0 * STEPS / 2))
 
 
 def test_a_run_that_always_waited_for_all_saved_nothing() -> None:
-    spec = spec_of(quorum="full", epochs=0.5)
+    spec = make_spec(quorum="full", epochs=0.5)
     timings = timings_of(spec, Latency(ShiftedExponential(), by_kind={**QUICK, "aggregate": Constant(0.5)}))
     saved = estimate_time_saved(spec, timings)
     assert saved is not None
@@ -112,6 +112,6 @@ def test_a_run_that_always_waited_for_all_saved_nothing() -> None:
 
 def test_an_overlapped_exchange_hides_behind_the_backward_pass_of_a_straggler() -> None:
     timings = Timings(gradients_s={"quick": [0.2], "slow": [0.6]}, waited_for=[1] * STEPS, init=SAMPLES)
-    saved = estimate_time_saved(spec_of(workers=2), timings, {"remaining_ratio": 2.0, "exchange_s": 0.65})
+    saved = estimate_time_saved(make_spec(workers=2), timings, {"remaining_ratio": 2.0, "exchange_s": 0.65})
     assert saved is not None
     assert (saved.actual_s, saved.full_s) == pytest.approx((0.85 * STEPS, 1.8 * STEPS))

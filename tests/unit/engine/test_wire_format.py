@@ -30,8 +30,8 @@ works = st.builds(
 def test_a_worker_gets_the_work_as_it_was_asked(work: Work, worker: str, attempt: int) -> None:
     message = pb.Assignment.FromString(assignment_to_proto(Assignment(work, worker, attempt)).SerializeToString())
     received = assignment_from_proto(message, worker)
-    told = Work(work.id, work.round, work.kind, work.inputs, work.params)
-    assert repr(received) == repr(Assignment(told, worker, attempt))  # the order of inputs counts, and NaN is itself
+    sent = Work(work.id, work.round, work.kind, work.inputs, work.params)
+    assert repr(received) == repr(Assignment(sent, worker, attempt))  # the order of inputs counts, and NaN is itself
 
 
 @given(results, ids)
@@ -45,9 +45,9 @@ def test_an_engine_gets_the_result_as_it_was_given(result: Result, work_id: int)
 
 def written(result: Result) -> str:
     """With figures as the floats that they are sent as; maps have no order. As text NaN is itself."""
-    figures = {name: float(value) for name, value in sorted(result.metrics.items())}
+    metrics = {name: float(value) for name, value in sorted(result.metrics.items())}
     outputs = dict(sorted(result.outputs.items()))
-    return repr(result._replace(outputs=outputs, metrics=figures, computed_s=float(result.computed_s)))
+    return repr(result._replace(outputs=outputs, metrics=metrics, computed_s=float(result.computed_s)))
 
 
 @pytest.mark.parametrize(

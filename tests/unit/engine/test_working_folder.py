@@ -21,7 +21,7 @@ from ripieno.orchestrator.workers.hash_seed import HASH_SEED
 from ripieno.orchestrator.workers.launch import describe_members
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker import prepare
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 TASK = """
 from pathlib import Path
@@ -52,7 +52,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.fixture
-def elsewhere(tmp_path: Path) -> Path:
+def other_folder(tmp_path: Path) -> Path:
     (folder := tmp_path / "elsewhere").mkdir()
     return folder
 
@@ -63,45 +63,45 @@ def spec(**changed: object) -> Spec:
 
 
 def test_a_resume_and_a_replay_from_another_folder_find_what_the_task_and_the_spec_name_relatively(
-    project: Path, elsewhere: Path, monkeypatch: pytest.MonkeyPatch
+    project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stop = StopAfter(10)
-    stopped = start(spec(), open_pool=inline, observers=[stop], stop=stop, name="run")
+    stopped = start(spec(), open_pool=open_inline_pool, observers=[stop], stop=stop, name="run")
     assert stopped.outcome == "interrupted"
-    monkeypatch.chdir(elsewhere)
-    done = resume(stopped.folder, open_pool=inline)
+    monkeypatch.chdir(other_folder)
+    done = resume(stopped.folder, open_pool=open_inline_pool)
     assert done.outcome == "done"
-    assert Path.cwd() == elsewhere
+    assert Path.cwd() == other_folder
     assert replay(done.folder).same
-    assert list(elsewhere.iterdir()) == []
+    assert list(other_folder.iterdir()) == []
     assert (project / "copy" / "run").is_dir()
 
 
 def test_a_chain_that_goes_on_elsewhere_leaves_its_stages_beside_itself(
-    project: Path, elsewhere: Path, monkeypatch: pytest.MonkeyPatch
+    project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stages = {"then": [{"federate": {"workers": 2, "clients": 2, "rounds": 1, "aggregation": "fedavg"}}]}
-    asked: list[str] = []
+    calls: list[str] = []
 
     def do(stage: Spec, run: str, parent: str) -> Outcome:
-        asked.append(run)
-        stop = StopAfter(10 if len(asked) == 1 else 1000)
+        calls.append(run)
+        stop = StopAfter(10 if len(calls) == 1 else 1000)
         if (folder := Path(stage.state) / run).exists():
-            return resume(folder, open_pool=inline)
-        return start(stage, open_pool=inline, observers=[stop], stop=stop, name=run, parent=parent)
+            return resume(folder, open_pool=open_inline_pool)
+        return start(stage, open_pool=open_inline_pool, observers=[stop], stop=stop, name=run, parent=parent)
 
     stopped = run_chain(spec(**stages), do=do, name="chain")
     assert stopped.outcome == "interrupted"
-    monkeypatch.chdir(elsewhere)
+    monkeypatch.chdir(other_folder)
     assert resume_chain(stopped.folder, do=do).reason == ""
     assert {path.name for path in (project / "runs").iterdir()} == {"chain", "chain.1-train", "chain.2-federate"}
-    assert list(elsewhere.iterdir()) == []
+    assert list(other_folder.iterdir()) == []
 
 
 def test_a_worker_works_where_the_run_was_begun(
-    project: Path, elsewhere: Path, monkeypatch: pytest.MonkeyPatch
+    project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(elsewhere)
+    monkeypatch.chdir(other_folder)
     prepare(TaskSettings("relative_task:Relative", 0, folder=str(project)), "aggregator")
     assert Path.cwd() == project
     prepare(TaskSettings("relative_task:Relative", 0, folder="/not/on/this/host"), "aggregator")
@@ -109,14 +109,14 @@ def test_a_worker_works_where_the_run_was_begun(
 
 
 def test_every_process_of_a_run_hashes_alike(tmp_path: Path) -> None:
-    asked = "from ripieno.orchestrator.workers.hash_seed import init_command; init_command(); print(hash('word'))"
+    calls = "from ripieno.orchestrator.workers.hash_seed import init_command; init_command(); print(hash('word'))"
     ours = {name: value for name, value in os.environ.items() if name != HASH_SEED}
     left, zero, other = (
-        subprocess.check_output([sys.executable, "-c", asked], env=ours | given)
+        subprocess.check_output([sys.executable, "-c", calls], env=ours | given)
         for given in ({}, {HASH_SEED: "0"}, {HASH_SEED: "7"})
     )
     assert left == zero != other
     started = build_start_record(digits_spec(tmp_path), "run")
     assert started.hash_seed == os.environ.get(HASH_SEED, "0")
-    told = describe_members(started, digits_spec(tmp_path), SessionCredentials("run", "", "", ""))
-    assert {member.environment[HASH_SEED] for member in told} == {started.hash_seed}
+    members = describe_members(started, digits_spec(tmp_path), SessionCredentials("run", "", "", ""))
+    assert {member.environment[HASH_SEED] for member in members} == {started.hash_seed}

@@ -22,8 +22,8 @@ from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.summary.result_classifier import Verdict
-from tests.support.digits_runs import digits_spec, inline
-from tests.support.recorded_events import spec_of, wakes_of
+from tests.support.digits_runs import digits_spec, open_inline_pool
+from tests.support.recorded_events import make_spec, record_event_batches
 
 CHARTS = re.compile(r'<script type="application/json" id="charts">(.*?)</script>', re.DOTALL)
 
@@ -34,7 +34,7 @@ def charts_of(html: str) -> Any:
 
 
 def test_it_has_the_figures_and_curves_of_each_run_and_asks_nobody_for_anything(tmp_path: Path) -> None:
-    runs = [start(digits_spec(tmp_path, epochs=epochs), open_pool=inline) for epochs in (0.2, 0.4)]
+    runs = [start(digits_spec(tmp_path, epochs=epochs), open_pool=open_inline_pool) for epochs in (0.2, 0.4)]
     file = tmp_path / "report.html"
     write_report("both", {run.folder: f"said of {run.run}" for run in runs}, file, compared=True)
     html = file.read_text()
@@ -94,8 +94,8 @@ def test_each_part_of_a_workers_time_is_what_most_of_it_went_into() -> None:
 def record_history() -> tuple[History, float]:
     """Return the history of a run on the virtual clock, and the time at which its first round opened."""
     history, opened_s = History(), []
-    for wake, actions in wakes_of(spec_of(quorum="full")):
-        history.seen(wake, actions)
+    for batch, actions in record_event_batches(make_spec(quorum="full")):
+        history.seen(batch, actions)
         opened_s += [closed.opened_s for closed in actions.closed]
     return history, opened_s[0]
 

@@ -70,7 +70,7 @@ def test_how_unsure_a_policy_is_of_each_decision_is_drawn_as_it_learns() -> None
     history = History()
     assert list(chart_entropy(history)) == []
     for update, entropy in enumerate((0.69, 0.1)):
-        figures = {"update": float(update), "confidence": 0.5, "entropy/model.width": entropy}
-        history.seen(EventBatch(float(update), ()), Actions(rows=[Row(update, figures)]))
+        metrics = {"update": float(update), "confidence": 0.5, "entropy/model.width": entropy}
+        history.seen(EventBatch(float(update), ()), Actions(rows=[Row(update, metrics)]))
     (chart,) = chart_entropy(history)
     assert [(trace["name"], trace["y"]) for trace in convert_chart(chart)["data"]] == [("model.width", [0.69, 0.1])]

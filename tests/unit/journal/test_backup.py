@@ -118,7 +118,7 @@ def test_a_damaged_copy_is_told_and_left_out(tmp_path: Path, victim: str, damage
         file.unlink()
     second = Machine(tmp_path / "second", storage)
     lost = second.copy.restore()
-    assert any(sentence.startswith(f"{victim} is missing") for sentence in lost)
+    assert any(message.startswith(f"{victim} is missing") for message in lost)
     wakes = second.wakes()
     assert wakes == names(len(wakes))
     assert (len(wakes) == 20) == victim.startswith("snapshot")

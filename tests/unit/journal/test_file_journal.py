@@ -22,17 +22,17 @@ from ripieno.orchestrator.journal.records import Record, Started
 from ripieno.orchestrator.journal.segment_format import SegmentReader
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from tests.support.hypothesis_records import records
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 RUN = "r-7f3"
 STARTED = Started(RUN, {}, "0" * 64, "0.1.0", None, 0, "2025-11-23T20:00:00Z")
 
 
-def wake(number: int) -> EventBatch:
+def make_batch(number: int) -> EventBatch:
     return EventBatch(float(number), (Result(number, 1, "w1", {"x": Ref(f"{number}.x")}, {"loss": 0.5}, 0.01, 0.5),))
 
 
-RECORDS: list[Record] = [STARTED, *(wake(number) for number in range(1, 30))]
+RECORDS: list[Record] = [STARTED, *(make_batch(number) for number in range(1, 30))]
 
 
 def write(folder: Path, appended: Sequence[Record], segment_bytes: int = 8 << 20) -> None:
@@ -93,9 +93,9 @@ class TestTornTail:
         journal = FileJournal(folder, RUN)  # from now on its thread may compress what is closed
         assert journal.position == len(before)
         assert (journal.torn is None) == (reader.end == reader.size)
-        journal.append(wake(99))
+        journal.append(make_batch(99))
         journal.close()
-        assert read(folder) == [*before, wake(99)]
+        assert read(folder) == [*before, make_batch(99)]
         shutil.rmtree(folder.parent)
 
     def test_it_is_reported_with_file_offset_and_length(self, tmp_path: Path) -> None:
@@ -165,10 +165,10 @@ class TestDamage:
         shutil.rmtree(folder.parent)
 
     def test_two_records_cannot_change_places(self, tmp_path: Path) -> None:
-        write(tmp_path, [STARTED, wake(1), wake(2), wake(3)])
+        write(tmp_path, [STARTED, make_batch(1), make_batch(2), make_batch(3)])
         newest = segments(tmp_path)[-1]
         data = newest.read_bytes()
-        frame = 12 + len(encode(wake(1)))
+        frame = 12 + len(encode(make_batch(1)))
         header, a, b, c = data[: -3 * frame], data[-3 * frame : -2 * frame], data[-2 * frame : -frame], data[-frame:]
         newest.write_bytes(header + b + a + c)
         with pytest.raises(JournalDamaged, match="checksum"):
@@ -228,8 +228,8 @@ class TestLock:
         for fence in (1, 2, 3):
             journal = FileJournal(tmp_path, RUN, segment_bytes=100)
             assert journal.fence == fence
-            journal.append(wake(0))
-            journal.append(wake(1))
+            journal.append(make_batch(0))
+            journal.append(make_batch(1))
             journal.close()
         reader = JournalReader(tmp_path)
         assert [reader.header(number).fence for number in range(1, 7)] == [1, 1, 2, 2, 3, 3]
@@ -244,7 +244,7 @@ class TestLock:
             with (tmp_path / "lock").open("a") as lock:  # as the next holder does
                 lock.write("4711 elsewhere\n")
         with pytest.raises(JournalLost):
-            stale.append(wake(1))
+            stale.append(make_batch(1))
         stale.close()
         assert read(tmp_path) == [STARTED]
 
@@ -271,13 +271,13 @@ class TestLock:
         assert journal.fence == JournalReader(tmp_path).header(1).fence == 42
         row.engine = "another one"
         with pytest.raises(JournalLost):
-            journal.append(wake(1))
+            journal.append(make_batch(1))
         journal.close()
         assert (read(tmp_path), row.engine) == ([STARTED], "")
 
 
 class TestRotation:
-    @pytest.mark.parametrize("every", [3, *seldom(1)])
+    @pytest.mark.parametrize("every", [3, *soak_only(1)])
     def test_a_kill_at_any_line_loses_nothing_that_was_acknowledged(self, tmp_path: Path, every: int) -> None:
         command = [sys.executable, "-m", "tests.support.journal_kill_sweep", str(tmp_path), RUN, "380", str(every)]
         ran = subprocess.run(command, capture_output=True, text=True)
@@ -340,9 +340,12 @@ class TestForgetting:
                 journal.append(record)
             journal.forget(before)
             assert list(journal.records(since=before)) == RECORDS[before:]
-            journal.append(wake(99))
+            journal.append(make_batch(99))
             journal.close()
-            assert list(JournalReader(folder).records(since=before)) == [*RECORDS[before:], wake(99)][: 30 + 1 - before]
+            assert (
+                list(JournalReader(folder).records(since=before))
+                == [*RECORDS[before:], make_batch(99)][: 30 + 1 - before]
+            )
 
 
 def everything(folder: Path) -> dict[str, bytes]:
@@ -373,8 +376,8 @@ class TestStraySegments:
                 FileJournal(journal, RUN)
         assert everything(journal) == before
         (journal / f"segment-{newest + gap:06d}{''.join(stray.suffixes)}").unlink()
-        write(journal, [wake(99)])
-        assert read(journal) == [*RECORDS, wake(99)]
+        write(journal, [make_batch(99)])
+        assert read(journal) == [*RECORDS, make_batch(99)]
 
     @pytest.mark.parametrize("number", [0, 1, 2, -2, -1])
     def test_a_segment_of_another_run_of_the_same_name_is_refused(self, journal: Path, number: int) -> None:
@@ -459,7 +462,7 @@ def test_after_close_nothing_is_written_and_a_second_close_is_harmless(tmp_path:
     journal.close()
     journal.close()
     with pytest.raises(OSError, match="Bad file descriptor"):
-        journal.append(wake(1))
+        journal.append(make_batch(1))
     assert read(tmp_path) == [STARTED]
 
 

@@ -24,17 +24,17 @@ from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTra
 from ripieno.orchestrator.strategies.progress_target import Goal
 from ripieno.orchestrator.summary.outcome import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.summary.run_statistics import Summary
-from tests.support.recorded_events import SAMPLES, spec_of, wakes_of
+from tests.support.recorded_events import SAMPLES, make_spec, record_event_batches
 
 MIDWAY = 20
 
 
 def frames(*, workers: int = 4, epochs: float = 1.0, quorum: object = "full") -> list[Frame]:
     """The frame after every wake of a run."""
-    figures, seen = ProgressTracker(Goal("epoch", epochs, "epochs")), []
-    for wake, actions in wakes_of(spec_of(workers=workers, epochs=epochs, quorum=quorum)):
-        figures.add(wake, actions)
-        seen.append(figures.frame())
+    tracker, seen = ProgressTracker(Goal("epoch", epochs, "epochs")), []
+    for batch, actions in record_event_batches(make_spec(workers=workers, epochs=epochs, quorum=quorum)):
+        tracker.add(batch, actions)
+        seen.append(tracker.frame())
     return seen
 
 
@@ -56,28 +56,28 @@ def test_a_run_that_waits_for_all_uses_all_and_has_nobody_late() -> None:
 
 
 def test_workers_are_counted_and_not_what_they_are_asked_for() -> None:
-    figures = ProgressTracker(Goal("epoch", 1, "epochs"))
-    for wake, actions in wakes_of(spec_of(workers=4, gradients_per_round=8)):
-        figures.add(wake, actions)
-    frame = figures.frame()
+    tracker = ProgressTracker(Goal("epoch", 1, "epochs"))
+    for batch, actions in record_event_batches(make_spec(workers=4, gradients_per_round=8)):
+        tracker.add(batch, actions)
+    frame = tracker.frame()
     assert (frame.present, frame.ready, frame.doubled_speed) == (8, 4, 2.0)
 
 
 def test_nothing_is_left_to_do_once_a_run_has_ended_wherever_that_is() -> None:
-    figures = ProgressTracker(Goal("epoch", 9.0, "epochs"))  # as of a run that stops early: it will come to one
-    for wake, actions in wakes_of(spec_of(quorum={"static": {"k": 3}})):
-        assert not figures.frame().is_saving
-        figures.add(wake, actions)
-    assert (figures.frame().is_saving, figures.frame().left_s) == (True, None)
+    tracker = ProgressTracker(Goal("epoch", 9.0, "epochs"))  # as of a run that stops early: it will come to one
+    for batch, actions in record_event_batches(make_spec(quorum={"static": {"k": 3}})):
+        assert not tracker.frame().is_saving
+        tracker.add(batch, actions)
+    assert (tracker.frame().is_saving, tracker.frame().left_s) == (True, None)
 
 
 def test_nothing_is_left_to_do_once_a_run_has_failed() -> None:
-    figures = ProgressTracker(Goal("epoch", 1.0, "epochs"))
-    for wake, actions in list(wakes_of(spec_of()))[:MIDWAY]:
-        figures.add(wake, actions)
-    assert not figures.frame().is_saving
-    figures.add(EventBatch(99.0, ()), NO_ACTIONS)
-    assert (figures.frame().is_saving, figures.frame().left_s) == (True, None)
+    tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
+    for batch, actions in list(record_event_batches(make_spec()))[:MIDWAY]:
+        tracker.add(batch, actions)
+    assert not tracker.frame().is_saving
+    tracker.add(EventBatch(99.0, ()), NO_ACTIONS)
+    assert (tracker.frame().is_saving, tracker.frame().left_s) == (True, None)
 
 
 def test_what_a_straggler_computes_in_vain_is_counted_as_late() -> None:
@@ -102,15 +102,15 @@ def test_quantiles_of_round_trips_rise() -> None:
 
 
 def test_a_failed_work_makes_nobody_else_of_its_round_late() -> None:
-    figures = ProgressTracker(Goal("epoch", 1.0, "epochs"))
-    figures.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
+    tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
+    tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
     works = [Work(number, 1, "gradient", {}, {}) for number in range(2)]
-    figures.add(EventBatch(0.0, ()), Actions([Assignment(work, f"worker-{work.id}", 1) for work in works], ()))
+    tracker.add(EventBatch(0.0, ()), Actions([Assignment(work, f"worker-{work.id}", 1) for work in works], ()))
     refused = Result(0, 1, "worker-0", {}, {}, 1.0, 1.0, Failure(Cause.NON_FINITE, "loss is NaN"))
-    figures.add(EventBatch(1.0, (refused,)), Actions((), (), told=[WorkResult(works[0], refused, 0.0)]))
+    tracker.add(EventBatch(1.0, (refused,)), Actions((), (), told=[WorkResult(works[0], refused, 0.0)]))
     answered = Result(1, 1, "worker-1", {}, {}, 2.0, 2.0)
-    figures.add(EventBatch(2.0, (answered,)), Actions((), (), told=[WorkResult(works[1], answered, 0.0)]))
-    frame = figures.frame()
+    tracker.add(EventBatch(2.0, (answered,)), Actions((), (), told=[WorkResult(works[1], answered, 0.0)]))
+    frame = tracker.frame()
     assert [line.late for line in frame.lines] == [0, 0]
     assert (frame.arrived, frame.unused) == (1, 0.5)
 
@@ -122,24 +122,24 @@ def test_the_time_left_comes_true() -> None:
 
 
 def test_between_two_rounds_the_time_left_falls_and_no_rate_does_until_one_is_overdue() -> None:
-    figures = ProgressTracker(Goal("epoch", 10.0, "epochs"))
+    tracker = ProgressTracker(Goal("epoch", 10.0, "epochs"))
     for second in (0.0, 20.0, 40.0):
         row = Row(int(second), {"epoch": second / 20, "samples": 100.0})
-        figures.add(EventBatch(second, ()), Actions((), (), rows=[row]))
-    seen = [figures.frame(now_s) for now_s in (40.0, 50.0, 60.0, 80.0)]
+        tracker.add(EventBatch(second, ()), Actions((), (), rows=[row]))
+    seen = [tracker.frame(now_s) for now_s in (40.0, 50.0, 60.0, 80.0)]
     assert [frame.samples_per_s for frame in seen] == [5.0, 5.0, 5.0, 2.5]
     assert [frame.left_s for frame in seen] == [160.0, 150.0, 140.0, 300.0]
 
 
 def test_trials_that_end_side_by_side_tell_the_speed_of_all_workers() -> None:
-    figures = ProgressTracker(Goal("epochs", 12.0, "epochs of all trials", rounds=False))
-    figures.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"), Joined("worker-2"))), nothing())
+    tracker = ProgressTracker(Goal("epochs", 12.0, "epochs of all trials", rounds=False))
+    tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"), Joined("worker-2"))), nothing())
     seen = []
     for done, second in enumerate((30.0, 31.0, 32.0, 60.0, 61.0, 62.0), start=1):
-        figures.add(EventBatch(second, ()), Actions(rows=[Row(done, {"epochs": done, "samples": 100.0})]))
-        seen.append(figures.frame().samples_per_s)
+        tracker.add(EventBatch(second, ()), Actions(rows=[Row(done, {"epochs": done, "samples": 100.0})]))
+        seen.append(tracker.frame().samples_per_s)
     assert seen == [0, 0, 0, 10, 10, 10]
-    assert [figures.frame(now_s).left_s for now_s in (62.0, 72.0, 89.0)] == [60.0, 50.0, 33.0]
+    assert [tracker.frame(now_s).left_s for now_s in (62.0, 72.0, 89.0)] == [60.0, 50.0, 33.0]
 
 
 def test_rates_are_those_of_the_last_seconds() -> None:
@@ -168,17 +168,17 @@ def test_many_workers_are_not_shown_one_by_one() -> None:
 
 
 def test_a_worker_that_left_is_gone_and_a_failure_is_counted() -> None:
-    figures = ProgressTracker(Goal("epoch", 1.0, "epochs"))
-    figures.add(
+    tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
+    tracker.add(
         EventBatch(1.0, (Joined("worker-0"), Joined("worker-1"), Joined("aggregator-0", role="aggregator"))), nothing()
     )
-    assert [line.worker for line in figures.frame().lines] == ["worker-0", "worker-1"]
+    assert [line.worker for line in tracker.frame().lines] == ["worker-0", "worker-1"]
     work = Work(0, 1, "gradient", {}, {})
-    figures.add(EventBatch(1.0, ()), Actions([Assignment(work, "worker-1", 1)], ()))
+    tracker.add(EventBatch(1.0, ()), Actions([Assignment(work, "worker-1", 1)], ()))
     lost = Failure(Cause.LOST_WORKER, "gone")
     events = (Result(0, 1, "worker-1", {}, {}, 0.0, 2.0, lost), Left("worker-1", Cause.LOST_WORKER))
-    figures.add(EventBatch(2.0, events), nothing(waiting="1 of at least 2 workers are connected"))
-    frame = figures.frame(now_s=5.0)
+    tracker.add(EventBatch(2.0, events), nothing(waiting="1 of at least 2 workers are connected"))
+    frame = tracker.frame(now_s=5.0)
     assert [(line.worker, line.gone_s) for line in frame.lines] == [("worker-0", None), ("worker-1", 3.0)]
     assert frame.present == 1
     assert frame.failures == {"lost worker": 1}
@@ -187,15 +187,15 @@ def test_a_worker_that_left_is_gone_and_a_failure_is_counted() -> None:
 
 def test_work_that_is_a_round_of_its_own_is_not_late_because_another_was_quicker() -> None:
     """As the merges of candidates, of which each is waited for by itself."""
-    figures = ProgressTracker(Goal("judged", 2.0, "models"))
-    figures.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
+    tracker = ProgressTracker(Goal("judged", 2.0, "models"))
+    tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
     works = [Work(number, number, "merge", {}, {}) for number in range(2)]
     given = [Assignment(work, f"worker-{work.id}", 1) for work in works]
-    figures.add(EventBatch(0.0, ()), Actions(given, ()))
+    tracker.add(EventBatch(0.0, ()), Actions(given, ()))
     for work in reversed(works):
         result = Result(work.id, 1, f"worker-{work.id}", {}, {}, 1.0, 1.0)
-        figures.add(EventBatch(1.0, (result,)), Actions((), (), told=[WorkResult(work, result, 0.0)]))
-    assert figures.frame().unused == 0.0
+        tracker.add(EventBatch(1.0, (result,)), Actions((), (), told=[WorkResult(work, result, 0.0)]))
+    assert tracker.frame().unused == 0.0
 
 
 def nothing(*, waiting: str = "", decided: tuple[DecisionRecord, ...] = ()) -> Actions:
@@ -204,24 +204,24 @@ def nothing(*, waiting: str = "", decided: tuple[DecisionRecord, ...] = ()) -> A
 
 
 def test_how_a_search_stands_is_shown_as_soon_as_it_says_so_and_who_is_at_a_trial() -> None:
-    shown = ("trials", "best_accuracy")
-    figures = ProgressTracker(Goal("epochs", 9.0, "epochs of all trials", extra_metrics=shown, rounds=False))
-    figures.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
-    assert format_state(figures.frame()) == "starting, 2 workers connected"
-    figures.add(EventBatch(0.0, ()), Actions([Assignment(Work(0, 0, "trial", {}, {}), "worker-1", 1)], ()))
-    assert "running 1" in format_state(figures.frame())
+    names = ("trials", "best_accuracy")
+    tracker = ProgressTracker(Goal("epochs", 9.0, "epochs of all trials", extra_metrics=names, rounds=False))
+    tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
+    assert format_state(tracker.frame()) == "starting, 2 workers connected"
+    tracker.add(EventBatch(0.0, ()), Actions([Assignment(Work(0, 0, "trial", {}, {}), "worker-1", 1)], ()))
+    assert "running 1" in format_state(tracker.frame())
     for trials, best in ((1.0, 0.5), (2.0, 0.75)):
         row = Row(int(trials), {"epochs": trials, "trials": trials, "best_accuracy": best, "trial_accuracy": 0.1})
-        figures.add(EventBatch(trials, ()), Actions(rows=[row]))
-    assert figures.frame().evaluations == {"running": 1.0, "trials": 2.0, "best_accuracy": 0.75}
-    assert "running 1 · trials 2 · best accuracy 0.75" in format_state(figures.frame())
+        tracker.add(EventBatch(trials, ()), Actions(rows=[row]))
+    assert tracker.frame().evaluations == {"running": 1.0, "trials": 2.0, "best_accuracy": 0.75}
+    assert "running 1 · trials 2 · best accuracy 0.75" in format_state(tracker.frame())
 
 
 def test_progress_and_summary_use_one_clock() -> None:
     tracker, summary = ProgressTracker(Goal("epoch", 1.0, "epochs")), Summary()
-    for wake, actions in wakes_of(spec_of()):
-        wake = wake._replace(now_s=wake.now_s + 7.0)  # workers took a while to start
-        tracker.add(wake, actions)
-        summary.seen(wake, actions)
+    for batch, actions in record_event_batches(make_spec()):
+        batch = batch._replace(now_s=batch.now_s + 7.0)  # workers took a while to start
+        tracker.add(batch, actions)
+        summary.seen(batch, actions)
         assert tracker.frame().elapsed_s == summary.elapsed_s
     assert tracker.frame(summary.elapsed_s + 60).elapsed_s == summary.elapsed_s, "saving the results does not count"

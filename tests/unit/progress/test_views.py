@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.records import Actions, Decision, DecisionRecord,
 from ripieno.orchestrator.progress import ProgressTracker, View, jsonl, open_plain_view, plain_log, terminal
 from ripieno.orchestrator.progress.progress_statistics import Frame
 from ripieno.orchestrator.strategies.progress_target import Goal
-from tests.support.recorded_events import spec_of, wakes_of
+from tests.support.recorded_events import make_spec, record_event_batches
 
 MIDWAY = 121
 """Wakes into the recorded run."""
@@ -21,12 +21,12 @@ MIDWAY = 121
 @pytest.fixture(scope="module")
 def midway() -> Frame:
     """The frame in the middle of a run that waits for three of four."""
-    figures = ProgressTracker(Goal("epoch", 1.0, "epochs"))
-    for number, (wake, actions) in enumerate(wakes_of(spec_of(quorum={"static": {"k": 3}}))):
-        figures.add(wake, actions)
+    tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
+    for number, (batch, actions) in enumerate(record_event_batches(make_spec(quorum={"static": {"k": 3}}))):
+        tracker.add(batch, actions)
         if number == MIDWAY:
             break
-    return figures.frame()
+    return tracker.frame()
 
 
 def rendered(frame: Frame, width: int) -> str:
@@ -63,15 +63,15 @@ def test_a_log_file_is_told_nothing_twice() -> None:
 
 
 def test_what_a_run_waits_for_takes_the_place_of_the_quorum() -> None:
-    figures = ProgressTracker(Goal("epoch", 5, "epochs"))
-    figures.add(EventBatch(0.0, ()), Actions((), (), waiting="1 of at least 2 workers are connected"))
-    assert "waiting: 1 of at least 2 workers are connected" in rendered(figures.frame(), 80)
-    assert plain_log.format_line(figures.frame()) == "[0.0 s] waiting: 1 of at least 2 workers are connected"
+    tracker = ProgressTracker(Goal("epoch", 5, "epochs"))
+    tracker.add(EventBatch(0.0, ()), Actions((), (), waiting="1 of at least 2 workers are connected"))
+    assert "waiting: 1 of at least 2 workers are connected" in rendered(tracker.frame(), 80)
+    assert plain_log.format_line(tracker.frame()) == "[0.0 s] waiting: 1 of at least 2 workers are connected"
 
 
 def test_programs_get_one_object_a_line() -> None:
-    news: list[DecisionRecord | Row] = [DecisionRecord(7, 4, 4, 1, Decision(3, "k = 3 of 4")), Row(7, {"loss": 0.5})]
-    assert [json.loads(line) for line in jsonl.encode_events(news)] == [
+    updates: list[DecisionRecord | Row] = [DecisionRecord(7, 4, 4, 1, Decision(3, "k = 3 of 4")), Row(7, {"loss": 0.5})]
+    assert [json.loads(line) for line in jsonl.encode_events(updates)] == [
         {"event": "decided", "round": 7, "eligible": 4, "present": 4, "arrived": 1, "wait_for": 3, "why": "k = 3 of 4"},
         {"event": "recorded", "step": 7, "loss": 0.5},
     ]
@@ -79,14 +79,14 @@ def test_programs_get_one_object_a_line() -> None:
 
 def test_every_row_reaches_the_view_once_and_in_order() -> None:
     rows: list[Row] = []
-    recorded = list(wakes_of(spec_of(quorum="full")))
+    recorded = list(record_event_batches(make_spec(quorum="full")))
     with View(
         Goal("epoch", 1.0, "epochs"),
-        lambda frame, news: rows.extend(item for item in news if isinstance(item, Row)),
+        lambda frame, updates: rows.extend(item for item in updates if isinstance(item, Row)),
         0.001,
     ) as view:
-        for wake, actions in recorded:
-            view.seen(wake, actions)
+        for batch, actions in recorded:
+            view.seen(batch, actions)
     assert rows == [row for _, actions in recorded for row in actions.rows]
 
 
@@ -94,13 +94,13 @@ def test_a_view_that_cannot_draw_falls_silent_and_the_run_goes_on() -> None:
     out = io.StringIO()
     out.close()
     with open_plain_view(out, Goal("epoch", 1.0, "epochs")) as view:
-        for wake, actions in wakes_of(spec_of(quorum="full")):
-            view.seen(wake, actions)
+        for batch, actions in record_event_batches(make_spec(quorum="full")):
+            view.seen(batch, actions)
 
 
 def test_a_view_survives_wakes_that_make_no_sense() -> None:
     drawn: list[Frame] = []
-    with View(Goal("epoch", 1.0, "epochs"), lambda frame, news: drawn.append(frame), 10.0) as view:
+    with View(Goal("epoch", 1.0, "epochs"), lambda frame, updates: drawn.append(frame), 10.0) as view:
         view.seen(EventBatch(0.0, ("no event",)), Actions((), ()))  # type: ignore[arg-type]
         view.seen(EventBatch(0.0, ()), Actions((), ()))
 

@@ -149,16 +149,16 @@ class Cluster:
 
     def rounds(self, quorum: Quorum) -> Iterator[Round]:
         """Closed rounds without end; `weights` are those after the last one."""
-        times, chance = np.random.default_rng((self.seed, 1)), np.random.default_rng((self.seed, 2))
+        times, rng = np.random.default_rng((self.seed, 1)), np.random.default_rng((self.seed, 2))
         self.names = [f"w{i:02d}" for i in range(self.n)]
         self.round_trips = {name: deque[RoundTrip](maxlen=40) for name in self.names}
         self.arrivals = deque[Arrivals](maxlen=50)
-        self.weights = self.objective.start(chance)
+        self.weights = self.objective.start(rng)
         self._pending: list[Started] = []
         self._rounds: dict[int, tuple[float, list[float]]] = {}
         descent = Descent(self.weights, float(self.proportional))
         memory: Json = None
-        begun, free = np.zeros(self.n), np.zeros(self.n)
+        started_s, free = np.zeros(self.n), np.zeros(self.n)
         now, h, number = 0.0, 0, 0
         while True:
             start = np.full(self.n, now) if self.interrupt else np.maximum(now, free)
@@ -169,7 +169,7 @@ class Cluster:
             self._end_until(first_s)
             self._end(Started(first_s, self.names[first], took[first], number))
 
-            busy_since = np.where(free > first_s, begun, start)
+            busy_since = np.where(free > first_s, started_s, start)
             busy_since[first] = np.inf
             evidence = self._evidence(
                 number,
@@ -200,10 +200,10 @@ class Cluster:
                 for i in np.flatnonzero(~in_time):
                     cut = RoundTrip(closes * self.second_s, (closes - now) * self.second_s, False)
                     self.round_trips[self.names[i]].append(cut)
-            begun, free = np.where(taken_up, start, begun), np.where(taken_up, finish, free)
+            started_s, free = np.where(taken_up, start, started_s), np.where(taken_up, finish, free)
             self._end_until(closes)
 
-            losses, gradients = self.objective.gradients(self.weights, k, chance)
+            losses, gradients = self.objective.gradients(self.weights, k, rng)
             eta = self.learning_rate * (k / self.n if self.proportional else 1.0)
             self.weights = descent.step(losses, gradients, eta, self.momentum)
             yield Round(number, now, closes, k, decision.why, float(losses.mean()))

@@ -15,10 +15,10 @@ from ripieno.orchestrator.quorum.round_time_monte_carlo import estimate_round_ti
 from ripieno.orchestrator.quorum.round_times import RoundTimes
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 from tests.support.invariant_checking_core import CheckedCore
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 N, ROUNDS = 16, 120
-FIGURES: Mapping[str, Mapping[str, float]] = {
+METRICS: Mapping[str, Mapping[str, float]] = {
     "init": {"train_samples": 1e9, "validation_samples": 0.0, "test_samples": 0.0},
     "aggregate": {"norm2": 1.0, "learning_rate": 0.1},
     "gradient": {"loss": 1.0, "norm2": 2.0, "samples": 1.0},
@@ -27,7 +27,7 @@ OUTPUTS = {"init": ("weights", "optimizer"), "aggregate": ("weights", "optimizer
 
 
 def answer(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
-    return {name: Ref(f"{work.id}.{name}") for name in OUTPUTS[work.kind]}, FIGURES[work.kind]
+    return {name: Ref(f"{work.id}.{name}") for name in OUTPUTS[work.kind]}, METRICS[work.kind]
 
 
 class Fixed:
@@ -62,7 +62,7 @@ def seen(k: int, seed: int) -> Fixed:
     return fixed
 
 
-@pytest.mark.parametrize("k", [8, *seldom(4, 12)])
+@pytest.mark.parametrize("k", [8, *soak_only(4, 12)])
 def test_a_run_at_any_k_shows_the_times_of_all(k: int) -> None:
     """Order statistics of fresh round trips, 0.3 + 0.7 (H_n - H_{n-k}), whatever the run's own k.
 

@@ -17,7 +17,7 @@ from ripieno.orchestrator.quorum.round_time_monte_carlo import (
     simulate_push_and_wait,
 )
 from ripieno.orchestrator.quorum.round_times import RoundTimes
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 from tests.unit.quorum.sgd_simulation import (
     Array,
     Cluster,
@@ -69,7 +69,7 @@ def from_runs(model: RoundTripModel, k: int, *, time_late: bool = True, interrup
     return np.asarray(np.mean(runs, axis=0)[[1, 3, 7, 11, 15]])
 
 
-@pytest.mark.parametrize("k", [2, 8, 16, *seldom(4, 12)])
+@pytest.mark.parametrize("k", [2, 8, 16, *soak_only(4, 12)])
 @pytest.mark.parametrize("model", MODELS)
 def test_a_run_at_any_k_shows_the_times_of_all_within_a_tenth(model: str, k: int) -> None:
     truth = true_times(MODELS[model], 16, [2, 4, 8, 12, 16])
@@ -102,8 +102,8 @@ def test_equal_workers_take_the_same_for_every_k() -> None:
 
 
 def test_a_stuck_worker_is_seen_before_it_answers() -> None:
-    calm = drawn(constant)
-    stuck = estimate_round_times(calm._replace(in_flight_s={"w00003": 30.0, "w00004": 0.5}), current=16)
+    steady = drawn(constant)
+    stuck = estimate_round_times(steady._replace(in_flight_s={"w00003": 30.0, "w00004": 0.5}), current=16)
     assert stuck is not None
     assert stuck.at(15) == pytest.approx(1.0)
     assert stuck.at(16) >= 30.0

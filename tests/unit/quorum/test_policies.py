@@ -118,9 +118,9 @@ def test_adasync_waits_for_all_when_a_loss_is_not_positive() -> None:
 
 
 def test_every_quorum_is_made_by_its_name() -> None:
-    for name, made in QUORUMS.items():
+    for name, quorum_class in QUORUMS.items():
         options = {"k": 2} if name == "static" else {}
-        assert make_quorum(name, **options) == made(**options)
+        assert make_quorum(name, **options) == quorum_class(**options)
 
 
 @pytest.mark.parametrize(
@@ -142,4 +142,4 @@ def test_invalid_options_are_rejected_by_name(name: str, options: dict[str, Any]
 
 def test_all_that_is_exported_is_there() -> None:
     assert all(hasattr(quorum, name) for name in quorum.__all__)
-    assert {made.__name__ for made in QUORUMS.values()} < set(quorum.__all__)
+    assert {quorum_class.__name__ for quorum_class in QUORUMS.values()} < set(quorum.__all__)

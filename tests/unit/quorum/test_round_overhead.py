@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.records import PREPARE, Arrivals, ClosedRound, De
 from ripieno.orchestrator.pools.latency_models import Change, Constant, Latency, LogNormal, ShiftedExponential
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.spec import Spec
-from tests.support.recorded_events import played, spec_of
+from tests.support.recorded_events import make_spec, simulate_run
 from tests.unit.quorum.test_policies import STEP, evidence
 
 FREE = {"init": Constant(0.0), "evaluate": Constant(0.0), PREPARE: Constant(0.0)}
@@ -22,24 +22,24 @@ ONE_BESIDE_THE_ENGINE = Latency(
 
 
 def play(spec: Spec, latency: Latency) -> list[ClosedRound]:
-    return [closed for _, actions in played(spec, latency) for closed in actions.closed]
+    return [closed for _, actions in simulate_run(spec, latency) for closed in actions.closed]
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
 def test_a_short_way_to_one_worker_does_not_make_an_epoch_longer(quorum: str) -> None:
-    rounds, full = (play(spec_of(quorum=name, epochs=2), ONE_BESIDE_THE_ENGINE) for name in (quorum, "full"))
+    rounds, full = (play(make_spec(quorum=name, epochs=2), ONE_BESIDE_THE_ENGINE) for name in (quorum, "full"))
     assert rounds[-1].closed_s <= 1.05 * full[-1].closed_s
 
 
 def test_runs_of_behavior_1_still_leave_the_tail_out() -> None:
-    spec = spec_of(quorum="rate").model_copy(update={"behavior": 1})
+    spec = make_spec(quorum="rate").model_copy(update={"behavior": 1})
     assert fmean(closed.wait_for for closed in play(spec, ONE_BESIDE_THE_ENGINE)) < 1.5
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
 def test_a_real_straggler_is_still_left_behind(quorum: str) -> None:
     latency = Latency(Constant(0.5), factors={3: 3.0}, by_kind={**FREE, "aggregate": Constant(0.65)})
-    assert {closed.wait_for for closed in play(spec_of(quorum=quorum), latency)[3:-1]} == {3}
+    assert {closed.wait_for for closed in play(make_spec(quorum=quorum), latency)[3:-1]} == {3}
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
@@ -63,7 +63,7 @@ def test_bad_rounds_with_one_result_do_not_make_dynamic_wait_for_the_straggler(b
     one, others = frozenset({0}), frozenset({1, 2})
     changes = [Change(2.0, one, 1.6), Change(2.0, others, 9.0), Change(2.0 + busy_s, one | others, 1.0)]
     latency = Latency(Constant(0.05), factors={3: 5.0}, changes=changes, by_kind={**FREE, "aggregate": Constant(0.02)})
-    rounds = play(spec_of(epochs=6), latency)
+    rounds = play(make_spec(epochs=6), latency)
     assert sum(closed.wait_for == 1 for closed in rounds) >= 4
     later = [closed.wait_for for closed in rounds[:-1] if closed.opened_s > 4.0 + busy_s]
     assert max(later) == 3
@@ -87,7 +87,7 @@ def test_with_equal_workers_dynamic_is_not_slower_than_full(
     workers: int, model: Any, tail_s: float, epochs: int
 ) -> None:
     latency = Latency(model, by_kind={**FREE, "aggregate": Constant(tail_s)})
-    dynamic, full = (play(spec_of(workers=workers, quorum=it, epochs=epochs), latency) for it in ("dynamic", "full"))
+    dynamic, full = (play(make_spec(workers=workers, quorum=it, epochs=epochs), latency) for it in ("dynamic", "full"))
     assert dynamic[-1].closed_s <= 1.005 * full[-1].closed_s  # the two runs draw different durations
 
 
@@ -151,8 +151,8 @@ def test_a_rejected_k_is_tried_again_later() -> None:
 def test_costly_statistics_are_computed_only_as_often_as_the_quorum_needs_them(
     train: dict[str, Any], behavior: int, steps: list[int], rate_steps: list[int]
 ) -> None:
-    spec = spec_of(**{"epochs": 3, **train}).model_copy(update={"behavior": behavior})
-    submitted = [item.work for _, actions in played(spec, Latency(Constant(0.1))) for item in actions.submit]
+    spec = make_spec(**{"epochs": 3, **train}).model_copy(update={"behavior": behavior})
+    submitted = [item.work for _, actions in simulate_run(spec, Latency(Constant(0.1))) for item in actions.submit]
     aggregates = [work for work in submitted if work.kind == "aggregate"][:50]
     assert [step for step, work in enumerate(aggregates) if work.params["keep_mean"]] == steps
     assert [step for step, work in enumerate(aggregates) if "measure_rate" in work.params] == rate_steps

@@ -10,7 +10,7 @@ import pytest
 
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.quorum import AdaSync, Dbw, Dynamic, Full, Rate, Static
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 from tests.unit.quorum.digits_regression import digits
 from tests.unit.quorum.sgd_simulation import (
     Cluster,
@@ -73,7 +73,7 @@ def test_k_falls_to_half_when_half_of_the_workers_slow_down() -> None:
     assert 7 <= min(after) <= max(after) <= 8
 
 
-@pytest.mark.parametrize("seed", [0, *seldom(1, 2)])
+@pytest.mark.parametrize("seed", [0, *soak_only(1, 2)])
 def test_k_grows_as_the_loss_falls(seed: int) -> None:
     rounds = to_target(on_digits(round_trip=shifted_exponential(0.7), seed=seed), Dynamic())
     quarter = len(rounds) // 4

@@ -30,7 +30,7 @@ from ripieno.orchestrator.searching.autohas_policy import (
 from ripieno.orchestrator.searching.policy_metrics import compute_policy_metrics
 from ripieno.orchestrator.searching.policy_top_k import find_most_likely
 from ripieno.orchestrator.searching.space_discretization import Category
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 FLAT = (Category("a", (1, 2, 3)), Category("b", ("x", "y")))
 TREE = (
@@ -76,8 +76,8 @@ def cells(decisions: Sequence[Category]) -> list[Cell]:
     """All there are."""
     found: list[Cell] = []
     for options in product(*(range(-1, len(decision.options)) for decision in decisions)):
-        made = [is_decision_active(decision, options) for decision in decisions]
-        if all((option != NOT_MADE) == there for option, there in zip(options, made, strict=True)):
+        active = [is_decision_active(decision, options) for decision in decisions]
+        if all((option != NOT_MADE) == is_active for option, is_active in zip(options, active, strict=True)):
             found.append(options)
     return found
 
@@ -358,23 +358,25 @@ def test_a_rate_that_diverges_loses_its_probability() -> None:
 ARMS = (Category("arm", ("slow", "fast")),)
 
 
-def first_of(seed: int, asked: int, used: int, rewards: Mapping[int, float], baseline: Baseline, late: bool) -> float:
-    """p(slow) after 400 updates by the first `used` of `asked` results; late: the others come with the next update."""
+def first_of(
+    seed: int, requested: int, used: int, rewards: Mapping[int, float], baseline: Baseline, late: bool
+) -> float:
+    """p(slow) after 400 updates by the first `used` of `requested` results; with `late`, the others follow."""
     policy = Policy(ARMS, PolicySettings(learning_rate=0.02, baseline=baseline))
     random = Random(seed)
-    left_over: list[Sample] = []
+    late_samples: list[Sample] = []
     for _ in range(400):
         samples = [
             sample._replace(reward=rewards[sample.cell[0]] + random.gauss(0, 0.02))
-            for sample in rewarded(policy, [0.0] * asked, random)
+            for sample in rewarded(policy, [0.0] * requested, random)
         ]
         arrived = sorted(samples, key=lambda sample: random.expovariate(1.0) * (3 if sample.cell[0] == 0 else 1))
-        policy.update([*arrived[:used], *left_over])
-        left_over = arrived[used:] if late else []
+        policy.update([*arrived[:used], *late_samples])
+        late_samples = arrived[used:] if late else []
     return policy.probabilities(0)[0]
 
 
-@pytest.mark.parametrize("late", [True, *seldom(False)])
+@pytest.mark.parametrize("late", [True, *soak_only(False)])
 def test_a_slow_option_as_good_as_the_other_does_not_die_out(late: bool) -> None:
     ends = [first_of(seed, 8, 4, {0: 0.9, 1: 0.9}, "leave_one_out", late) for seed in range(20)]
     assert abs(fmean(ends) - 0.5) < 0.1
@@ -403,11 +405,11 @@ def test_figures_name_every_decision_between_options_and_the_mean_of_logarithms_
         Category("momentum", (0.0, 0.9)),
         Category("one", (9,)),
     )
-    figures = compute_policy_metrics(Policy(decisions))
+    metrics = compute_policy_metrics(Policy(decisions))
     named = {"kind", "decay under sgd", "decay under adam", "momentum"}
-    assert {name.removeprefix("most/") for name in figures if name.startswith("most/")} == named
-    assert {name.removeprefix("entropy/") for name in figures if name.startswith("entropy/")} == named
-    assert figures["confidence"] == pytest.approx(1 / 8)
-    assert figures["entropy/kind"] == pytest.approx(log(2))
-    logarithms = {name: figure for name, figure in figures.items() if name.startswith("mean_log10/")}
+    assert {name.removeprefix("most/") for name in metrics if name.startswith("most/")} == named
+    assert {name.removeprefix("entropy/") for name in metrics if name.startswith("entropy/")} == named
+    assert metrics["confidence"] == pytest.approx(1 / 8)
+    assert metrics["entropy/kind"] == pytest.approx(log(2))
+    logarithms = {name: value for name, value in metrics.items() if name.startswith("mean_log10/")}
     assert logarithms == pytest.approx({"mean_log10/decay under sgd": -1.0, "mean_log10/decay under adam": 0.0})

@@ -87,6 +87,6 @@ def test_whatever_is_tried_fulfils_the_constraints_and_each_of_few_is_tried_once
     play = SimulatedSearch(
         SEARCHERS[method](Scope(space, 0, 60, 9.0), **options), lambda config, epochs: epochs, Random(0)
     ).run()
-    begun = [repr(segment.config) for segment in play.started if segment.source is None]
+    started = [repr(segment.config) for segment in play.started if segment.source is None]
     assert all(segment.config in space for segment in play.started)
-    assert len(begun) == len(set(begun)) == allowed
+    assert len(started) == len(set(started)) == allowed

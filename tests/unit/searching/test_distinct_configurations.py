@@ -25,18 +25,18 @@ MIXED, _ = read_space({"a": {"choice": {"x": {"b": {"float": [0, 1]}}, "y": {}, 
 def test_of_few_configurations_each_is_tried_once_and_the_search_ends(method: str) -> None:
     assert FEW.size == 8
     play = SimulatedSearch(SEARCHERS[method](Scope(FEW, 1, 30, 9.0)), lambda config, epochs: epochs, Random(0)).run()
-    begun = [repr(segment.config) for segment in play.started if segment.source is None]
-    assert len(begun) == len(set(begun)) == 8
+    started = [repr(segment.config) for segment in play.started if segment.source is None]
+    assert len(started) == len(set(started)) == 8
     assert play.searcher.finished
 
 
 @given(space=spaces, seed=st.integers(0, 1000), trials=st.integers(1, 30))
 def test_no_configuration_comes_twice_whatever_the_space(space: Space, seed: int, trials: int) -> None:
     proposals = Proposals(Scope(space, seed, trials, 1.0), sample_uniform)
-    begun: Configs = []
-    while proposals.next(begun) is not None:
+    started: Configs = []
+    while proposals.next(started) is not None:
         pass
-    assert len(begun) == min(trials, space.size) == len(set(map(repr, begun)))
+    assert len(started) == min(trials, space.size) == len(set(map(repr, started)))
 
 
 def test_an_option_without_a_number_is_tried_once_beside_one_that_has_any_number_of_values() -> None:
@@ -49,9 +49,9 @@ def test_the_best_of_an_earlier_search_are_tried_first_and_then_others(method: s
     scope = Scope(TRAINING, 0, 20, 9.0)
     known = tuple(TrialRecord(scope.config(number + 100), float(number % 7)) for number in range(14))
     play = SimulatedSearch(SEARCHERS[method](replace(scope, known=known)), score_bowl, Random(0), slots=1).run()
-    begun = [segment.config for segment in play.started if segment.source is None]
-    assert begun[:3] == [known[6].config, known[13].config, known[5].config]
-    assert len({repr(config) for config in begun}) == 20
+    started = [segment.config for segment in play.started if segment.source is None]
+    assert started[:3] == [known[6].config, known[13].config, known[5].config]
+    assert len({repr(config) for config in started}) == 20
 
 
 def test_a_draw_that_learns_needs_no_trials_of_its_own_where_an_earlier_search_had_some() -> None:

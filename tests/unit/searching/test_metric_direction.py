@@ -58,8 +58,8 @@ def direction_in(spec: Spec) -> str:
         return strategy.settings.best[1]
     if isinstance(strategy, Merging):
         return strategy.settings.mode
-    course = strategy.settings.final.plan if hasattr(strategy.settings, "final") else strategy.settings.plan
-    return str(course.mode)
+    plan = strategy.settings.final.plan if hasattr(strategy.settings, "final") else strategy.settings.plan
+    return str(plan.mode)
 
 
 @given(

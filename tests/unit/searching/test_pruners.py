@@ -17,9 +17,9 @@ CURVES = [[RANDOM.random() + step / 50 for step in range(30)] for _ in range(100
 
 
 def find_last_step(pruner, curve):
-    standing = pruner.admit()
+    state = pruner.admit()
     for step, score in enumerate(curve, start=1):
-        if step >= pruner.find_next_step(standing) and not pruner.compare(standing, step, score):
+        if step >= pruner.find_next_step(state) and not pruner.compare(state, step, score):
             return step
     return len(curve)
 

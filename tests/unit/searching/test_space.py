@@ -164,8 +164,8 @@ FAULTS = {
 @pytest.mark.parametrize("expected", FAULTS)
 def test_a_fault_is_said_where_it_stands(expected: str) -> None:
     _, faults = read_space(FAULTS[expected])  # type: ignore[arg-type]
-    (said,) = (": ".join(filter(None, (".".join(map(str, fault.keys)), fault.why))) for fault in faults)
-    assert re.match(".*".join(map(re.escape, expected.split("*"))), said), said
+    (message,) = (": ".join(filter(None, (".".join(map(str, fault.keys)), fault.why))) for fault in faults)
+    assert re.match(".*".join(map(re.escape, expected.split("*"))), message), message
 
 
 def test_all_faults_are_said_at_once_and_the_rest_can_be_used() -> None:

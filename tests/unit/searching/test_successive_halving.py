@@ -70,9 +70,9 @@ def test_27_trials_halve_by_3_to_27_9_3_1_and_cost_81_epochs_of_training(first: 
 def test_a_rung_of_halving_goes_on_with_its_best(trials: int, eta: float, seed: int) -> None:
     play = SimulatedSearch(SuccessiveHalving(scope(trials, 27), eta), score_bowl, Random(seed)).run()
     budgets = sorted({segment.end for segment in play.started})
-    for rung, (budget, further) in enumerate(pairwise(budgets), start=1):
+    for rung, (budget, next_budget) in enumerate(pairwise(budgets), start=1):
         scores = {place.trial: value for place, value in play.scores.items() if place.epochs == budget}
-        went_on = {segment.trial for segment in play.started if segment.end == further}
+        went_on = {segment.trial for segment in play.started if segment.end == next_budget}
         assert went_on == set(rank_trials(scores)[: count_survivors(trials, eta, rung)])
 
 
@@ -143,7 +143,7 @@ def test_whoever_asha_promotes_was_then_among_the_best(
 
 def test_whom_asha_gives_up_would_never_have_gone_on() -> None:
     """Beside the rule of the paper by itself: the best of those that have not gone on, if it is among one in three."""
-    chance, searcher = Random(0), Asha(scope(3000, 3), 3, 1)
+    rng, searcher = Random(0), Asha(scope(3000, 3), 3, 1)
     scores: dict[int, float] = {}
     gone_on: set[int] = set()
     for _ in range(3500):
@@ -152,7 +152,7 @@ def test_whom_asha_gives_up_would_never_have_gone_on() -> None:
         waiting = [trial for trial in best if trial not in gone_on]
         assert segment.source == (Checkpoint(waiting[0], 1) if waiting else None)
         if segment.source is None:
-            scores[segment.trial] = chance.random()
+            scores[segment.trial] = rng.random()
         gone_on.update(waiting[:1])
         searcher.told(segment.trial, scores[segment.trial])
         assert len(set(searcher.needed())) < 150
@@ -168,7 +168,7 @@ def test_asha_looks_at_higher_rungs_first() -> None:
 
 def test_asha_lets_go_of_checkpoints_that_can_never_be_promoted() -> None:
     searcher = Asha(scope(9, 9), 3, 1)
-    begun = [next_of(searcher).trial for _ in range(9)]
-    for trial in begun:
+    started = [next_of(searcher).trial for _ in range(9)]
+    for trial in started:
         searcher.told(trial, float(trial))
     assert set(searcher.needed()) == {Checkpoint(trial, 1) for trial in (6, 7, 8)}

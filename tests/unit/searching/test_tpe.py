@@ -22,7 +22,7 @@ from ripieno.testing.simulated_search import SimulatedSearch, copy_searcher, dum
 
 NEWEST = 275
 
-BOWL, NO_FAULTS = read_space(
+QUADRATIC, NO_FAULTS = read_space(
     {
         "x": {"float": [-5, 5]},
         "lr": {"log": [1e-5, 1.0]},
@@ -40,22 +40,24 @@ def toy(config: Config, epochs: float) -> float:
 def test_in_the_median_of_seeds_it_beats_random_search() -> None:
     found = {
         searcher: [
-            SimulatedSearch(searcher(Scope(BOWL, seed, 60, 1.0)), toy, Random(seed)).run().best() for seed in range(3)
+            SimulatedSearch(searcher(Scope(QUADRATIC, seed, 60, 1.0)), toy, Random(seed)).run().best()
+            for seed in range(3)
         ]
         for searcher in (Tpe, RandomSearch)
     }
     assert median(found[Tpe]) > median(found[RandomSearch])
 
 
-@pytest.mark.parametrize("learnt", ["tpe", "autohas"])
-def test_asha_that_learns_from_its_trials_finds_what_it_does_not_by_chance(learnt: str) -> None:
+@pytest.mark.parametrize("sampler", ["tpe", "autohas"])
+def test_asha_that_learns_from_its_trials_finds_what_it_does_not_by_chance(sampler: str) -> None:
     found = {}
-    for propose in (learnt, "evenly"):
+    for propose in (sampler, "evenly"):
         plays = [
-            SimulatedSearch(Asha(Scope(BOWL, seed, 90, 9.0), propose=propose), toy, Random(seed)) for seed in range(3)
+            SimulatedSearch(Asha(Scope(QUADRATIC, seed, 90, 9.0), propose=propose), toy, Random(seed))
+            for seed in range(3)
         ]  # type: ignore[arg-type]
         found[propose] = median(play.run().best() for play in plays)
-    assert found[learnt] > found["evenly"]
+    assert found[sampler] > found["evenly"]
 
 
 def test_out_of_its_state_it_draws_the_same() -> None:
@@ -70,11 +72,11 @@ def test_out_of_its_state_it_draws_the_same() -> None:
 
 
 def test_trials_that_run_are_not_drawn_again() -> None:
-    play = SimulatedSearch(Tpe(Scope(BOWL, 0, 60, 1.0)), toy, Random(0), slots=1)
+    play = SimulatedSearch(Tpe(Scope(QUADRATIC, 0, 60, 1.0)), toy, Random(0), slots=1)
     for _ in range(30):
         play.step()
-    begun = [play.searcher.next() for _ in range(8)]
-    drawn = {repr(segment.config) for segment in begun if segment is not None}
+    started = [play.searcher.next() for _ in range(8)]
+    drawn = {repr(segment.config) for segment in started if segment is not None}
     assert len(drawn) == 8
 
 
@@ -101,9 +103,9 @@ def test_optuna_uses_the_cdfs_of_scipy_only_during_our_suggestions() -> None:
 
 @pytest.mark.parametrize("trials", [0, 1, 40])
 def test_a_sampler_is_told_the_ranges_that_it_would_find_itself(trials: int) -> None:
-    scope = Scope(BOWL, 0, 60, 1.0)
+    scope = Scope(QUADRATIC, 0, 60, 1.0)
     running = [TrialRecord(scope.config(trials), None)]
-    study = build_study(BOWL, [*(TrialRecord(scope.config(trial), 0.5) for trial in range(trials)), *running])
+    study = build_study(QUADRATIC, [*(TrialRecord(scope.config(trial), 0.5) for trial in range(trials)), *running])
     samplers = TPESampler(), TPESampler()
     speed_up_space_inference(samplers[1], study)
     trial = study.ask()._get_latest_trial()
@@ -111,5 +113,5 @@ def test_a_sampler_is_told_the_ranges_that_it_would_find_itself(trials: int) -> 
     assert list(first.items()) == list(second.items())
     assert (
         len(first)
-        == {0: 0, 1: len(build_study(BOWL, [TrialRecord(scope.config(0), 0.5)]).trials[0].params), 40: 3}[trials]
+        == {0: 0, 1: len(build_study(QUADRATIC, [TrialRecord(scope.config(0), 0.5)]).trials[0].params), 40: 3}[trials]
     )

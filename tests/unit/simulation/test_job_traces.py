@@ -40,8 +40,8 @@ def test_who_is_stopped_loses_no_progress_but_a_start() -> None:
 
 def test_failures_cost_what_they_do_by_their_rate() -> None:
     jobs = [Arrival(str(number), "", 0.0, 8, 360_000.0) for number in range(64)]  # each 100 h on 8 GPUs
-    calm, stormy = (simulate_trace(jobs, Fifo(), 64, 8, failure_h=hours) for hours in (float("inf"), 0.5))
-    lost_s = sum(went.took_s for went in stormy.outcomes) - sum(went.took_s for went in calm.outcomes)
+    healthy, faulty = (simulate_trace(jobs, Fifo(), 64, 8, failure_h=hours) for hours in (float("inf"), 0.5))
+    lost_s = sum(went.took_s for went in faulty.outcomes) - sum(went.took_s for went in healthy.outcomes)
     assert lost_s / 45.0 == pytest.approx(64 * 100 / (0.5 * 1024 / 8), rel=0.3)
 
 
@@ -114,7 +114,7 @@ def test_times_are_read_in_their_unit_and_format(header: str, first: str, second
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("", "empty"),
         ("when,duration,gpus\n0,5,1\n", "no column submitted"),
@@ -131,7 +131,7 @@ def test_times_are_read_in_their_unit_and_format(header: str, first: str, second
         ("time,duration,gpus\n2026-03-01T10:00Z,1,1\n2026-03-01T11:00,1,1\n", "line 3"),
     ],
 )
-def test_a_file_that_is_no_trace_is_told(text: str, told: str, tmp_path: Path) -> None:
+def test_a_file_that_is_no_trace_is_told(text: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)
     code, _, error = ripieno("controller", "simulate", "--trace", str(tmp_path / "t.csv"), "--nodes", "1x4")
-    assert (code, told in error.replace("\n", " ")) == (2, True), error
+    assert (code, expected in error.replace("\n", " ")) == (2, True), error

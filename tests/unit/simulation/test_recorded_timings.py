@@ -13,7 +13,7 @@ from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.simulation import CannotSimulate, Simulated
 from ripieno.orchestrator.spec import Spec
-from tests.support.digits_runs import digits_spec, virtual
+from tests.support.digits_runs import digits_spec, make_virtual_opener
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,7 @@ def spec(tmp_path_factory: pytest.TempPathFactory) -> Spec:
 
 @pytest.fixture(scope="module")
 def folder(spec: Spec) -> Path:
-    return start(spec, open_pool=virtual()).folder
+    return start(spec, open_pool=make_virtual_opener()).folder
 
 
 @pytest.fixture(scope="module")
@@ -35,9 +35,9 @@ def traced(spec: Spec, folder: Path) -> Simulated:
 
 def test_times_and_the_curve_are_those_of_the_run(spec: Spec, folder: Path, traced: Simulated) -> None:
     result = traced
-    said = dict(result.assumed)
-    assert re.match("measured: .* 4 workers", said["gradients"])
-    assert "steps of run" in said["learning"]
+    assumptions = dict(result.assumed)
+    assert re.match("measured: .* 4 workers", assumptions["gradients"])
+    assert "steps of run" in assumptions["learning"]
     assert result == simulate(spec, trace=folder)  # nothing was timed here
     dynamic, full = result.row("dynamic"), result.row("full")
     assert dynamic.target_s is not None
@@ -57,7 +57,7 @@ def test_with_another_optimizer_times_are_traced_and_the_curve_is_measured_here(
 
 def test_a_run_of_local_steps_is_traced_for_the_same_local_steps(spec: Spec) -> None:
     local = digits_spec(Path(spec.state), epochs=2, local_steps=4)
-    folder = start(local, open_pool=virtual()).folder
+    folder = start(local, open_pool=make_virtual_opener()).folder
     result = simulate(local, trace=folder, compute=True)
     assert re.match("measured: .* 4 workers", dict(result.assumed)["gradients"])
     with pytest.raises(CannotSimulate, match=r"train.local_steps 4.* 1"):
@@ -66,7 +66,7 @@ def test_a_run_of_local_steps_is_traced_for_the_same_local_steps(spec: Spec) -> 
 
 def test_a_run_whose_late_gradients_were_interrupted_is_no_trace(spec: Spec) -> None:
     interrupted = digits_spec(Path(spec.state), epochs=1, late="interrupt", micro_batch_size=10)
-    folder = start(interrupted, open_pool=virtual()).folder
+    folder = start(interrupted, open_pool=make_virtual_opener()).folder
     with pytest.raises(CannotSimulate, match=r"late: drop.*--latency"):
         simulate(interrupted, trace=folder)
 
@@ -78,6 +78,6 @@ def test_a_trace_of_other_batches_is_refused(spec: Spec, folder: Path) -> None:
 
 def test_a_collective_run_is_traced_with_the_time_of_its_exchange(spec: Spec) -> None:
     collective = digits_spec(Path(spec.state), quorum="full", epochs=2, exchange="collective")
-    folder = start(collective, open_pool=virtual()).folder
-    wakes = [record for record in read_run(folder).journal.records() if isinstance(record, EventBatch)]
-    assert simulate(collective, trace=folder).row("full").finish_s == pytest.approx(wakes[-1].now_s, rel=0.25)
+    folder = start(collective, open_pool=make_virtual_opener()).folder
+    batches = [record for record in read_run(folder).journal.records() if isinstance(record, EventBatch)]
+    assert simulate(collective, trace=folder).row("full").finish_s == pytest.approx(batches[-1].now_s, rel=0.25)

@@ -82,14 +82,14 @@ def test_the_same_seed_gives_the_same_rows_and_another_seed_others(spec: Spec) -
 
 def test_failures_lose_work_and_time(spec: Spec) -> None:
     short = replace_train_options(spec, epochs=1)
-    calm, stormy = (
+    healthy, faulty = (
         simulate(short, workers=8, latency="constant", step_seconds=0.1, crash_every_hours=hours, restart_seconds=3)
         for hours in (0.0, 0.001)
     )
     for name in ("full", "static 4"):
-        assert stormy.row(name).goodput < 1
-        assert stormy.row(name).finish_s > calm.row(name).finish_s
-        assert not stormy.row(name).failed
+        assert faulty.row(name).goodput < 1
+        assert faulty.row(name).finish_s > healthy.row(name).finish_s
+        assert not faulty.row(name).failed
 
 
 def test_workers_that_are_back_at_once_have_only_lost_what_they_were_at(spec: Spec) -> None:
@@ -154,27 +154,27 @@ def test_micro_batches_change_nothing_of_what_range_tests_find_on_the_curve(spec
 
 @pytest.mark.parametrize("quorum", [Quorum.model_validate("full"), FIVE], ids=str)
 def test_a_traced_run_takes_the_time_that_it_took(spec: Spec, quorum: object) -> None:
-    alike = replace_train_options(spec, quorum=quorum, workers=8, epochs=10)
+    variant = replace_train_options(spec, quorum=quorum, workers=8, epochs=10)
     truth = Latency(Pareto(3.0, 0.2), factors={7: 2.0}, by_kind={"aggregate": Constant(0.05), "evaluate": Constant(0)})
     seen = run_probe(spec, LocalTask(spec)).watch
 
     def learner() -> QuadraticLearner:
         return QuadraticLearner(fit_curve(seen.steps), seen.init, batch_size=10, seed=0)
 
-    core, pool = build_core(alike, ready=True), VirtualPool(8, learner().execute, seed=3, latency=truth)
-    found, ended_s = RecordedRun("r", alike, Timings(), StepRecorder()), 0.0
+    core, pool = build_core(variant, ready=True), VirtualPool(8, learner().execute, seed=3, latency=truth)
+    found, ended_s = RecordedRun("r", variant, Timings(), StepRecorder()), 0.0
     while not core.finished:
-        wake = pool.wait(core.deadline_s)
-        actions = core.handle(wake)
+        batch = pool.wait(core.deadline_s)
+        actions = core.handle(batch)
         pool.submit(actions.submit)
-        record_entry(found, wake, actions)
-        ended_s = wake.now_s
-    again = run_virtually(alike, learner(), latency=found.latency(8), faults=Faults())
+        record_entry(found, batch, actions)
+        ended_s = batch.now_s
+    again = run_virtually(variant, learner(), latency=found.latency(8), faults=Faults())
     assert again.now_s == pytest.approx(ended_s, rel=0.05)
 
 
 @pytest.mark.parametrize(
-    ("assumed", "sentence"),
+    ("assumed", "message"),
     [
         ({}, "--latency and --trace"),
         ({"latency": "parteo:1.5"}, "did you mean 'pareto'"),
@@ -188,10 +188,10 @@ def test_a_traced_run_takes_the_time_that_it_took(spec: Spec, quorum: object) ->
         ({"latency": "constant", "step_seconds": 9.0, "crash_every_hours": 0.001}, "--crash-every 0.001"),
     ],
 )
-def test_what_cannot_be_simulated_is_told_in_a_sentence(spec: Spec, assumed: dict[str, Any], sentence: str) -> None:
+def test_what_cannot_be_simulated_is_told_in_a_sentence(spec: Spec, assumed: dict[str, Any], message: str) -> None:
     with pytest.raises(CannotSimulate) as raised:
         simulate(spec, **assumed)
-    assert sentence in str(raised.value)
+    assert message in str(raised.value)
     assert raised.value.exit_code == 2
 
 

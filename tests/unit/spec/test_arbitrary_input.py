@@ -14,7 +14,7 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.json_schema_lookup import walk_keys
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.trainers.yaml_reader import MAX_BYTES
-from tests.fuzz.spec_validation import fault
+from tests.fuzz.spec_validation import find_crash
 from tests.support.message_assertions import Mentions
 
 TASK = "tests.support.invalid_tasks:Good"
@@ -26,10 +26,10 @@ MUTANTS = 60
 @pytest.mark.slow
 def test_a_mutant_is_begun_or_told_what_is_wrong_with_it(seed: int) -> None:
     """More of them: `python -m tests.fuzz FIRST LAST`."""
-    assert fault(seed) == ""
+    assert find_crash(seed) == ""
 
 
-def told(*overrides: str, **more: Any) -> list[str]:
+def list_violations(*overrides: str, **more: Any) -> list[str]:
     with pytest.raises(SpecInvalid) as invalid:
         check({**GOOD, **more}, overrides)
     return [str(problem) for problem in invalid.value.problems]
@@ -66,15 +66,15 @@ def told(*overrides: str, **more: Any) -> list[str]:
     ],
 )
 def test_what_no_spec_can_hold_is_said(override: str, facts: str) -> None:
-    assert Mentions(facts) in told(override)
+    assert Mentions(facts) in list_violations(override)
 
 
 def test_of_a_default_that_goes_by_a_broken_value_nothing_is_said() -> None:
-    assert told("train.local_steps=some") == [Mentions("train.local_steps: 'some' … integer >= 1")]
+    assert list_violations("train.local_steps=some") == [Mentions("train.local_steps: 'some' … integer >= 1")]
 
 
 def test_thousands_of_mistakes_are_told_as_far_as_anybody_reads() -> None:
-    messages = told(train={"workers": 1, **{f"key{number}": number for number in range(5000)}})
+    messages = list_violations(train={"workers": 1, **{f"key{number}": number for number in range(5000)}})
     assert len(messages) == 101
     assert Mentions("4,900") in messages
 
@@ -82,11 +82,12 @@ def test_thousands_of_mistakes_are_told_as_far_as_anybody_reads() -> None:
 def test_what_a_search_or_a_merge_would_try_is_bounded() -> None:
     space = {f"model.a{number}": {"choice": [1, 2]} for number in range(1000)}
     assert any(
-        "search.space has 1,000 parameters" in m for m in told(train=None, search={"workers": 1, "space": space})
+        "search.space has 1,000 parameters" in m
+        for m in list_violations(train=None, search={"workers": 1, "space": space})
     )
     ties = {"ties": {"density": [0.5] * 100, "alpha": [0.5] * 100}}
     merge = {"workers": 1, "parents": {"count": 2}, "method": [ties]}
-    assert Mentions("merge.method … 10,000 … 1,000") in told(train=None, merge=merge)
+    assert Mentions("merge.method … 10,000 … 1,000") in list_violations(train=None, merge=merge)
 
 
 def test_a_file_without_end_is_no_spec() -> None:
@@ -97,7 +98,10 @@ def test_a_file_without_end_is_no_spec() -> None:
 def test_data_that_hold_themselves_are_no_spec() -> None:
     endless: dict[str, Any] = {}
     endless["x"] = endless
-    assert any("is nested deeper than 50 levels" in message for message in told(train={"workers": 1, "model": endless}))
+    assert any(
+        "is nested deeper than 50 levels" in message
+        for message in list_violations(train={"workers": 1, "model": endless})
+    )
 
 
 def test_every_number_of_a_spec_has_an_upper_end() -> None:

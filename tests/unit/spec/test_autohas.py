@@ -33,9 +33,9 @@ CASES: list[tuple[dict[str, Any], dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("options", "keys", "facts"), CASES, ids=[facts[:50] for _, _, facts in CASES])
 def test_it_is_said_in_these_words(tmp_path: Path, options: dict[str, Any], keys: dict[str, Any], facts: str) -> None:
-    said = problems(tmp_path, method={"autohas": options}, **keys)
-    assert len(said) == 1, said
-    assert said[0] == Mentions(facts)
+    messages = problems(tmp_path, method={"autohas": options}, **keys)
+    assert len(messages) == 1, messages
+    assert messages[0] == Mentions(facts)
 
 
 def settings_of(method: Any, **search: Any) -> Any:

@@ -34,9 +34,9 @@ def federate(**section: Any) -> dict[str, Any]:
     return {"federate": {"workers": 1, "clients": 2, "aggregation": "fedavg", **section}}
 
 
-def told(first: Mapping[str, Any], *then: Mapping[str, Any]) -> list[str]:
+def list_violations(first: Mapping[str, Any], *then: Mapping[str, Any]) -> list[str]:
     spec = Spec.model_validate({"task": TASK, **first, "then": list(then)})
-    return [complaint.message for complaint in validate_spec(spec)]
+    return [violation.message for violation in validate_spec(spec)]
 
 
 ONE = "goes on from a search that leaves one model (search), which would only be itself. Let it keep two or more"
@@ -78,7 +78,7 @@ ONE = "goes on from a search that leaves one model (search), which would only be
     ],
 )
 def test_what_a_stage_cannot_go_on_from_is_said(stages: list[Mapping[str, Any]], facts: str) -> None:
-    assert Mentions(facts) in told(*stages)
+    assert Mentions(facts) in list_violations(*stages)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_what_a_stage_cannot_go_on_from_is_said(stages: list[Mapping[str, Any]],
     ],
 )
 def test_what_a_stage_can_go_on_from_is_let_through(stages: list[Mapping[str, Any]]) -> None:
-    assert told(*stages) == []
+    assert list_violations(*stages) == []
 
 
 def test_a_stage_has_the_arguments_of_the_model_before_it_only_if_it_goes_on_from_that() -> None:

@@ -84,8 +84,8 @@ OF_ANY_VERB = [
 
 @pytest.mark.parametrize(("task", "facts"), OF_ANY_VERB)
 def test_what_would_end_a_run_is_told_before_it(task: str, facts: str, tmp_path: Path) -> None:
-    told = problems(task, tmp_path, **VERBS["train"])
-    assert Mentions(facts) in told
+    messages = problems(task, tmp_path, **VERBS["train"])
+    assert Mentions(facts) in messages
 
 
 @pytest.mark.parametrize("verb", VERBS)
@@ -142,8 +142,8 @@ def test_a_choice_may_be_by_a_metric_that_only_some_batches_have(verb: str, tmp_
 
 @pytest.mark.parametrize("verb", ["search", "merge"])
 def test_a_choice_by_accuracy_is_refused_where_the_default_metrics_have_none(verb: str, tmp_path: Path) -> None:
-    (told,) = problems("Price", tmp_path, **{verb: {**VERBS[verb][verb], "metric": "accuracy"}})
-    assert told == f"{verb}.metric is accuracy, which Price.metrics() does not return. Allowed: loss."
+    (messages,) = problems("Price", tmp_path, **{verb: {**VERBS[verb][verb], "metric": "accuracy"}})
+    assert messages == f"{verb}.metric is accuracy, which Price.metrics() does not return. Allowed: loss."
 
 
 def test_where_nobody_says_by_what_a_task_without_accuracy_is_judged_by_its_loss(tmp_path: Path) -> None:
@@ -162,50 +162,50 @@ def test_a_choice_may_be_by_a_figure_of_the_whole_split(metric: str, tmp_path: P
 
 
 def test_a_choice_by_validation_data_needs_some(tmp_path: Path) -> None:
-    (told,) = problems("EmptyValidation", tmp_path, **VERBS["search"])
-    assert told == (Mentions("search.metric … validation … EmptyValidation.data(validation)"))
+    (messages,) = problems("EmptyValidation", tmp_path, **VERBS["search"])
+    assert messages == (Mentions("search.metric … validation … EmptyValidation.data(validation)"))
     assert problems("EmptyValidation", tmp_path, **VERBS["train"]) == []
 
 
 def test_an_ensemble_needs_a_target_for_each_output(tmp_path: Path) -> None:
     merge = {"workers": 1, "parents": {"count": 2}, "metric": "loss", "mode": "min", "method": "ensemble"}
-    (told,) = problems("Regression", tmp_path, merge=merge)
-    assert told == (Mentions("merge.method … ensemble … 8, 3 … 8, 1"))
+    (messages,) = problems("Regression", tmp_path, merge=merge)
+    assert messages == (Mentions("merge.method … ensemble … 8, 3 … 8, 1"))
     assert problems("Price", tmp_path, merge=merge) == []
     assert problems("Regression", tmp_path, merge={**merge, "method": "uniform"}) == []
 
 
 def test_negative_flips_need_classes(tmp_path: Path) -> None:
     merge = {"workers": 1, "parents": {"count": 2}, "metric": "loss", "mode": "min", "negative_flips": 0.01}
-    (told,) = problems("Regression", tmp_path, merge=merge)
-    assert told == Mentions("merge.negative_flips … classification")
+    (messages,) = problems("Regression", tmp_path, merge=merge)
+    assert messages == Mentions("merge.negative_flips … classification")
     assert problems("Good", tmp_path, merge=merge) == []
 
 
 def test_an_optimizer_that_cannot_step_the_model_is_told_where_it_stands(tmp_path: Path) -> None:
-    (told,) = problems("Good", tmp_path, train={"workers": 1, "optimizer": {"name": "muon", "lr": 0.1}})
-    assert told == Mentions("train.optimizer.name … 'muon': optimizer 'muon'")
-    assert told == Mentions("train.optimizer.name … optimizer … 2D")
+    (messages,) = problems("Good", tmp_path, train={"workers": 1, "optimizer": {"name": "muon", "lr": 0.1}})
+    assert messages == Mentions("train.optimizer.name … 'muon': optimizer 'muon'")
+    assert messages == Mentions("train.optimizer.name … optimizer … 2D")
 
 
 @pytest.mark.parametrize("verb", VERBS)
 def test_what_is_frozen_is_there(verb: str, tmp_path: Path) -> None:
-    (told,) = problems("Good", tmp_path, **{verb: {**VERBS[verb][verb], "frozen": ["0.weight", "encoder.*"]}})
-    assert told == Mentions(f"{verb}.frozen … 'encoder.*' … 0.weight, 0.bias, 2.weight, 2.bias")
+    (messages,) = problems("Good", tmp_path, **{verb: {**VERBS[verb][verb], "frozen": ["0.weight", "encoder.*"]}})
+    assert messages == Mentions(f"{verb}.frozen … 'encoder.*' … 0.weight, 0.bias, 2.weight, 2.bias")
     nothing_learns, *_ = problems("Good", tmp_path, **{verb: {**VERBS[verb][verb], "frozen": ["*"]}})
     assert nothing_learns == Mentions("task … detach()")
 
 
 def test_a_schedule_that_ends_before_the_run_is_refused(tmp_path: Path) -> None:
-    def told(steps: int, quorum: str = "full", per: str = "round") -> list[str]:
+    def messages(steps: int, quorum: str = "full", per: str = "round") -> list[str]:
         schedule = {"name": "OneCycleLR", "max_lr": 0.5, "total_steps": steps, "per": per}
         train = {"workers": 2, "batch_size": 4, "epochs": 3, "quorum": quorum, "learning_rate_schedule": schedule}
         return problems("Good", tmp_path, train=train)
 
-    assert told(14) == []  # 10 gradients an epoch make 15 rounds of two, the first of them before any step
-    assert told(13) == [Mentions("train.learning_rate_schedule: 'OneCycleLR' … 13 … 14")]
-    assert told(2, per="epoch") == []
-    assert told(1, per="epoch") != []
+    assert messages(14) == []  # 10 gradients an epoch make 15 rounds of two, the first of them before any step
+    assert messages(13) == [Mentions("train.learning_rate_schedule: 'OneCycleLR' … 13 … 14")]
+    assert messages(2, per="epoch") == []
+    assert messages(1, per="epoch") != []
 
 
 @pytest.mark.parametrize(
@@ -219,8 +219,8 @@ def test_a_schedule_that_ends_before_the_run_is_refused(tmp_path: Path) -> None:
 def test_what_cannot_be_trained_in_a_part_of_the_space_is_told_with_that_part(
     task: str, name: str, choice: list[Any], facts: str, tmp_path: Path
 ) -> None:
-    (told,) = problems(task, tmp_path, search={"workers": 1, "space": {name: {"choice": choice}}})
-    assert told == Mentions(f"search.space … {facts}")
+    (messages,) = problems(task, tmp_path, search={"workers": 1, "space": {name: {"choice": choice}}})
+    assert messages == Mentions(f"search.space … {facts}")
 
 
 def test_what_raises_here_may_not_raise_on_a_gpu(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -231,11 +231,11 @@ def test_what_raises_here_may_not_raise_on_a_gpu(tmp_path: Path, caplog: pytest.
 
 
 def test_a_model_that_no_machine_can_hold_is_never_made(tmp_path: Path) -> None:
-    (told,) = problems("Good", tmp_path, train={"workers": 1, "model": {"width": 10**12}})
-    assert told == Mentions("train.model: Good.model(width=1000000000000) … 36,000.0")
+    (messages,) = problems("Good", tmp_path, train={"workers": 1, "model": {"width": 10**12}})
+    assert messages == Mentions("train.model: Good.model(width=1000000000000) … 36,000.0")
     offload = {"deepspeed": {"config": {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}}}
-    (told,) = problems("Good", tmp_path, train={"workers": 1, "model": {"width": 10**12}, "trainer": offload})
-    assert told == Mentions("train.model: Good.model(width=1000000000000) … 36,000.0 GB … 108,000.0 GB")
+    (messages,) = problems("Good", tmp_path, train={"workers": 1, "model": {"width": 10**12}, "trainer": offload})
+    assert messages == Mentions("train.model: Good.model(width=1000000000000) … 36,000.0 GB … 108,000.0 GB")
 
 
 def test_labels_that_nobody_needs_may_be_missing(tmp_path: Path) -> None:
@@ -243,8 +243,8 @@ def test_labels_that_nobody_needs_may_be_missing(tmp_path: Path) -> None:
 
 
 def test_a_federation_says_what_keeps_it_from_reading_the_classes(tmp_path: Path) -> None:
-    (told,) = problems("OneTorn", tmp_path, **VERBS["federate"])
-    assert told == Mentions("federate.aggregation … OSError … 13.png")
+    (messages,) = problems("OneTorn", tmp_path, **VERBS["federate"])
+    assert messages == Mentions("federate.aggregation … OSError … 13.png")
     assert problems("EmptyValidation", tmp_path, **VERBS["federate"]) == [
         Mentions("task: EmptyValidation.data(validation)")
     ]

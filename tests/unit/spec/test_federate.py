@@ -221,9 +221,9 @@ CASES: list[tuple[dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("federate", "facts"), CASES, ids=lambda value: str(value)[:60])
 def test_it_says(tmp_path: Path, federate: dict[str, Any], facts: str) -> None:
-    said = [problem.message for problem in problems(tmp_path, **federate)]
-    assert Mentions(facts) in said
-    assert len(said) == 1
+    messages = [problem.message for problem in problems(tmp_path, **federate)]
+    assert Mentions(facts) in messages
+    assert len(messages) == 1
 
 
 GOOD: list[dict[str, Any]] = [
@@ -356,8 +356,8 @@ class Counting(Digits):
 )
 def test_a_model_or_a_loss_that_is_for_one_client_at_a_time_is_told_so(tmp_path: Path, task: str, why: str) -> None:
     task = f"{__name__}:{task}"
-    (told,) = problems(tmp_path, task, together=2)
-    assert told.message == Mentions(why)
+    (messages,) = problems(tmp_path, task, together=2)
+    assert messages.message == Mentions(why)
     assert problems(tmp_path, task) == []
 
 
@@ -371,11 +371,11 @@ class Patients(Digits):
 
 
 def test_a_natural_partition_has_as_many_clients_as_the_data_name(tmp_path: Path) -> None:
-    told = [problem.message for problem in problems(tmp_path, partition="natural")]
-    assert told == [Mentions("federate.partition … natural … client_of")]
+    messages = [problem.message for problem in problems(tmp_path, partition="natural")]
+    assert messages == [Mentions("federate.partition … natural … client_of")]
     task = f"{__name__}:Patients"
-    told = [problem.message for problem in problems(tmp_path, task, partition="natural")]
-    assert told == [Mentions("federate.clients … 10 … clients: 7")]
+    messages = [problem.message for problem in problems(tmp_path, task, partition="natural")]
+    assert messages == [Mentions("federate.clients … 10 … clients: 7")]
     assert problems(tmp_path, task, partition="natural", clients=7) == []
 
 
@@ -390,8 +390,8 @@ class ServerOnly(Digits):
 
 def test_what_needs_classes_is_refused_where_there_are_none(tmp_path: Path) -> None:
     task = f"{__name__}:Measured"
-    told = [problem.message for problem in problems(tmp_path, task, partition=DIRICHLET)]
-    assert told == [
+    messages = [problem.message for problem in problems(tmp_path, task, partition=DIRICHLET)]
+    assert messages == [
         Mentions("federate.partition … torch.float32 … 1200 … 1,200 … iid"),
     ]
     assert problems(tmp_path, task, partition="iid") == []

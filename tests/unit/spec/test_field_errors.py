@@ -21,7 +21,7 @@ from tests.support.message_assertions import Mentions
 GOOD = {"task": "package.module:Class", "train": {"workers": 4, "optimizer": {"name": "sgd", "lr": 0.1}}}
 
 
-def sentences(*overrides: str) -> list[str]:
+def list_violations(*overrides: str) -> list[str]:
     """What is said of a good spec with these `--set`s, without the place."""
     source = apply_overrides(Source(GOOD), overrides)
     _, problems = validate_fields(source)
@@ -133,7 +133,7 @@ def sentences(*overrides: str) -> list[str]:
     ],
 )
 def test_a_bad_value_gets_this_sentence(override: str, facts: str) -> None:
-    assert Mentions(facts) in sentences(override)
+    assert Mentions(facts) in list_violations(override)
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_a_bad_value_gets_this_sentence(override: str, facts: str) -> None:
     ],
 )
 def test_a_key_as_others_call_it_is_answered_with_ours(others: str, ours: str) -> None:
-    (facts,) = sentences(f"train.{others}=1")
+    (facts,) = list_violations(f"train.{others}=1")
     assert facts.startswith(f"train.{others}: no such key; did you mean {ours!r}? Allowed: ")
 
 
@@ -182,7 +182,7 @@ def test_a_key_as_others_call_it_is_answered_with_ours(others: str, ours: str) -
 def test_values_that_cannot_stand_together_get_this_sentence(override: str, facts: str) -> None:
     spec, problems = validate_fields(apply_overrides(Source(GOOD), [override]))
     assert not problems
-    assert [complaint.message for complaint in validate_spec(spec)] == [Mentions(facts)]
+    assert [violation.message for violation in validate_spec(spec)] == [Mentions(facts)]
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ def test_values_that_cannot_stand_together_get_this_sentence(override: str, fact
     ],
 )
 def test_a_good_value_is_taken(override: str) -> None:
-    assert sentences(override) == []
+    assert list_violations(override) == []
 
 
 @given(
@@ -212,7 +212,7 @@ def test_a_good_value_is_taken(override: str) -> None:
 )
 def test_unknown_keys_are_told_all_at_once_wherever_they_are(sections: set[str], count: int) -> None:
     keys = sorted(f"{section}.x{number}".lstrip(".") for section in sections for number in range(count))
-    assert sorted(text.partition(":")[0] for text in sentences(*(f"{key}=1" for key in keys))) == keys
+    assert sorted(text.partition(":")[0] for text in list_violations(*(f"{key}=1" for key in keys))) == keys
 
 
 anything = st.recursive(
@@ -244,7 +244,7 @@ def test_what_is_broken_in_one_stage_hides_nothing_of_the_others() -> None:
         ("then", 2, "federate", "at_least"),
         ("then", 3, "fnord"),
     ]
-    assert next(complaint.paths[0] for complaint in validate_spec(spec)) == ("then", 0)
+    assert next(violation.paths[0] for violation in validate_spec(spec)) == ("then", 0)
 
 
 def test_a_broken_learning_rate_hides_no_option_of_its_optimizer() -> None:

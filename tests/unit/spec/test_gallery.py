@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.preflight import check
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 GALLERY = Path(__file__).parents[3] / "examples" / "gallery"
 FEW = ("forecast", "gan", "tagging")
 """Data of one's own, several optimizers, batches that are padded."""
 
 
-@pytest.mark.parametrize("name", [*FEW, *seldom(*sorted({file.stem for file in GALLERY.glob("*.yaml")} - {*FEW}))])
+@pytest.mark.parametrize("name", [*FEW, *soak_only(*sorted({file.stem for file in GALLERY.glob("*.yaml")} - {*FEW}))])
 def test_it_can_be_started(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(GALLERY))
     check(GALLERY / f"{name}.yaml", [f"state={tmp_path}"])

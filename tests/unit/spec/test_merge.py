@@ -26,12 +26,12 @@ TASK = "tests.support.digits_task:Digits"
 GOOD: dict[str, Any] = {"task": TASK, "merge": {"workers": 2, "parents": {"count": 3}}}
 
 
-def sentences(*overrides: str) -> list[str]:
+def list_violations(*overrides: str) -> list[str]:
     source = apply_overrides(Source(GOOD), overrides)
     spec, problems = validate_fields(source)
     if problems:
         return [problem.message for problem in problems]
-    return [complaint.message for complaint in (*validate_spec(spec), *check_environment(spec))]
+    return [violation.message for violation in (*validate_spec(spec), *check_environment(spec))]
 
 
 @pytest.mark.parametrize(
@@ -157,8 +157,8 @@ def sentences(*overrides: str) -> list[str]:
     ],
 )
 def test_a_bad_merge_gets_this_sentence(overrides: list[str], facts: str) -> None:
-    said = sentences(*overrides)
-    assert Mentions(facts) in said
+    messages = list_violations(*overrides)
+    assert Mentions(facts) in messages
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_a_bad_merge_gets_this_sentence(overrides: list[str], facts: str) -> Non
     ],
 )
 def test_a_good_method_gets_none(method: str) -> None:
-    assert sentences(f"merge.method={method}") == []
+    assert list_violations(f"merge.method={method}") == []
 
 
 def test_a_list_of_values_tries_each_and_two_lists_every_pair() -> None:

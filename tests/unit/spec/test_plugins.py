@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.message_assertions import Mentions
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 pytestmark = pytest.mark.slow
 
@@ -49,19 +49,19 @@ def python(installed: dict[str, str], *arguments: str) -> subprocess.CompletedPr
 def test_each_is_a_file_and_an_entry_point(installed: dict[str, str], tmp_path: Path) -> None:
     done = python(installed, "-m", "tests.support.plugin_example", str(tmp_path / "state"))
     assert done.returncode == 0, done.stderr
-    came = json.loads(done.stdout.splitlines()[-1])
-    assert came["outcomes"] == dict.fromkeys(("train", "federate", "search", "merge"), "done")
-    assert came["decided"] == {"train": [[3, "half of the workers"]], "federate": [[2, "half of the workers"]]}
-    assert came["stateful"] == ["done", True]
-    assert came["simulated"] == ["half"]
-    for refused, facts in zip(came["refused"], REFUSED, strict=True):
+    result = json.loads(done.stdout.splitlines()[-1])
+    assert result["outcomes"] == dict.fromkeys(("train", "federate", "search", "merge"), "done")
+    assert result["decided"] == {"train": [[3, "half of the workers"]], "federate": [[2, "half of the workers"]]}
+    assert result["stateful"] == ["done", True]
+    assert result["simulated"] == ["half"]
+    for refused, facts in zip(result["refused"], REFUSED, strict=True):
         assert refused == Mentions(facts)
 
 
 SOME, OTHERS = "ripieno.testing.test_quorums -k half", "ripieno.testing -k 'elsewhere or median or fedadmm or middle'"
 
 
-@pytest.mark.parametrize("suites", [SOME, *seldom(OTHERS)])
+@pytest.mark.parametrize("suites", [SOME, *soak_only(OTHERS)])
 def test_they_keep_what_ours_promise(installed: dict[str, str], suites: str) -> None:
     done = python(installed, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--pyargs", *shlex.split(suites))
     assert done.returncode == 0, done.stdout

@@ -19,10 +19,10 @@ def test_a_state_folder_in_the_jobs_own_copy_is_refused(
 ) -> None:
     (tmp_path / COPY).mkdir(parents=True)
     monkeypatch.chdir(tmp_path / COPY)
-    (complaint,) = check_job_state(Spec(task="a:B", state=state))
-    assert complaint.paths == (("state",),)
-    assert complaint.message == Mentions(f"state: {state} … Ray")
-    assert "--set state=/shared/runs" in complaint.message
+    (violation,) = check_job_state(Spec(task="a:B", state=state))
+    assert violation.paths == (("state",),)
+    assert violation.message == Mentions(f"state: {state} … Ray")
+    assert "--set state=/shared/runs" in violation.message
 
 
 def test_any_other_is_fine_in_a_job_and_out_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -163,9 +163,9 @@ CASES: list[tuple[dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("keys", "facts"), CASES, ids=[facts[:60] for _, facts in CASES])
 def test_it_is_said_in_these_words(tmp_path: Path, keys: dict[str, Any], facts: str) -> None:
-    said = problems(tmp_path, **keys)
-    assert len(said) == 1, said
-    assert said[0] == Mentions(facts)
+    messages = problems(tmp_path, **keys)
+    assert len(messages) == 1, messages
+    assert messages[0] == Mentions(facts)
 
 
 def test_the_good_search_is_good(tmp_path: Path) -> None:

@@ -21,14 +21,14 @@ GOOD: dict[str, Any] = {
 }
 
 
-def complaints(given: dict[str, Any], *overrides: str) -> list[str]:
+def list_violations(given: dict[str, Any], *overrides: str) -> list[str]:
     spec, problems = validate_fields(apply_overrides(Source(given), overrides))
     assert problems == ()
     return [found.message for found in validate_spec(spec)]
 
 
 def test_good_ones_pass() -> None:
-    assert complaints(GOOD) == []
+    assert list_violations(GOOD) == []
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_good_ones_pass() -> None:
     ],
 )
 def test_what_cannot_stand_together_is_told(override: str, facts: str) -> None:
-    found = complaints(GOOD, override)
+    found = list_violations(GOOD, override)
     assert len(found) == 1
     assert found[0] == Mentions(facts)
 
@@ -56,9 +56,9 @@ def test_what_cannot_stand_together_is_told(override: str, facts: str) -> None:
 def test_a_later_stage_is_told_where_it_stands() -> None:
     stage = {"federate": {"workers": 3, "clients": "sites"}}
     chain = {"task": "package.module:Class", "train": {"workers": 1}, "then": [stage]}
-    found = complaints(chain)
+    found = list_violations(chain)
     assert found == [Mentions("then.0.federate.clients … sites … --serve")]
-    found = complaints({**chain, "serve": GOOD["serve"]})
+    found = list_violations({**chain, "serve": GOOD["serve"]})
     assert [text.partition(" is 3")[0] for text in found] == ["then.0.federate.workers"]
 
 

@@ -119,7 +119,7 @@ def test_a_worker_that_is_one_process_has_what_one_host_gives() -> None:
     ],
 )
 def test_hosts_that_a_worker_cannot_have_get_this_sentence(spec: Spec, facts: str) -> None:
-    assert [complaint.message for complaint in validate_spec(spec)] == [Mentions(facts)]
+    assert [violation.message for violation in validate_spec(spec)] == [Mentions(facts)]
 
 
 @pytest.mark.parametrize("verb", VERBS)
@@ -158,7 +158,7 @@ def test_a_range_does_not_wait_for_more_than_its_least(least: int, more: int, jo
     ],
 )
 def test_numbers_that_cannot_stand_together_get_this_sentence(section: dict[str, Any], facts: str) -> None:
-    assert [complaint.message for complaint in validate_spec(spec_of(**section))] == [Mentions(facts)]
+    assert [violation.message for violation in validate_spec(spec_of(**section))] == [Mentions(facts)]
 
 
 def test_a_static_quorum_may_wait_for_more_than_the_least() -> None:
@@ -171,7 +171,7 @@ def test_the_numbers_of_a_later_stage_are_looked_at_too() -> None:
     source = Source({"task": "package.module:Class", "train": {"workers": 1}, "then": [{"merge": merge}]})
     spec, problems = validate_fields(source)
     assert not problems
-    found = [complaint.message for complaint in validate_spec(spec)]
+    found = [violation.message for violation in validate_spec(spec)]
     assert Mentions("then.0.merge.workers.min … 3 … merge.workers.max … 2 … <= 2 … >= 3") in found
 
 

@@ -25,7 +25,7 @@ def read(text: str) -> Source:
     return read_file(Path("train.yaml"))
 
 
-def complaint(text: str) -> str:
+def get_error(text: str) -> str:
     with pytest.raises(SpecInvalid) as refused:
         read(text)
     return str(refused.value)
@@ -126,15 +126,15 @@ def test_a_key_given_twice_is_told_with_both_lines() -> None:
     ],
 )
 def test_what_is_no_spec_at_all_is_refused_with_its_line(text: str, facts: str) -> None:
-    assert complaint(text) == Mentions(facts)
+    assert get_error(text) == Mentions(facts)
 
 
 @pytest.mark.usefixtures("here")
 def test_aliases_that_explode_are_refused_in_no_time() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
-    assert complaint("\n".join(lines)) == Mentions(f"{MAX_VALUES:,} … aliases")
-    assert complaint("\n".join([*lines, "*a29 : 1"])) == Mentions("key … list")
+    assert get_error("\n".join(lines)) == Mentions(f"{MAX_VALUES:,} … aliases")
+    assert get_error("\n".join([*lines, "*a29 : 1"])) == Mentions("key … list")
 
 
 def test_depth_counts_through_aliases() -> None:

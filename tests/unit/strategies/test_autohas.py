@@ -85,9 +85,9 @@ def test_candidates_of_an_update_differ_in_nothing_but_their_configuration() -> 
     draws = set()
     for works in played.updates():
         assert len(works) == 4
-        chance = {tuple(work.params[key] for key in ("draw", "epoch", "block", "start", "count")) for work in works}
-        assert len(chance) == 1
-        draws |= chance
+        seeds = {tuple(work.params[key] for key in ("draw", "epoch", "block", "start", "count")) for work in works}
+        assert len(seeds) == 1
+        draws |= seeds
     assert len(draws) == 12
     configurations = {str(work.params["optimizer"]) + str(work.params["model"]) for work in played.of("candidate")}
     assert len(configurations) > 4
@@ -122,9 +122,9 @@ def test_young_weights_are_made_anew_and_learn_in_between() -> None:
     made = [work for work in played.of("share") if not work.inputs]
     assert [work.round for work in made] == [1, 4, 7, 10]
     assert all(work.params["models"] == [] and work.params["first_models"] for work in made)
-    learnt = [work for work in played.of("share") if work.inputs]
-    assert [work.round for work in learnt] == [1, 2, 4, 5, 7, 8, 10, 11]  # not where the next would throw it away
-    for work in learnt:
+    training = [work for work in played.of("share") if work.inputs]
+    assert [work.round for work in training] == [1, 2, 4, 5, 7, 8, 10, 11]  # not where the next would throw it away
+    for work in training:
         tried = [candidate.params["model"] for candidate in played.of("candidate") if candidate.round == work.round]
         assert work.params["models"] == tried
         assert work.params["optimizer"] == {"name": "sgd", "lr": 0.1}

@@ -15,7 +15,7 @@ from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
-from tests.support.toy_problems.train import toy
+from tests.support.toy_problems.train import make_toy_executor
 
 MORE_WAKES_THAN_A_RUN_HAS = 2000
 
@@ -24,7 +24,7 @@ def train(fails: Callable[[Work], bool], cause: Cause, *, workers: int = 4) -> C
     """The bowl, where some work fails for that cause."""
     settings = SyncTrainingSettings(batch_size=10, epochs=2, optimizer={"name": "sgd", "lr": 0.2})
     core = Core(SyncTraining(settings), make_quorum("full"))
-    execute = toy(MemoryValues())
+    execute = make_toy_executor(MemoryValues())
 
     def execute_or_fail(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         if fails(work):

@@ -31,17 +31,17 @@ def test_as_many_as_are_wanted_are_drawn_once_each_and_nobody_who_is_unfit(
 @given(st.lists(st.floats(0.05, 1), min_size=1, max_size=6), st.integers(1, 50), st.integers(0, 10**6))
 def test_only_who_is_there_is_drawn_however_few_they_are(day: list[float], round_: int, seed: int) -> None:
     draw = ClientSampling(day=day)
-    there = {str(client) for client in range(200) if draw.is_available_in(client, round_)}
+    present = {str(client) for client in range(200) if draw.is_available_in(client, round_)}
     names = sample_clients(draw, ClientPopulation(200), 150, round_, Random(seed))
-    assert len(names) == min(150, len(there))
-    assert set(names) <= there
+    assert len(names) == min(150, len(present))
+    assert set(names) <= present
 
 
 def test_of_the_clients_as_many_are_there_as_the_day_says() -> None:
     draw = ClientSampling(day=[0.8, 0.1])
     for round_, part in ((1, 0.8), (2, 0.1), (7, 0.8)):
-        there = sum(draw.is_available_in(client, round_) for client in range(4000))
-        assert there / 4000 == pytest.approx(part, abs=0.03)
+        present = sum(draw.is_available_in(client, round_) for client in range(4000))
+        assert present / 4000 == pytest.approx(part, abs=0.03)
 
 
 def test_a_trace_says_who_is_there_and_others_always_are() -> None:

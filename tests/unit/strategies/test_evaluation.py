@@ -20,11 +20,11 @@ names = st.sampled_from(["loss", "f1", "samples", "weight.loss", "weight.f1", "w
 metrics_ = st.dictionaries(names, st.floats(), max_size=6)
 
 
-def told(
-    asked: WorkRequest, metrics: Mapping[str, float], outputs: Mapping[str, Ref] | None = None, failed: str = ""
+def make_result(
+    request: WorkRequest, metrics: Mapping[str, float], outputs: Mapping[str, Ref] | None = None, failed: str = ""
 ) -> WorkResult:
     failure = Failure(Cause.TIMEOUT, failed) if failed else None
-    work = Work(1, 0, asked.kind, asked.inputs, asked.params)
+    work = Work(1, 0, request.kind, request.inputs, request.params)
     return WorkResult(work, Result(1, 0, "w", outputs or {}, metrics, 0.1, 1.0, failure), 0.0)
 
 
@@ -36,8 +36,8 @@ def evaluation(samples: int = 2500) -> Evaluation:
 def test_whatever_metrics_come_in_there_is_a_row(parts: list[dict[str, float]]) -> None:
     running = evaluation()
     rows: list[Row] = []
-    for asked, metrics in zip(running.take_requests(), parts, strict=True):
-        rows.extend(running.record_result(told(asked, metrics)))
+    for request, metrics in zip(running.take_requests(), parts, strict=True):
+        rows.extend(running.record_result(make_result(request, metrics)))
     assert [row.step for row in rows] == [7]
     assert running.complete
     assert {"test_samples", "test_weight.loss"}.isdisjoint(rows[0].metrics)
@@ -50,8 +50,8 @@ def test_each_mean_is_over_the_parts_that_have_it_by_what_they_weigh() -> None:
         {"loss": 4.0, "weight.loss": 10.0, "rare": 0.25, "samples": 1000.0},
         {"accuracy": 0.8, "rare": 0.75, "weight.rare": 3000.0, "samples": 500.0},
     ]
-    for asked, metrics in zip(running.take_requests(), parts, strict=True):
-        running.record_result(told(asked, metrics))
+    for request, metrics in zip(running.take_requests(), parts, strict=True):
+        running.record_result(make_result(request, metrics))
     expected = {"test_loss": 70 / 40, "test_accuracy": 900 / 1500, "test_rare": 2500 / 4000}
     assert running.metrics() == pytest.approx(expected)
 
@@ -60,8 +60,8 @@ def test_what_no_part_counts_for_is_as_they_say_and_a_part_that_is_lost_leaves_n
     for lost in (False, True):
         running = evaluation(2000)
         parts = [{"precision": 0.0, "weight.precision": 0.0}, {"loss": 4.0, "precision": 0.0, "weight.precision": 0.0}]
-        for asked, metrics in zip(running.take_requests(), parts, strict=True):
-            running.record_result(told(asked, metrics | ({"weight.": 1.0} if lost else {})))
+        for request, metrics in zip(running.take_requests(), parts, strict=True):
+            running.record_result(make_result(request, metrics | ({"weight.": 1.0} if lost else {})))
         assert str(running.metrics()) == str(
             {"test_precision": nan, "test_loss": nan} if lost else {"test_precision": 0.0, "test_loss": 4.0}
         )
@@ -70,40 +70,40 @@ def test_what_no_part_counts_for_is_as_they_say_and_a_part_that_is_lost_leaves_n
 def test_what_is_collected_of_all_parts_is_summarised_in_their_order() -> None:
     running = evaluation()
     parts = running.take_requests()
-    for asked in reversed(parts):
+    for request in reversed(parts):
         assert not running.record_result(
-            told(asked, {"loss": 1.0}, {"collected": Ref(f"{asked.params['start']}.collected")})
+            make_result(request, {"loss": 1.0}, {"collected": Ref(f"{request.params['start']}.collected")})
         )
     collected = {f"collected.{n}": Ref(f"{start}.collected") for n, start in enumerate((0, 1000, 2000))}
     assert set(collected.values()) <= set(running.refs())
-    (asked,) = running.take_requests()
-    assert asked == WorkRequest("summarise", collected, {"parts": 3}, Place(), Counts.ASIDE)
+    (request,) = running.take_requests()
+    assert request == WorkRequest("summarise", collected, {"parts": 3}, Place(), Counts.ASIDE)
     assert not running.take_requests()
-    assert not running.record_result(told(asked, {}, failed="it hung"))
+    assert not running.record_result(make_result(request, {}, failed="it hung"))
     (again,) = running.take_requests()
-    assert again == asked
-    assert running.record_result(told(again, {"auc": 0.75})) == [Row(7, {"test_auc": 0.75})]
+    assert again == request
+    assert running.record_result(make_result(again, {"auc": 0.75})) == [Row(7, {"test_auc": 0.75})]
     assert running.complete
     assert not running.take_requests()
 
 
 def test_a_summary_that_fails_for_good_ends_the_run_by_its_name() -> None:
     running = evaluation(10)
-    (asked,) = running.take_requests()
-    running.record_result(told(asked, {}, {"collected": Ref("1.collected")}))
+    (request,) = running.take_requests()
+    running.record_result(make_result(request, {}, {"collected": Ref("1.collected")}))
     for _ in range(2):
-        running.record_result(told(running.take_requests()[0], {}, failed="it hung"))
-    last = told(running.take_requests()[0], {}, failed="it hung")
+        running.record_result(make_result(running.take_requests()[0], {}, failed="it hung"))
+    last = make_result(running.take_requests()[0], {}, failed="it hung")
     with pytest.raises(RunFailed, match=r"test .*summary .*3 times.*timeout: it hung"):
         running.record_result(last)
 
 
 def test_what_was_asked_for_one_that_is_over_is_passed_over() -> None:
     before, now = evaluation(10), Evaluation("test", 8, Ref("9.weights"), 10)
-    (asked,) = before.take_requests()
-    before.record_result(told(asked, {}, {"collected": Ref("1.collected")}))
+    (request,) = before.take_requests()
+    before.record_result(make_result(request, {}, {"collected": Ref("1.collected")}))
     (late,) = before.take_requests()
     now.take_requests()
-    assert not now.record_result(told(late, {"auc": 1.0}))
-    assert not now.record_result(told(asked, {"loss": 1.0}))
+    assert not now.record_result(make_result(late, {"auc": 1.0}))
+    assert not now.record_result(make_result(request, {"loss": 1.0}))
     assert not now.complete

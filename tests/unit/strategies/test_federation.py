@@ -46,7 +46,7 @@ from tests.support.toy_problems.toy_problem import execute
 
 MORE_WAKES_THAN_A_RUN_HAS = 3000
 QUICK = {kind: Constant(0.01) for kind in ("init", "partition", "combine", "evaluate")}
-STORM = Faults(crash=0.05, back_s=1.5, duplicate=0.1, slow=0.1)
+FAULTS = Faults(crash=0.05, back_s=1.5, duplicate=0.1, slow=0.1)
 SEEDS = st.integers(0, 10**6)
 
 
@@ -98,15 +98,15 @@ def run(
     for _ in range(MORE_WAKES_THAN_A_RUN_HAS):
         if core.finished:
             return history
-        wake = pool.wait(core.deadline_s)
-        actions = core.handle(wake)
+        batch = pool.wait(core.deadline_s)
+        actions = core.handle(batch)
         pool.cancel(actions.cancel)
         pool.submit(actions.submit)
-        _note(history, wake, actions, out)
+        _note(history, batch, actions, out)
     raise AssertionError("it goes on and on")
 
 
-def stormy(strategy: Strategy, quorum: Quorum, seed: int, faults: Faults | None) -> History:
+def run_with_faults(strategy: Strategy, quorum: Quorum, seed: int, faults: Faults | None) -> History:
     """As `run`; a storm that takes the aggregator three times from one combination ends the run, and rightly."""
     try:
         return run(strategy, quorum, seed=seed, faults=faults)
@@ -116,8 +116,8 @@ def stormy(strategy: Strategy, quorum: Quorum, seed: int, faults: Faults | None)
         raise
 
 
-def _note(history: History, wake: EventBatch, actions: Actions, out: dict[int, str]) -> None:
-    for event in wake.events:
+def _note(history: History, batch: EventBatch, actions: Actions, out: dict[int, str]) -> None:
+    for event in batch.events:
         if isinstance(event, Result):
             out.pop(event.work_id, None)
     for assignment in actions.submit:
@@ -139,11 +139,11 @@ QUORUMS = st.sampled_from(
 )
 
 
-@given(SEEDS, QUORUMS, st.sampled_from([None, STORM]))
+@given(SEEDS, QUORUMS, st.sampled_from([None, FAULTS]))
 def test_every_round_combines_updates_of_different_clients_all_from_the_newest_weights(
     seed: int, quorum: Quorum, faults: Faults | None
 ) -> None:
-    history = stormy(Federation(federate.settings("fedlaw")), quorum, seed, faults)
+    history = run_with_faults(Federation(federate.settings("fedlaw")), quorum, seed, faults)
     assert [row.step for row in history.rounds()] == list(range(1, 9))
     weights = Ref("0.weights")
     for number, combine in enumerate(history.combined(), start=1):
@@ -156,16 +156,16 @@ def test_every_round_combines_updates_of_different_clients_all_from_the_newest_w
         weights = Ref(f"{combine.id}.weights")
 
 
-@given(SEEDS, QUORUMS, st.sampled_from([None, STORM]))
+@given(SEEDS, QUORUMS, st.sampled_from([None, FAULTS]))
 def test_what_clients_remember_is_adopted_exactly_when_they_are_counted(
     seed: int, quorum: Quorum, faults: Faults | None
 ) -> None:
     """Each counted visit adds one to the client's own count and to the server's: SCAFFOLD's invariant in small."""
     strategy = Federation(federate.settings("scaffold"))
-    history = stormy(strategy, quorum, seed, faults)
-    remembered = {client: int(history.values.get(ref)["visits"]) for client, ref in strategy.state.memory.items()}
+    history = run_with_faults(strategy, quorum, seed, faults)
+    visits = {client: int(history.values.get(ref)["visits"]) for client, ref in strategy.state.memory.items()}
     counted = Counter(update["client"] for combine in history.combined() for update in updates_of(combine))
-    assert remembered == dict(counted)
+    assert visits == dict(counted)
     assert int(history.values.get(strategy.state.server)["visits"]) == sum(counted.values())
 
 
@@ -353,12 +353,12 @@ def test_no_round_does_without_a_site_that_was_back_the_moment_it_was_lost(seed:
     assert [len(updates_of(combine)) for combine in history.combined()] == [4] * 8
 
 
-@given(SEEDS, st.sampled_from([None, STORM]), st.integers(1, 5), st.integers(1, 6))
+@given(SEEDS, st.sampled_from([None, FAULTS]), st.integers(1, 5), st.integers(1, 6))
 def test_a_buffer_has_each_client_once_and_as_many_as_it_is_to_have(
     seed: int, faults: Faults | None, needed: int, out: int
 ) -> None:
     strategy = BufferedFederation(federate.settings("fedbuff", asked=out, needed=needed))
-    history = stormy(strategy, make_quorum("first"), seed, faults)
+    history = run_with_faults(strategy, make_quorum("first"), seed, faults)
     assert history.most_out <= out
     assert [row.step for row in history.rounds()] == list(range(1, 9))
     used: list[int] = []
@@ -403,16 +403,16 @@ def test_a_model_that_was_given_is_held_until_it_was_taken_over(
 def test_versions_that_no_update_was_good_for_end_the_run_at_the_third_in_a_row() -> None:
     versions, chosen = Versions(samples={"validation": 0, "test": 0}), federate.settings("fedlaw", rounds=99)
 
-    def made(counted: float) -> None:
+    def check_rounds(counted: float) -> None:
         work = Work(1, 1, "combine", {}, {})
         versions.record_version(
             WorkResult(work, Result(1, 1, "a", {"weights": Ref("1.weights")}, {"counted": counted}, 0, 0), 0), chosen
         )
 
     for counted in (0, 0, 1, 0, 0):
-        made(counted)
+        check_rounds(counted)
     with pytest.raises(RunFailed, match=r"finite weights.* 3 "):
-        made(0)
+        check_rounds(0)
 
 
 def sent(client: str, **metrics: float) -> ClientUpdate:

@@ -48,12 +48,12 @@ class Play:
     def to_end(self) -> Play:
         waiting: list[Work] = []
         while not self.merging.finished:
-            asked = self.merging.ask(
+            request = self.merging.ask(
                 WorkerAvailability(dict.fromkeys(map(str, range(self.workers - len(waiting))), 1), [])
             )
-            assert [work.id for work in asked] == list(range(len(self.works), len(self.works) + len(asked)))
-            self.works.extend(asked)
-            waiting.extend(asked)
+            assert [work.id for work in request] == list(range(len(self.works), len(self.works) + len(request)))
+            self.works.extend(request)
+            waiting.extend(request)
             assert waiting, "nothing is asked and it is not finished"
             work = waiting.pop(self.draw.randrange(min(self.workers, len(waiting))))
             missing = {ref for ref in work.inputs.values() if not ref.startswith("given")} - self.values.keys()
@@ -102,9 +102,9 @@ def test_each_recipe_alone_comes_to_a_model(recipe: str) -> None:
 
 def test_the_chosen_candidate_is_the_best_and_of_equals_the_first() -> None:
     merging = Play(strategy(*ALL)).to_end().merging
-    judged = [entry for entry in merging.candidates if entry.is_evaluated]
-    losses = [entry.metrics["validation"]["loss"] for entry in judged]
-    assert merging.chosen is judged[losses.index(min(losses))]
+    evaluated = [entry for entry in merging.candidates if entry.is_evaluated]
+    losses = [entry.metrics["validation"]["loss"] for entry in evaluated]
+    assert merging.chosen is evaluated[losses.index(min(losses))]
     assert merging.best_source is not None
     assert merging.best_source.metrics["validation"]["loss"] == min(
         source.metrics["validation"]["loss"] for source in merging.sources
@@ -153,10 +153,10 @@ def test_the_best_is_chosen_of_those_that_keep_to_the_negative_flips(most: float
 
     settings = replace(strategy(*ALL).settings, negative_flips=most)
     merging = Play(Merging(settings), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
-    figures = [entry.metrics["validation"] for entry in merging.candidates if entry.is_evaluated]
+    values = [entry.metrics["validation"] for entry in merging.candidates if entry.is_evaluated]
     assert merging.chosen is not None
     assert merging.chosen.metrics["validation"]["loss"] == min(
-        judged["loss"] for judged in figures if judged["negative_flips"] <= most
+        evaluated["loss"] for evaluated in values if evaluated["negative_flips"] <= most
     )
 
 
@@ -274,10 +274,10 @@ def test_given_sources_are_held_until_they_are_taken_in_and_each_keeps_its_own_a
 @given(seed=st.integers(0, 2**32))
 def test_its_state_can_be_saved_and_loaded_at_any_moment(seed: int) -> None:
     play = Play(strategy(*ALL), seed)
-    tell = play.merging.tell
+    original_tell = play.merging.tell
 
     def reloaded(results: Sequence[WorkResult]) -> Sequence[Row]:
-        rows = tell(results)
+        rows = original_tell(results)
         state = play.merging.state
         play.merging.state = from_json(to_json(state), state)
         assert play.merging.state == state
@@ -298,8 +298,8 @@ def test_of_a_search_all_are_judged_on_a_part_and_the_best_on_all(seed: int, wor
 
     play = Play(strategy("searched"), seed, workers, {**KINDS, "init": init}).to_end()
     evaluations = [work.params for work in play.works if work.kind == "evaluate"]
-    assert sorted(asked["start"] for asked in evaluations if "drawn" in asked) == [0] * 10 + [1000] * 10
-    whole = [asked for asked in evaluations if "drawn" not in asked and asked["split"] == "validation"]
+    assert sorted(request["start"] for request in evaluations if "drawn" in request) == [0] * 10 + [1000] * 10
+    whole = [request for request in evaluations if "drawn" not in request and request["split"] == "validation"]
     assert len(whole) == 5 * (len(play.merging.sources) + 3)
     candidates = play.merging.candidates
     finalists = [entry for entry in candidates if entry.is_evaluated]

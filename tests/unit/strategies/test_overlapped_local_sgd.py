@@ -51,19 +51,21 @@ class Run:
         pool = VirtualPool(
             spec.section.max_worker_count, execute, latency=latency, faults=faults, slots=spec.section.slots
         )
-        self.told = [told for _, actions in run_event_loop(core, pool) for told in actions.told]
+        self.told = [completed for _, actions in run_event_loop(core, pool) for completed in actions.told]
         assert core.strategy.model is not None
         self.weights, self.took_s = self.values.get(core.strategy.model.weights)[PARAMETERS], core.state.now_s
 
     def of(self, kind: str) -> list[WorkResult]:
-        return [told for told in self.told if told.work.kind == kind and told.result.failure is None]
+        return [
+            completed for completed in self.told if completed.work.kind == kind and completed.result.failure is None
+        ]
 
 
-def blocks_of(told: WorkResult) -> list[tuple[int, int]]:
+def blocks_of(completed: WorkResult) -> list[tuple[int, int]]:
     """Epoch and number of those that it took a step with."""
-    parts: Any = told.work.params["blocks"]
-    blocks = [(epoch, first + further) for epoch, first, count in parts for further in range(count)]
-    return blocks[: int(told.result.metrics["steps"])]
+    parts: Any = completed.work.params["blocks"]
+    blocks = [(epoch, first + offset) for epoch, first, count in parts for offset in range(count)]
+    return blocks[: int(completed.result.metrics["steps"])]
 
 
 def test_the_weights_are_those_of_a_plain_loop_in_which_workers_are_a_round_ahead() -> None:
@@ -82,11 +84,11 @@ def test_the_weights_are_those_of_a_plain_loop_in_which_workers_are_a_round_ahea
             inner.step()
         return start - parameters_to_vector(model.parameters()).detach()
 
-    ways = [way_from(shared.detach()) for _ in range(WORKERS)]
+    deltas = [way_from(shared.detach()) for _ in range(WORKERS)]
     for left in reversed(range(ROUNDS)):
-        shared.grad = torch.stack(ways).mean(0)
+        shared.grad = torch.stack(deltas).mean(0)
         coasted = shared.detach() - 0.5 * 0.9**2 * outer.state[shared].get("momentum_buffer", 0.0)
-        ways = [way_from(coasted - own) for own in ways] if left else []
+        deltas = [way_from(coasted - own) for own in deltas] if left else []
         outer.step()
     torch.testing.assert_close(run.weights, shared.detach())
 
@@ -113,18 +115,21 @@ def test_a_round_takes_as_long_as_the_slower_of_steps_and_exchange_and_no_bit_de
 
 def test_weights_are_on_their_way_to_a_worker_before_the_steps_that_begin_with_them() -> None:
     run = Run()
-    sent_s = {(told.result.worker, told.work.inputs["weights"]): told.dispatched_s for told in run.of(RECEIVE)}
-    for told in run.of("local_steps")[2 * WORKERS :]:
-        assert sent_s[told.result.worker, told.work.inputs["weights"]] < told.dispatched_s
+    sent_s = {
+        (completed.result.worker, completed.work.inputs["weights"]): completed.dispatched_s
+        for completed in run.of(RECEIVE)
+    }
+    for completed in run.of("local_steps")[2 * WORKERS :]:
+        assert sent_s[completed.result.worker, completed.work.inputs["weights"]] < completed.dispatched_s
 
 
 @pytest.mark.parametrize("quorum", ["bell", "full"])
 def test_every_block_is_in_the_model_once_though_ways_are_lost_while_they_travel(quorum: str) -> None:
     run = Run(faults=Faults(crash=0.12), slower=3, quorum=quorum, min_workers=1)
-    assert any(told.work.kind == SEND and told.result.failure for told in run.told)
-    steps = {f"gradient.{told.work.id}": told for told in run.of("local_steps")}
-    ways = [steps[name] for told in run.of("aggregate") for name in told.work.inputs if name in steps]
-    used = Counter(block for way in ways for block in blocks_of(way))
+    assert any(completed.work.kind == SEND and completed.result.failure for completed in run.told)
+    steps = {f"gradient.{completed.work.id}": completed for completed in run.of("local_steps")}
+    deltas = [steps[name] for completed in run.of("aggregate") for name in completed.work.inputs if name in steps]
+    used = Counter(block for delta in deltas for block in blocks_of(delta))
     assert set(used.values()) == {1}
     assert used.keys() >= {divmod(block, BLOCKS // 2) for block in range(BLOCKS)}
 
@@ -134,7 +139,7 @@ def test_a_worker_that_can_still_receive_has_diverged_all_the_same() -> None:
         Run(slower=3, diverges=3)
 
 
-@pytest.mark.parametrize("remembered", [{"local_steps": STEPS}, {"local_steps": 1, "compression": "int4"}])
-def test_also_without_overlap_no_bit_depends_on_who_is_faster_where_all_are_waited_for(remembered: Any) -> None:
-    one, other = (Run(slower=slower, overlap=False, **remembered) for slower in (0.5, 2))
+@pytest.mark.parametrize("state", [{"local_steps": STEPS}, {"local_steps": 1, "compression": "int4"}])
+def test_also_without_overlap_no_bit_depends_on_who_is_faster_where_all_are_waited_for(state: Any) -> None:
+    one, other = (Run(slower=slower, overlap=False, **state) for slower in (0.5, 2))
     assert torch.equal(one.weights, other.weights)

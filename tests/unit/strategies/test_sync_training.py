@@ -37,7 +37,7 @@ from ripieno.orchestrator.verbs.train.strategy.learning_rate import (
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import Plateau
 from ripieno.orchestrator.verbs.train.strategy.state import GROWTH_INTERVAL, LossScale
 from tests.support.invariant_checking_core import CheckedCore
-from tests.support.toy_problems.train import PLATEAU, strategy, toy
+from tests.support.toy_problems.train import PLATEAU, make_toy_executor, strategy
 
 SLOW_LAST = Latency(
     ShiftedExponential(0.3),
@@ -56,15 +56,15 @@ class Run:
         self.values, self.rows, self.works = MemoryValues(), list[Row](), list[Work]()
         self.failures: list[Cause] = []
         self.checkpoints: list[tuple[str, ...]] = []
-        pool = VirtualPool(workers, toy(self.values, train_samples=train_samples), latency=SLOW_LAST)
+        pool = VirtualPool(workers, make_toy_executor(self.values, train_samples=train_samples), latency=SLOW_LAST)
         while not self.core.finished:
-            wake = pool.wait(self.core.deadline_s)
-            actions = self.core.handle(wake)
+            batch = pool.wait(self.core.deadline_s)
+            actions = self.core.handle(batch)
             pool.cancel(actions.cancel)
             pool.submit(actions.submit)
             self.rows.extend(actions.rows)
             self.works.extend(assignment.work for assignment in actions.submit)
-            results = (event for event in wake.events if isinstance(event, Result))
+            results = (event for event in batch.events if isinstance(event, Result))
             self.failures.extend(result.failure.cause for result in results if result.failure is not None)
             self.checkpoints.append(tuple(training.checkpoints))
 
@@ -298,7 +298,10 @@ def test_on_a_plateau_the_next_steps_are_those_of_the_lower_learning_rate() -> N
 @pytest.mark.parametrize("workers", [2, 3])
 def test_a_run_ends_though_whoever_has_its_last_blocks_is_too_late_in_every_round(overlap: bool, workers: int) -> None:
     training = strategy(local=LocalSteps(2, {"name": "sgd", "lr": 0.7}), overlap=overlap, epochs=1)
-    core, execute = CheckedCore(training, make_quorum("bell", part=0.1), workers=workers), toy(MemoryValues())
+    core, execute = (
+        CheckedCore(training, make_quorum("bell", part=0.1), workers=workers),
+        make_toy_executor(MemoryValues()),
+    )
 
     class Backwards(InlinePool):
         def submit(self, assignments: Sequence[Assignment]) -> None:

@@ -39,27 +39,27 @@ def test_what_is_needed_and_the_best_are_kept_and_little_else(seed: int, count: 
             ever[Checkpoint(trial, end)] = table.kept[trial][-1]
         needed = {checkpoint for checkpoint in needed if random.random() < 0.8} | {Checkpoint(trial, end)}
         table.keep(iter(needed), count)
-        there = {kept.checkpoint for of_trial in table.kept.values() for kept in of_trial}
+        present = {kept.checkpoint for of_trial in table.kept.values() for kept in of_trial}
         firsts: dict[int, TrialCheckpoint] = {}
         for kept in sorted(ever.values(), key=rank):
             firsts.setdefault(kept.trial, kept)
         best = list(firsts.values())
-        assert there >= needed & ever.keys()
+        assert present >= needed & ever.keys()
         assert [kept.checkpoint for kept in table.best(1)] == [kept.checkpoint for kept in best[:1]]
         assert [kept.checkpoint for kept in table.best(count)] == [kept.checkpoint for kept in best[:count]]
-        assert len(there) <= table.prune_above or len(there) <= len(needed) + count + 1
+        assert len(present) <= table.prune_above or len(present) <= len(needed) + count + 1
 
 
 def test_the_needed_are_looked_through_a_few_times_only() -> None:
-    looks = 0
+    checks = 0
 
     def needed(trials: int) -> Iterator[Checkpoint]:
-        nonlocal looks
-        looks += 1
+        nonlocal checks
+        checks += 1
         yield from (Checkpoint(trial, 1.0) for trial in range(trials))
 
     table = TrialTable()
     for trial in range(2_000):
         segment_over(table, trial, 1.0, trial)
         table.keep(needed(trial + 1), 1)
-    assert looks < 100
+    assert checks < 100

@@ -27,8 +27,8 @@ from ripieno.orchestrator.verbs.search.strategy.trial_table import Status
 from tests.support.invariant_checking_core import CheckedCore
 
 SPACE = Space((Parameter("optimizer.lr", Float(0.0, 1.0)),))
-COURSE = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "score", epochs=9.0)
-SETTINGS = SearchSettings(COURSE, trials=9, epochs=9.0, top=2, seeds=2, keep=3)
+PLAN = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "score", epochs=9.0)
+SETTINGS = SearchSettings(PLAN, trials=9, epochs=9.0, top=2, seeds=2, keep=3)
 MORE_WAKES_THAN_A_RUN_HAS = 3000
 
 Metrics = Callable[[Work], Mapping[str, float]]
@@ -71,15 +71,15 @@ class Run:
         if work.kind == "evaluate":
             return {}, {"score": 0.5, "samples": float(str(work.params["count"]))}
         metrics = self.metrics(work)
-        figures = {"diverged": float(not metrics), "samples": self.samples, **metrics}
+        values = {"diverged": float(not metrics), "samples": self.samples, **metrics}
         if (
             self.thrifty
             and metrics
             and metrics.get("validation_score", inf) < float(str(work.params.get("least", -inf)))
         ):
-            return {}, {**figures, "beaten": 1.0}
+            return {}, {**values, "beaten": 1.0}
         names = ("weights",) if work.params.get("last") else ("weights", "optimizer")
-        return {name: Ref(f"{work.id}.{name}") for name in names} if metrics else {}, figures
+        return {name: Ref(f"{work.id}.{name}") for name in names} if metrics else {}, values
 
     def go(self) -> Run:
         core = CheckedCore(self.trials, First(), independent=True)
@@ -121,7 +121,7 @@ def test_a_search_comes_to_the_same_if_nobody_puts_out_weights_in_vain(method: s
         pytest.importorskip("torch")  # Optuna's process is made of it, and .ci/other_pythons has none
     settings = replace(SETTINGS, trials=60)
     thrifty, lavish = (Run(method, settings, thrifty=thrifty).go() for thrifty in (True, False))
-    assert method not in ("asha", "random") or any("beaten" in told.result.metrics for told in thrifty.told)
+    assert method not in ("asha", "random") or any("beaten" in completed.result.metrics for completed in thrifty.told)
     assert [(work.id, work.inputs, work.params.get("end")) for work in thrifty.done] == [
         (work.id, work.inputs, work.params.get("end")) for work in lavish.done
     ]
@@ -149,7 +149,7 @@ def test_trials_whose_very_first_loss_is_no_number_are_not_told_to_learn_more_sl
 
 
 def test_each_work_goes_on_where_the_one_before_ended_and_none_is_longer_than_asked() -> None:
-    run = Run("random", replace(SETTINGS, plan=replace(COURSE, every=2.0), top=0)).go()
+    run = Run("random", replace(SETTINGS, plan=replace(PLAN, every=2.0), top=0)).go()
     of_one = [work for work in run.of("trial") if work.params["number"] == 4]
     spans = [(work.params["start"], work.params["end"]) for work in of_one]
     assert spans == [(0.0, 2.0), (2.0, 4.0), (4.0, 6.0), (6.0, 8.0), (8.0, 9.0)]
@@ -170,9 +170,9 @@ def test_different_samples_are_trained_with_their_own_settings() -> None:
 def test_candidates_are_confirmed_from_scratch_on_the_same_seeds_that_no_trial_had() -> None:
     run = Run().go()
     confirming = [work for work in run.of("trial") if int(str(work.params["number"])) >= 9]
-    begun = [(rate(work), work.params["number"]) for work in confirming if not work.inputs]
+    started = [(rate(work), work.params["number"]) for work in confirming if not work.inputs]
     rates = [run.trials.table.trials[trial].config["optimizer.lr"] for trial in run.trials.candidates]
-    assert sorted(begun) == sorted((float(str(r)), number) for r in rates for number in (9, 10))
+    assert sorted(started) == sorted((float(str(r)), number) for r in rates for number in (9, 10))
 
 
 def test_the_mean_over_seeds_decides_and_not_the_luckiest_run() -> None:
@@ -199,7 +199,7 @@ def test_without_confirmation_the_best_trials_own_weights_are_the_model() -> Non
 
 
 def test_less_is_better_where_the_spec_says_so() -> None:
-    run = Run("random", replace(SETTINGS, plan=replace(COURSE, mode="min"))).go()
+    run = Run("random", replace(SETTINGS, plan=replace(PLAN, mode="min"))).go()
     rates = [float(str(trial.config["optimizer.lr"])) for trial in run.trials.table.trials.values()]
     assert run.trials.chosen.config["optimizer.lr"] == min(rates)
     best = [row.metrics["best_score"] for row in run.rows if "best_score" in row.metrics]
@@ -326,7 +326,7 @@ def by_rate_and_size(work: Work) -> Mapping[str, float]:
     return {"validation_score": min(rate(work), 0.5), "parameters": round(100 * rate(work))}
 
 
-WEIGHED = replace(SETTINGS, trials=40, plan=replace(COURSE, objectives={"parameters": "min"}), top=1)
+WEIGHED = replace(SETTINGS, trials=40, plan=replace(PLAN, objectives={"parameters": "min"}), top=1)
 
 
 @pytest.mark.parametrize("method", ["random", "nsga2", "tpe"])
@@ -346,28 +346,32 @@ def test_a_trial_without_one_of_its_objectives_says_which() -> None:
 
 
 def test_a_trial_goes_on_where_its_checkpoint_is_warm_if_it_can() -> None:
-    run = Run(settings=replace(SETTINGS, plan=replace(COURSE, every=1.0)), workers=1).go()
+    run = Run(settings=replace(SETTINGS, plan=replace(PLAN, every=1.0)), workers=1).go()
     assert all(work.place.prefer for work in run.of("trial") if work.inputs)
 
 
 def test_a_work_is_given_up_only_after_a_time_that_grows_with_its_epochs_and_the_slowest_so_far() -> None:
-    chains, course = SegmentQueue(), replace(COURSE, every=4.0)
+    chains, plan = SegmentQueue(), replace(PLAN, every=4.0)
     for key, end in enumerate((1.0, 8.0, 1.0)):
         chains.begin(TrainingSegment(key, key, {}, end))
-    first = chains.ask(0, course)
+    first = chains.ask(0, plan)
     assert first.timeout_s is None  # nobody knows yet what is long
     outputs = {"weights": Ref("0.weights"), "optimizer": Ref("0.optimizer")}
     chains.tell(WorkResult(first, Result(0, 1, "w", outputs, {}, 50.0, 50.0), 0.0))
-    assert chains.ask(1, course).timeout_s == 100 * 50.0 * 4.0
-    assert chains.ask(2, replace(course, deadline=False)).timeout_s is None
+    assert chains.ask(1, plan).timeout_s == 100 * 50.0 * 4.0
+    assert chains.ask(2, replace(plan, deadline=False)).timeout_s is None
 
 
 @pytest.mark.parametrize("method", ["random", "asha", "successive_halving", "pbt"])
 def test_after_its_budget_nobody_trains_on_and_the_best_is_confirmed_all_the_same(method: str) -> None:
-    settings = replace(SETTINGS, trials=200, budget_s=20.0, plan=replace(COURSE, every=3.0))
+    settings = replace(SETTINGS, trials=200, budget_s=20.0, plan=replace(PLAN, every=3.0))
     run = Run(method, settings).go()
-    searching = [told for told in run.told if told.work.kind == "trial" and int(str(told.work.params["number"])) < 200]
-    assert all(told.dispatched_s < run.trials.state[0].began_s + 20.0 for told in searching)
+    searching = [
+        completed
+        for completed in run.told
+        if completed.work.kind == "trial" and int(str(completed.work.params["number"])) < 200
+    ]
+    assert all(completed.dispatched_s < run.trials.state[0].began_s + 20.0 for completed in searching)
     assert "20 s" in run.trials.ended_by
     assert run.trials.chosen.confirmed
     assert {trial.status for trial in run.trials.table.trials.values()} <= {Status.STOPPED, Status.DONE}
@@ -375,9 +379,15 @@ def test_after_its_budget_nobody_trains_on_and_the_best_is_confirmed_all_the_sam
 
 @pytest.mark.parametrize("limit", [{"budget_steps": 30}, {"budget_gpu_s": 60.0, "gpus": 2.0}])
 def test_a_budget_of_steps_or_gpu_seconds_is_of_all_trials_together(limit: dict[str, float]) -> None:
-    run = Run("random", replace(SETTINGS, trials=200, plan=replace(COURSE, every=3.0), **limit)).go()
-    works = [told for told in run.told if told.work.kind == "trial" and int(str(told.work.params["number"])) < 200]
-    spent = [1.0 if "budget_steps" in limit else 2 * told.result.computed_s for told in works]  # a work is a step here
+    run = Run("random", replace(SETTINGS, trials=200, plan=replace(PLAN, every=3.0), **limit)).go()
+    works = [
+        completed
+        for completed in run.told
+        if completed.work.kind == "trial" and int(str(completed.work.params["number"])) < 200
+    ]
+    spent = [
+        1.0 if "budget_steps" in limit else 2 * completed.result.computed_s for completed in works
+    ]  # a work is a step here
     assert sum(spent[: -run.workers]) < next(iter(limit.values())) <= sum(spent)
     assert run.trials.chosen.confirmed
 

@@ -41,10 +41,10 @@ class Ranking(Task):
         return nn.Linear(3, 2)
 
     def data(self, split: Split) -> Dataset[Any]:
-        chance = torch.Generator().manual_seed(len(split))
+        rng = torch.Generator().manual_seed(len(split))
         count = 40 if split is Split.TRAIN else SAMPLES
-        labels = (torch.rand(count, generator=chance) < 0.1).long()
-        return TensorDataset(torch.randn(count, 3, generator=chance) + labels[:, None], labels)
+        labels = (torch.rand(count, generator=rng) < 0.1).long()
+        return TensorDataset(torch.randn(count, 3, generator=rng) + labels[:, None], labels)
 
     def metrics(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
         inputs, targets = batch
@@ -88,15 +88,15 @@ def test_the_reported_auc_is_scikit_learns_of_the_models_weights(verb: str) -> N
     core = CheckedCore(strategy, First() if verb == "search" else make_quorum("full"))
     pool, rows, alive = InlinePool(3, make_executor(values, context)), list[Row](), set[Ref]()
     while not core.finished:
-        wake = pool.wait(core.deadline_s)
-        alive.update(ref for event in wake.events for ref in getattr(event, "outputs", {}).values())
-        actions = core.handle(wake)
+        batch = pool.wait(core.deadline_s)
+        alive.update(ref for event in batch.events for ref in getattr(event, "outputs", {}).values())
+        actions = core.handle(batch)
         pool.submit(actions.submit)
         rows.extend(actions.rows)
         values.release(alive - find_live_refs(core))  # as the engine sweeps
         alive &= find_live_refs(core)
     assert strategy.model is not None
-    figures = {name: figure for row in rows for name, figure in row.metrics.items()}
+    figures = {name: value for row in rows for name, value in row.metrics.items()}
     model = context.model({})
     model.load(values.get(strategy.model.weights))
     inputs, targets = context.batch(Split.TEST, torch.arange(SAMPLES))

@@ -17,23 +17,23 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.tracking.log_entries import FIRST_ROUNDS, RECORD_EVERY_S, EntrySampler
-from tests.support.tracked_runs import History, closed_round, points_of, training
+from tests.support.tracked_runs import History, closed_round, expected_points, training
 
-histories = st.sampled_from([training(seed, stormy) for seed in range(6) for stormy in (False, True)])
+histories = st.sampled_from([training(seed, faulty) for seed in range(6) for faulty in (False, True)])
 
 
 def result(work_id: int, failure: Failure | None = None) -> Result:
     return Result(work_id, 1, "worker-0", {"gradient": Ref(f"{work_id}.gradient")}, {}, 1.0, 1.0, failure)
 
 
-def told(work_id: int, counts: Counts = Counts.QUORUM) -> WorkResult:
+def make_result(work_id: int, counts: Counts = Counts.QUORUM) -> WorkResult:
     return WorkResult(Work(work_id, 1, "gradient", {}, {}, counts=counts), result(work_id), 0.0)
 
 
 def summary_of(history: History) -> Summary:
     summary = Summary()
-    for wake, actions in history:
-        summary.seen(wake, actions)
+    for batch, actions in history:
+        summary.seen(batch, actions)
     return summary
 
 
@@ -48,7 +48,7 @@ def test_every_row_of_a_run_goes_on_record_once(history: History) -> None:
 @given(histories, st.floats(0, 1))
 def test_a_tracker_that_starts_anywhere_records_nothing_that_differs(history: History, share: float) -> None:
     start = round(share * len(history))
-    whole, rest = set(points_of(history)), set(points_of(history[start:]))
+    whole, rest = set(expected_points(history)), set(expected_points(history[start:]))
     assert rest <= whole
     of_rows = {(key, row.step) for _, actions in history[start:] for row in actions.rows for key in row.metrics}
     assert of_rows <= {(point.key, point.step) for point in rest}
@@ -56,7 +56,7 @@ def test_a_tracker_that_starts_anywhere_records_nothing_that_differs(history: Hi
 
 @given(histories)
 def test_the_wasted_share_is_that_of_results_nobody_was_told_of(history: History) -> None:
-    shares = [point.value for point in points_of(history) if point.key == "wasted_share"]
+    shares = [point.value for point in expected_points(history) if point.key == "wasted_share"]
     assert len(shares) == sum(len(actions.closed) for _, actions in history) - 1  # none before the first
     assert all(0 <= share < 1 for share in shares)
     assert any(shares)  # the slow worker is late in some round
@@ -79,32 +79,37 @@ def test_late_and_failed_results_are_wasted() -> None:
     assert first is not None
     assert (first.results, first.useful) == (0, 0)
     assert gleaner.sample_entry(EventBatch(1.0, (result(0), result(1), failed)), Actions((), ())) is None
-    assert gleaner.sample_entry(EventBatch(1.5, (result(4),)), Actions((), (), told=[told(4, Counts.ASIDE)])) is None
-    actions = Actions((), (), told=[told(0), told(1)], rows=[Row(1, {"loss": 2.0})], closed=[closed_round(1, 0.5, 2.0)])
+    assert (
+        gleaner.sample_entry(EventBatch(1.5, (result(4),)), Actions((), (), told=[make_result(4, Counts.ASIDE)]))
+        is None
+    )
+    actions = Actions(
+        (), (), told=[make_result(0), make_result(1)], rows=[Row(1, {"loss": 2.0})], closed=[closed_round(1, 0.5, 2.0)]
+    )
     entry = gleaner.sample_entry(EventBatch(2.0, (result(2),)), actions)
     assert entry is not None
     assert (entry.results, entry.useful) == (4, 2)
 
 
 def test_a_wake_without_figures_leaves_no_entry() -> None:
-    assert EntrySampler().sample_entry(EventBatch(1.0, (result(0),)), Actions((), (), told=[told(0)])) is None
+    assert EntrySampler().sample_entry(EventBatch(1.0, (result(0),)), Actions((), (), told=[make_result(0)])) is None
 
 
 @given(histories)
 def test_the_spans_of_a_run_have_all_answers_until_the_last_of_them(history: History) -> None:
     gleaner, summary, counted = EntrySampler(), Summary(), None
     trips = late = failures = 0
-    for wake, actions in history:
-        summary.seen(wake, actions)
-        entry = gleaner.sample_entry(wake, actions)
+    for batch, actions in history:
+        summary.seen(batch, actions)
+        entry = gleaner.sample_entry(batch, actions)
         if entry is not None and entry.span is not None:
             trips += sum(len(worker.round_trips_s) for worker in entry.span.workers)
             late += sum(worker.late for worker in entry.span.workers)
             failures += sum(entry.span.failures.values())
-            figures = summary.workers
+            metrics = summary.workers
             counted = (
-                sum(worker.answered - worker.failed for worker in figures),
-                sum(worker.late for worker in figures) - len(list(summary.classifier.overdue())),
+                sum(worker.answered - worker.failed for worker in metrics),
+                sum(worker.late for worker in metrics) - len(list(summary.classifier.overdue())),
                 sum(summary.failures.values()),
             )
     assert counted == (trips, late, failures)
@@ -120,15 +125,15 @@ def test_of_quick_rounds_the_first_of_each_half_second_is_on_record_wherever_one
         now_s += seconds
         history.append((EventBatch(now_s, ()), Actions((), (), rows=[Row(number, {"loss": 1.0})], closed=closed)))
     slots: dict[int, int] = {}
-    for wake, actions in history:
-        slots.setdefault(int(wake.now_s // RECORD_EVERY_S), actions.closed[0].round)
-    on_record = [point.step for point in points_of(history) if point.key == "round_s"]
-    assert on_record == [point.step for point in points_of(history) if point.key == "loss"]
+    for batch, actions in history:
+        slots.setdefault(int(batch.now_s // RECORD_EVERY_S), actions.closed[0].round)
+    on_record = [point.step for point in expected_points(history) if point.key == "round_s"]
+    assert on_record == [point.step for point in expected_points(history) if point.key == "loss"]
     assert [step for step in on_record if step > FIRST_ROUNDS] == [
         step for step in list(slots.values()) if step > FIRST_ROUNDS
     ]
     assert {step for _, actions in history if (step := actions.closed[0].round) <= FIRST_ROUNDS} <= set(on_record)
-    assert set(points_of(history[start:])) <= set(points_of(history))
+    assert set(expected_points(history[start:])) <= set(expected_points(history))
 
 
 def test_what_is_no_round_is_on_record_however_quick_the_rounds() -> None:
@@ -149,15 +154,16 @@ def test_of_quick_trials_those_of_one_moment_in_each_half_second_are_on_record_a
         rows = [Row(number, {"trial_loss": 1.0}, frequent=True), Row(number, {"chosen_trial": 1.0})]
         closed = [closed_round(0, now_s - seconds, now_s)]  # an endless one
         history.append((EventBatch(now_s, ()), Actions((), (), rows=rows, closed=closed)))
-    points = points_of(history)
+    points = expected_points(history)
     steps = {
-        key: [point.step for point in points_of(history) if point.key == key] for key in ("trial_loss", "chosen_trial")
+        key: [point.step for point in expected_points(history) if point.key == key]
+        for key in ("trial_loss", "chosen_trial")
     }
     assert steps["chosen_trial"] == [actions.rows[0].step for _, actions in history]
     slots: dict[int, int] = {}
-    for wake, actions in history:
-        slots.setdefault(int(wake.now_s // RECORD_EVERY_S), actions.rows[0].step)
+    for batch, actions in history:
+        slots.setdefault(int(batch.now_s // RECORD_EVERY_S), actions.rows[0].step)
     assert [step for step in steps["trial_loss"] if step > FIRST_ROUNDS] == [
         step for step in slots.values() if step > FIRST_ROUNDS
     ]
-    assert set(points_of(history[start:])) <= set(points)
+    assert set(expected_points(history[start:])) <= set(points)

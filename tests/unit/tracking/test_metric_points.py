@@ -16,11 +16,11 @@ times = st.floats(0, 1e8)
 
 @given(st.builds(Entry, times, st.lists(rows, max_size=4), st.just(()), st.just(0), st.just(0), st.none()))
 def test_each_figure_becomes_one_point_at_the_time_of_its_wake(entry: Entry) -> None:
-    made = list(make_points(entry, STARTED_MS))
-    assert [point.step for point in made] == [row.step for row in entry.rows for _ in row.metrics]
-    assert all(abs(point.timestamp_ms - STARTED_MS - entry.now_s * 1000) <= 1 for point in made)
+    points = list(make_points(entry, STARTED_MS))
+    assert [point.step for point in points] == [row.step for row in entry.rows for _ in row.metrics]
+    assert all(abs(point.timestamp_ms - STARTED_MS - entry.now_s * 1000) <= 1 for point in points)
     values = [value for row in entry.rows for value in row.metrics.values()]
-    assert all(a.value == b or (math.isnan(a.value) and math.isnan(b)) for a, b in zip(made, values, strict=True))
+    assert all(a.value == b or (math.isnan(a.value) and math.isnan(b)) for a, b in zip(points, values, strict=True))
 
 
 @given(st.builds(Entry, times, st.lists(rows, max_size=4), st.just(()), st.just(0), st.just(0), st.none()))
@@ -55,9 +55,9 @@ def test_a_round_of_no_duration_has_no_throughput() -> None:
 def test_a_span_becomes_quantiles_of_all_workers_and_of_each() -> None:
     workers = [WorkerSpan("worker-0", [0.1] * 99 + [0.3], 0), WorkerSpan("worker-1", [0.5] * 100, 40)]
     entry = Entry(10.0, [], [], 0, 0, Span(70, workers, {"lost worker": 2}))
-    made = list(make_points(entry, STARTED_MS))
-    assert {(point.timestamp_ms, point.step) for point in made} == {(STARTED_MS + 10_000, 70)}
-    assert {point.key: point.value for point in made} == {
+    points = list(make_points(entry, STARTED_MS))
+    assert {(point.timestamp_ms, point.step) for point in points} == {(STARTED_MS + 10_000, 70)}
+    assert {point.key: point.value for point in points} == {
         "round_trip_p50_s/all": 0.3,
         "round_trip_p90_s/all": 0.5,
         "round_trip_p99_s/all": 0.5,

@@ -10,7 +10,7 @@ from ripieno.orchestrator.tracking.writer_message_buffer import Inbox
 from ripieno.orchestrator.tracking.writer_messages import Goodbye, Message, Report, encode_frame
 
 
-def said(*messages: Message) -> io.BytesIO:
+def make_stream(*messages: Message) -> io.BytesIO:
     return io.BytesIO(b"".join(map(encode_frame, messages)))
 
 
@@ -20,19 +20,19 @@ def all_of(inbox: Inbox) -> list[Message]:
 
 def test_messages_come_in_order_and_then_none() -> None:
     messages: list[Message] = [Report([str(number)], "") for number in range(50)]
-    inbox = Inbox(said(*messages))
+    inbox = Inbox(make_stream(*messages))
     assert all_of(inbox) == messages
     assert inbox.take() == []
 
 
 def test_after_a_goodbye_without_time_there_is_no_patience() -> None:
-    inbox = Inbox(said(Goodbye(FinalRecord("done"), 0.0)))
+    inbox = Inbox(make_stream(Goodbye(FinalRecord("done"), 0.0)))
     all_of(inbox)
     assert not inbox.pause(60.0)
 
 
 def test_after_a_goodbye_with_time_a_pause_is_short() -> None:
-    inbox = Inbox(said(Goodbye(FinalRecord("done"), 60.0)))
+    inbox = Inbox(make_stream(Goodbye(FinalRecord("done"), 60.0)))
     all_of(inbox)
     assert inbox.pause(60.0)
 

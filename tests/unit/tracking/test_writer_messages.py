@@ -24,7 +24,7 @@ from tests.support.tracked_runs import closed_round
 
 MODEL = ModelFiles(Path("w"), "a:B", {"width": [1, 2]}, Path("e"))
 CHILD = ChildRun("trial-1", "first", {"lr": "0.1"}, [("loss", float("inf"), 3)], 1.0, 2.5, MODEL)
-SAID: list[Message] = [
+MESSAGES: list[Message] = [
     Hello(b"\x01", Path("/runs/r-1"), "sqlite:///m.db", "x", False),
     Entries([Entry(1.5, [Row(1, {"loss": float("inf")})], [closed_round(1, 0.0, 1.5)], 4, 3)], whole=False),
     Goodbye(FinalRecord("done", {"accuracy": 0.9}, MODEL, Path("r"), [CHILD], "clothes", {"a": "b"}), 30.0),
@@ -32,15 +32,15 @@ SAID: list[Message] = [
 ]
 
 
-@pytest.mark.parametrize("message", SAID)
+@pytest.mark.parametrize("message", MESSAGES)
 def test_a_message_comes_back_as_it_was(message: Message) -> None:
     assert parse(read_frame(io.BytesIO(encode_frame(message)))) == message
 
 
-@given(st.integers(0, sum(len(encode_frame(message)) for message in SAID)))
+@given(st.integers(0, sum(len(encode_frame(message)) for message in MESSAGES)))
 def test_a_line_cut_anywhere_ends_after_its_last_whole_message(length: int) -> None:
-    line = b"".join(map(encode_frame, SAID))
+    line = b"".join(map(encode_frame, MESSAGES))
     stream = io.BytesIO(line[:length])
-    heard = list(iter(lambda: read_frame(stream), b""))
-    assert [parse(body) for body in heard] == SAID[: len(heard)]
-    assert length == len(line) or len(heard) < len(SAID)
+    received = list(iter(lambda: read_frame(stream), b""))
+    assert [parse(body) for body in received] == MESSAGES[: len(received)]
+    assert length == len(line) or len(received) < len(MESSAGES)

@@ -306,8 +306,8 @@ def test_replicas_step_as_the_aggregator_does_and_their_statistics_add_up(optimi
         parts = []
         for rank, replica in enumerate(replicas):
             mean = mean_of(layout, replica.weights, [value], [0], Group(CPU))
-            asked = msgspec.convert({**params, "rank": rank, "size": 3}, StepParams)
-            parts.append(replica.step(mean, asked, context.stepper({}, optimizer), context))
+            request = msgspec.convert({**params, "rank": rank, "size": 3}, StepParams)
+            parts.append(replica.step(mean, request, context.stepper({}, optimizer), context))
             assert all(fingerprint(part) == fingerprint(outputs[name]) for name, part in replica.parts.items())
         replicas[0] = (
             replicas[0] if block < 2 else Replica.load({f"shard.{n}": replica.shard(n, 5) for n in range(5)}, CPU)

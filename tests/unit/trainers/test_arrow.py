@@ -217,10 +217,10 @@ def test_workers_that_start_together_convert_once_and_a_changed_file_again(tmp_p
     source, cache = tmp_path / "x.parquet", tmp_path / "cache"
     parquet(pa.table({"x": list(range(5_000))}), source, 1_000)
     with ThreadPoolExecutor(8) as threads:
-        made = list(threads.map(lambda _: (path := convert(source, cache), path.stat().st_mtime_ns), range(8)))
-    assert len(set(made)) == 1
+        converted = list(threads.map(lambda _: (path := convert(source, cache), path.stat().st_mtime_ns), range(8)))
+    assert len(set(converted)) == 1
     parquet(pa.table({"x": [7, 8]}), source, 1_000)
-    (path,) = {path for path, _ in made}
+    (path,) = {path for path, _ in converted}
     assert ArrowData(source, cache=cache).batch_of(torch.arange(2))[0].tolist() == [7, 8]
     assert not path.exists()
 
@@ -424,7 +424,7 @@ def test_files_that_differ_in_a_type_are_widened_or_refused(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("names", "path", "sentence"),
+    ("names", "path", "message"),
     [
         ((), "*.arrow", "holds no file that ends in"),
         ((), ".", "holds no file that ends in"),
@@ -432,10 +432,10 @@ def test_files_that_differ_in_a_type_are_widened_or_refused(tmp_path: Path) -> N
         (("a.arrow", "b.parquet"), ".", "holds both Arrow and Parquet"),
     ],
 )
-def test_a_path_that_means_no_data_is_refused(tmp_path: Path, names: tuple[str, ...], path: str, sentence: str) -> None:
+def test_a_path_that_means_no_data_is_refused(tmp_path: Path, names: tuple[str, ...], path: str, message: str) -> None:
     for name in names:
         (tmp_path / name).touch()
-    with pytest.raises(DataInvalid, match=sentence):
+    with pytest.raises(DataInvalid, match=message):
         ArrowData(tmp_path / path)
 
 

@@ -64,7 +64,7 @@ def test_it_is_a_plain_loop_of_training_and_an_evaluation() -> None:
     assert metrics == {
         "steps": 20,
         "diverged": 0,
-        **{f"validation_{name}": figure for name, figure in expected.items()},
+        **{f"validation_{name}": value for name, value in expected.items()},
     }
 
 
@@ -160,8 +160,8 @@ def test_the_examples_task_is_shared_unchanged() -> None:
 
 def test_it_says_what_its_model_costs_where_that_is_asked_and_learns_the_same() -> None:
     context = Context(Digits(), seed=3)
-    asked = ("parameters", "flops", "latency_s")
-    metrics = dict(candidate(context, model={"architecture": "mlp"}, costs=asked))
+    costs = ("parameters", "flops", "latency_s")
+    metrics = dict(candidate(context, model={"architecture": "mlp"}, costs=costs))
     assert metrics.pop("parameters") == 64 * 31 + 31 + 31 * 10 + 10
     assert metrics.pop("flops") == 2 * (64 * 31 + 31 * 10)
     assert metrics.pop("latency_s") > 0

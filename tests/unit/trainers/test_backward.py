@@ -76,8 +76,8 @@ def test_a_loss_that_is_not_finite_is_nobodys_overflow() -> None:
 
 
 def test_work_that_is_interrupted_stops_between_two_micro_batches() -> None:
-    training, looks = Training("mlp"), count(1)
-    context = replace(training.context.for_work(9), interrupted=lambda: next(looks) > 3)
+    training, checks = Training("mlp"), count(1)
+    context = replace(training.context.for_work(9), interrupted=lambda: next(checks) > 3)
     params: Any = {"model": {"architecture": "mlp"}, "epoch": 0, "block": 0, "batch_size": 60, "micro_batch_size": 10}
     with pytest.raises(Interrupted, match="after 3 of 6 micro-batches"):
         run_kind("gradient", {"weights": training.weights}, params, context)
@@ -111,17 +111,17 @@ def test_local_steps_are_a_plain_loop(optimizer: dict[str, Any]) -> None:
 
 
 def test_stopped_local_steps_are_as_many_that_were_asked_for() -> None:
-    training, looks = Training("mlp"), count(1)
-    context = replace(training.context.for_work(9), interrupted=lambda: next(looks) > 3)
+    training, checks = Training("mlp"), count(1)
+    context = replace(training.context.for_work(9), interrupted=lambda: next(checks) > 3)
     params: Any = {"blocks": [[0, 2, 2], [1, 0, 3]], "batch_size": 20, "optimizer": ADAMW}
     params["model"] = {"architecture": "mlp"}
     inputs = {"weights": training.weights}
     stopped, metrics = run_kind("local_steps", inputs, {**params, "stop_after": 5}, context)
-    asked, same = run_kind("local_steps", inputs, {**params, "stop_after": 3}, training.context.for_work(9))
+    interrupted, same = run_kind("local_steps", inputs, {**params, "stop_after": 3}, training.context.for_work(9))
     assert metrics == same
     assert (metrics["steps"], metrics["samples"]) == (3, 60)
     assert {name: fingerprint(value) for name, value in stopped.items()} == {
-        name: fingerprint(value) for name, value in asked.items()
+        name: fingerprint(value) for name, value in interrupted.items()
     }
     with pytest.raises(Interrupted):
         run_kind("local_steps", inputs, {**params, "stop_after": 5}, replace(context, interrupted=lambda: True))
@@ -175,13 +175,15 @@ def test_a_range_test_is_not_ended_by_gradients_that_overflow_in_float16(loss_sc
     assert knee(64, precision="float16", loss_scale=loss_scale) == pytest.approx(knee(64), rel=0.5)
 
 
-@pytest.mark.parametrize("made", [torch.sum, lambda inputs: inputs.sum().reshape(1), lambda inputs: 2 * inputs])
-def test_a_loss_is_run_back_as_torch_does_it_and_one_that_is_no_number_is_refused_as_there(made: Any) -> None:
+@pytest.mark.parametrize("reduce", [torch.sum, lambda inputs: inputs.sum().reshape(1), lambda inputs: 2 * inputs])
+def test_a_loss_is_run_back_as_torch_does_it_and_one_that_is_no_number_is_refused_as_there(
+    reduce: Any,
+) -> None:
     found = []
     for back in (torch.autograd.backward, run_backward):
         inputs = torch.linspace(0, 1, 6, requires_grad=True)
         try:
-            back(made(inputs.square()))
+            back(reduce(inputs.square()))
             found.append(str(inputs.grad))
         except RuntimeError as error:
             found.append(str(error))

@@ -234,10 +234,10 @@ def test_a_balanced_draw_takes_no_class_more_than_once_beyond_another(
     indices = sample_balanced(torch.tensor(labels), samples, seed)
     assert len(set(indices.tolist())) == samples
     assert indices.tolist() == sorted(indices.tolist())
-    there = torch.tensor(labels).bincount(minlength=5)
+    counts = torch.tensor(labels).bincount(minlength=5)
     drawn = torch.tensor(labels)[indices].bincount(minlength=5)
     fullest = drawn.max()
-    assert all(count >= fullest - 1 or count == total for count, total in zip(drawn, there, strict=True))
+    assert all(count >= fullest - 1 or count == total for count, total in zip(drawn, counts, strict=True))
     assert torch.equal(indices, sample_balanced(torch.tensor(labels), samples, seed))
 
 

@@ -62,7 +62,7 @@ def test_a_flipped_bit_is_refused_or_changes_nothing(file: Path, data: st.DataOb
 
 
 @pytest.mark.parametrize(
-    ("content", "sentence"),
+    ("content", "message"),
     [
         (gzip.compress(idx((2, 3), bytes(5))), "6 bytes of shape [2, 3] but holds 5"),
         (gzip.compress(idx((2, 3), bytes(7))), "holds more"),
@@ -74,11 +74,11 @@ def test_a_flipped_bit_is_refused_or_changes_nothing(file: Path, data: st.DataOb
     ],
     ids=["too short", "too long", "empty", "enormous", "dimensions", "type", "no gzip"],
 )
-def test_a_file_that_is_not_what_it_says_is_refused(file: Path, content: bytes, sentence: str) -> None:
+def test_a_file_that_is_not_what_it_says_is_refused(file: Path, content: bytes, message: str) -> None:
     file.write_bytes(content)
     with pytest.raises(DataInvalid) as raised:
         read_idx(file, dimensions=2)
-    assert sentence in str(raised.value)
+    assert message in str(raised.value)
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
@@ -104,16 +104,16 @@ def test_the_last_five_thousand_training_images_are_for_validation(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("labels", "side", "sentence"),
+    ("labels", "side", "message"),
     [
         (bytes(3), 28, "holds 3 labels up to 0 for 4 images"),
         (bytes([0, 1, 2, 10]), 28, "labels up to 10"),
         (bytes(4), 27, r"\[27, 27\].*28 x 28"),
     ],
 )
-def test_files_that_do_not_fit_together_are_refused(tmp_path: Path, labels: bytes, side: int, sentence: str) -> None:
+def test_files_that_do_not_fit_together_are_refused(tmp_path: Path, labels: bytes, side: int, message: str) -> None:
     write_fashion_mnist(tmp_path, 4, labels, side)
-    with pytest.raises(DataInvalid, match=sentence):
+    with pytest.raises(DataInvalid, match=message):
         fashion_mnist(Split.TEST, tmp_path)
 
 

@@ -76,8 +76,8 @@ def test_nan_and_infinities_are_numbers_too() -> None:
 
 def test_it_is_told_when_a_worker_gets_ready_where_all_should_have_the_same() -> None:
     training = Training("mlp")
-    asked = {"splits": ["train", "validation"]}
-    _, metrics = run_kind("prepare", {}, {**asked, "same_data": True}, training.context.for_work(-1))
+    params = {"splits": ["train", "validation"]}
+    _, metrics = run_kind("prepare", {}, {**params, "same_data": True}, training.context.for_work(-1))
     assert metrics["likeness.train"] != metrics["likeness.validation"]
-    _, metrics = run_kind("prepare", {}, asked, training.context.for_work(-2))
+    _, metrics = run_kind("prepare", {}, params, training.context.for_work(-2))
     assert "likeness.train" not in metrics

@@ -53,7 +53,7 @@ class Calls(Task):
 
 
 TOKENS, MASK, IMAGE = torch.arange(6).reshape(2, 3), torch.ones(2, 3, dtype=torch.bool), torch.rand(2, 1, 4, 4)
-WAYS: dict[str, tuple[Any, Callable[[nn.Module, Any], Any]]] = {
+CALL_STYLES: dict[str, tuple[Any, Callable[[nn.Module, Any], Any]]] = {
     "one": ((IMAGE, TOKENS), lambda model, batch: model(batch[0])),
     "several": ((IMAGE, TOKENS, MASK), lambda model, batch: model(batch[0], batch[1])),
     "a dict": ({"ids": TOKENS, "mask": MASK}, lambda model, batch: model(batch)),
@@ -65,15 +65,15 @@ WAYS: dict[str, tuple[Any, Callable[[nn.Module, Any], Any]]] = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_kept_call_is_the_tasks_own(way: str, tmp_path: Path) -> None:
-    batch, call = WAYS[way]
+@pytest.mark.parametrize("style", CALL_STYLES)
+def test_a_kept_call_is_the_tasks_own(style: str, tmp_path: Path) -> None:
+    batch, call = CALL_STYLES[style]
     model = Net().train()
-    heard: list[Tensor] = []
-    model.register_forward_hook(lambda _, args, output: heard.append(output))
+    received: list[Tensor] = []
+    model.register_forward_hook(lambda _, args, output: received.append(output))
     noted = record_call(Calls(call), model, batch)
     assert model.training
-    assert not heard  # the model was not run
+    assert not received  # the model was not run
     with suppress(TypeError):  # "before it fails"
         call(model, batch)
     save_call(noted, tmp_path / "example")
@@ -81,7 +81,7 @@ def test_a_kept_call_is_the_tasks_own(way: str, tmp_path: Path) -> None:
     assert [(name, tensor.dtype) for name, tensor in kept.tensors()] == [
         (name, tensor.dtype) for name, tensor in noted.tensors()
     ]
-    assert torch.equal(Net()(*kept.args, **kept.kwargs), heard[0])
+    assert torch.equal(Net()(*kept.args, **kept.kwargs), received[0])
 
 
 def test_where_only_a_part_is_called_the_model_is_taken_to_want_the_first_tensor() -> None:

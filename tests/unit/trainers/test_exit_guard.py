@@ -20,9 +20,9 @@ class Panic(BaseException):
 @pytest.mark.parametrize("raised", ["SystemExit(3)", "SystemExit", "KeyboardInterrupt", "Panic('oops')"])
 def test_what_the_users_code_raises_ends_no_process(raised: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signal, "getsignal", lambda _: end_command)
-    with pytest.raises(BaseException) as told:  # noqa: PT011
+    with pytest.raises(BaseException) as caught:  # noqa: PT011
         exec(f"raise {raised}", {"Panic": Panic, "__name__": "task"})
-    assert not is_shutdown_request(told.value)
+    assert not is_shutdown_request(caught.value)
 
 
 def test_an_exception_by_a_handler_of_signals_is_meant() -> None:
@@ -50,7 +50,7 @@ def test_pythons_own_handler_of_ctrl_c_leaves_no_trace_and_is_believed() -> None
 def test_os_exit_is_an_exception_here_and_ends_whatever_is_forked() -> None:
     end = os._exit
     with intercept_exits():
-        with pytest.raises(ProcessExit, match=r"os\._exit\(3\) was called") as told:
+        with pytest.raises(ProcessExit, match=r"os\._exit\(3\) was called") as caught:
             os._exit(3)
         pid = os.fork()
         if pid == 0:
@@ -58,7 +58,7 @@ def test_os_exit_is_an_exception_here_and_ends_whatever_is_forked() -> None:
         _, status = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(status) == 4
     assert os._exit is end
-    assert not is_shutdown_request(told.value)
+    assert not is_shutdown_request(caught.value)
 
 
 def returns() -> None: ...

@@ -101,13 +101,13 @@ def test_a_frozen_parameter_is_in_no_gradient_and_in_no_weights_but_as_a_hash() 
 
 
 def test_a_frozen_parameter_that_was_given_travels_beside_the_hash() -> None:
-    def made(start: float) -> FlatModel:
+    def build(start: float) -> FlatModel:
         model = nn.Linear(2, 1)
         nn.init.constant_(model.weight, start)
         model.weight.requires_grad_(False)
         return FlatModel(model, CPU)
 
-    mine, other = made(1.0), made(2.0)
+    mine, other = build(1.0), build(2.0)
     with pytest.raises(WeightsMismatch, match="frozen parameters"):
         mine.load(other.weights())
     weights = mine.layout.flatten_state(other.module.state_dict())

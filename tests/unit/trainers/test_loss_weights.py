@@ -29,10 +29,10 @@ class Tagger(Task):
         return nn.Sequential(nn.Embedding(WORDS, 6), nn.Linear(6, 3))
 
     def data(self, split: Split) -> Dataset[Any]:
-        chance = torch.Generator().manual_seed(5)
-        words = torch.randint(WORDS, (SAMPLES, LENGTH), generator=chance)
-        tags = torch.randint(3, (SAMPLES, LENGTH), generator=chance)
-        lengths = torch.randint(0, LENGTH + 1, (SAMPLES, 1), generator=chance)
+        rng = torch.Generator().manual_seed(5)
+        words = torch.randint(WORDS, (SAMPLES, LENGTH), generator=rng)
+        tags = torch.randint(3, (SAMPLES, LENGTH), generator=rng)
+        lengths = torch.randint(0, LENGTH + 1, (SAMPLES, 1), generator=rng)
         return TensorDataset(words, tags.masked_fill(torch.arange(LENGTH) >= lengths, -100))
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:

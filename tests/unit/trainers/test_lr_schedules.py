@@ -90,7 +90,7 @@ def test_the_aggregate_steps_at_the_scheduled_rate_times_the_factor() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "sentence"),
+    ("settings", "message"),
     [
         ({"name": "CosineLR"}, "no such schedule; did you mean|no such schedule"),
         ({"name": "StepLR", "step": 3}, "'step'.*'step_size'"),
@@ -102,8 +102,8 @@ def test_the_aggregate_steps_at_the_scheduled_rate_times_the_factor() -> None:
         ({"name": "SequentialLR", "schedulers": [{"name": "Nope"}], "milestones": []}, "'Nope': .*no such schedule"),
     ],
 )
-def test_what_cannot_be_is_said(settings: Mapping[str, Any], sentence: str) -> None:
-    with pytest.raises(ScheduleInvalid, match=sentence):
+def test_what_cannot_be_is_said(settings: Mapping[str, Any], message: str) -> None:
+    with pytest.raises(ScheduleInvalid, match=message):
         Schedule(settings, SGD)
 
 
@@ -118,7 +118,7 @@ def test_a_schedule_that_is_over_stays_at_its_end_for_the_steps_that_nobody_fore
 
 
 @pytest.mark.parametrize(
-    ("settings", "steps", "sentence"),
+    ("settings", "steps", "message"),
     [
         (ONE_CYCLE, 11, "10 steps.* 11;"),
         ({**ONE_CYCLE, "total_steps": MAX_CHECKED_STEPS + 1}, MAX_CHECKED_STEPS + 2, "ends after 10,001 steps"),
@@ -127,8 +127,8 @@ def test_a_schedule_that_is_over_stays_at_its_end_for_the_steps_that_nobody_fore
         ({"name": "ExponentialLR", "gamma": 1e60}, 9, "inf after 6 steps"),
     ],
 )
-def test_a_schedule_is_run_through_before_the_run(settings: Mapping[str, Any], steps: int, sentence: str) -> None:
-    with pytest.raises(ScheduleInvalid, match=sentence):
+def test_a_schedule_is_run_through_before_the_run(settings: Mapping[str, Any], steps: int, message: str) -> None:
+    with pytest.raises(ScheduleInvalid, match=message):
         check_schedule(settings, SGD, steps)
 
 

@@ -84,10 +84,10 @@ def test_the_shares_are_a_distribution_and_the_scale_stays_within_its_limit(
 ) -> None:
     weights, batch = models(seed, len(samples)), normal(seed + 1, SIZE)
     shares = FedLawCombination(weights, samples, limit=0.5)
-    learnt = learn_coefficients(shares, Curved(batch), repeat(batch, 8), CoefficientSettings(lr=lr))
-    assert shares.shares(learnt.scalars).sum().item() == pytest.approx(1.0)
-    assert shares.shares(learnt.scalars).min() >= 0
-    assert abs(learnt.scalars[-1].item()) <= 0.5
+    learned = learn_coefficients(shares, Curved(batch), repeat(batch, 8), CoefficientSettings(lr=lr))
+    assert shares.shares(learned.scalars).sum().item() == pytest.approx(1.0)
+    assert shares.shares(learned.scalars).min() >= 0
+    assert abs(learned.scalars[-1].item()) <= 0.5
 
 
 @given(st.integers(0, 10**6), samples_of, st.floats(0.001, 3.0), st.sampled_from(Keep), st.integers(0, 9))
@@ -96,28 +96,28 @@ def test_what_is_kept_is_never_worse_than_the_start(
 ) -> None:
     batch = normal(seed + 1, SIZE)
     shares, objective = FedLawCombination(models(seed, len(samples)), samples), Curved(batch)
-    learnt = learn_coefficients(
+    learned = learn_coefficients(
         shares, objective, repeat(batch, steps), CoefficientSettings(lr=lr, keep=keep, evaluate_every=2)
     )
-    assert learnt.steps == steps
-    assert learnt.before == objective.scores[0]
-    assert learnt.after <= learnt.before
-    assert learnt.better == (learnt.after < learnt.before)
-    assert objective.score(shares.combine(learnt.scalars)) == learnt.after
-    if not learnt.better:
-        assert torch.equal(learnt.scalars, shares.start())
+    assert learned.steps == steps
+    assert learned.before == objective.scores[0]
+    assert learned.after <= learned.before
+    assert learned.better == (learned.after < learned.before)
+    assert objective.score(shares.combine(learned.scalars)) == learned.after
+    if not learned.better:
+        assert torch.equal(learned.scalars, shares.start())
     if keep is Keep.BEST:
-        assert learnt.after == min(objective.scores)
+        assert learned.after == min(objective.scores)
 
 
 @pytest.mark.parametrize("which", get_args(Learn))
 def test_what_is_not_learnt_stays_as_it_started(which: Learn) -> None:
     batch, samples = normal(1, SIZE), [3.0, 1.0, 2.0]
     shares = FedLawCombination(models(0, 3), samples, learn=which)
-    learnt = learn_coefficients(shares, Curved(batch), repeat(batch, 5), CoefficientSettings())
-    assert learnt.better
-    assert (shares.scale(learnt.scalars) == 1.0) == (which == "lambda")
-    unmoved = torch.equal(shares.shares(learnt.scalars), torch.tensor([3.0, 1.0, 2.0], dtype=torch.float64) / 6)
+    learned = learn_coefficients(shares, Curved(batch), repeat(batch, 5), CoefficientSettings())
+    assert learned.better
+    assert (shares.scale(learned.scalars) == 1.0) == (which == "lambda")
+    unmoved = torch.equal(shares.shares(learned.scalars), torch.tensor([3.0, 1.0, 2.0], dtype=torch.float64) / 6)
     assert unmoved == (which == "gamma")
 
 
@@ -134,8 +134,8 @@ def test_a_model_that_only_harms_loses_its_share() -> None:
 
     near = [target + 0.1 * normal(seed, SIZE) for seed in range(3)]
     shares = FedLawCombination([*near, -target], [1.0] * 4, learn="lambda")
-    learnt = learn_coefficients(shares, Nearest(), repeat(None, 300), CoefficientSettings())
-    assert shares.shares(learnt.scalars)[3] < 0.05
+    learned = learn_coefficients(shares, Nearest(), repeat(None, 300), CoefficientSettings())
+    assert shares.shares(learned.scalars)[3] < 0.05
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
@@ -152,10 +152,10 @@ def test_learning_ends_at_the_first_number_that_is_not_finite(bad: float) -> Non
             return (loss, gradient) if self.steps < 3 else (loss, gradient * bad)
 
     shares = FedLawCombination(models(0, 3), [1.0, 2.0, 3.0])
-    learnt = learn_coefficients(shares, Breaks(batch), repeat(batch, 9), CoefficientSettings())
-    assert learnt.steps == 2
-    assert not learnt.better
-    assert torch.equal(learnt.scalars, shares.start())
+    learned = learn_coefficients(shares, Breaks(batch), repeat(batch, 9), CoefficientSettings())
+    assert learned.steps == 2
+    assert not learned.better
+    assert torch.equal(learned.scalars, shares.start())
 
 
 def test_weights_that_cannot_be_scored_are_not_kept() -> None:
@@ -166,23 +166,23 @@ def test_weights_that_cannot_be_scored_are_not_kept() -> None:
         def score(self, weights: Tensor) -> float:
             return super().score(weights) if not self.scores else float("nan")
 
-    learnt = learn_coefficients(
+    learned = learn_coefficients(
         FedLawCombination(models(0, 2), [1.0, 1.0]), Unscored(batch), repeat(batch, 4), CoefficientSettings()
     )
-    assert not learnt.better
-    assert learnt.after == learnt.before
+    assert not learned.better
+    assert learned.after == learned.before
 
 
 def test_equal_questions_get_equal_bits() -> None:
     batch = normal(1, SIZE, dtype=torch.float32)
     weights = models(0, 20, torch.float32)
-    learnt = [
+    learned = [
         learn_coefficients(
             FedLawCombination(weights, [1.0] * 20), Curved(batch), repeat(batch, 20), CoefficientSettings()
         ).scalars
         for _ in range(2)
     ]
-    assert torch.equal(*learnt)
+    assert torch.equal(*learned)
 
 
 def test_the_models_are_not_modified() -> None:

@@ -40,10 +40,10 @@ class Screening(Task):
         return nn.Linear(4, CLASSES)
 
     def data(self, split: Split) -> Dataset[Any]:
-        chance = torch.Generator().manual_seed(8)
-        labels = torch.randint(2, (SAMPLES,), generator=chance)
+        rng = torch.Generator().manual_seed(8)
+        labels = torch.randint(2, (SAMPLES,), generator=rng)
         labels[[3, 4, 30, 57]] = RARE
-        return TensorDataset(torch.randn(SAMPLES, 4, generator=chance) + labels[:, None] / 2, labels)
+        return TensorDataset(torch.randn(SAMPLES, 4, generator=rng) + labels[:, None] / 2, labels)
 
     def metrics(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
         inputs, targets = batch
@@ -204,10 +204,10 @@ def test_what_cannot_be_counted_is_refused(what: Any, pattern: str) -> None:
         evaluated(task, 10, 1)
 
 
-@pytest.mark.parametrize("made", [None, {"auc": "high"}, {"samples": 1.0}])
-def test_a_summary_that_is_no_figures_is_refused(made: Any) -> None:
+@pytest.mark.parametrize("returned", [None, {"auc": "high"}, {"samples": 1.0}])
+def test_a_summary_that_is_no_figures_is_refused(returned: Any) -> None:
     task = Returning()
-    task.what, task.made = {"loss": 1.0}, made
+    task.what, task.made = {"loss": 1.0}, returned
     with pytest.raises(MetricsInvalid, match=r"Task\.summary returned"):
         evaluated(task, 10, 1)
 

@@ -23,14 +23,14 @@ def test_negative_flips_are_counted_sample_by_sample() -> None:
         with torch.no_grad():
             right.append(model.module.eval()(inputs).argmax(dim=1) == targets)
 
-    def figures(before: Tensors, after: Tensors) -> dict[str, Any]:
+    def evaluate_flips(before: Tensors, after: Tensors) -> dict[str, Any]:
         params: Any = {"split": "validation", "start": 0, "count": len(targets), "model": {}, "before": {}}
         return dict(evaluate({"weights": after, "before": before}, params, context)[1])
 
     old, new = models
-    there, back = figures(old, new), figures(new, old)
+    forward, back = evaluate_flips(old, new), evaluate_flips(new, old)
     lost = sum(bool(was and not is_) for was, is_ in zip(*right, strict=True))
     assert lost
-    assert there["negative_flips"] == pytest.approx(lost / len(targets))
-    assert there["negative_flips"] - back["negative_flips"] == pytest.approx(back["accuracy"] - there["accuracy"])
-    assert figures(old, old)["negative_flips"] == 0
+    assert forward["negative_flips"] == pytest.approx(lost / len(targets))
+    assert forward["negative_flips"] - back["negative_flips"] == pytest.approx(back["accuracy"] - forward["accuracy"])
+    assert evaluate_flips(old, old)["negative_flips"] == 0

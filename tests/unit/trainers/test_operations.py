@@ -90,8 +90,8 @@ def test_no_kind_modifies_its_inputs(architecture: str) -> None:
         gradient = read_only(training.gradient(0, block)[0])
         values = [training.weights, training.state, gradient]
         before = [fingerprint(value) for value in values]
-        further = {"previous_weights": training.weights, "previous_mean": {PARAMETERS: gradient[PARAMETERS]}}
-        outputs, _ = training.aggregate({1: gradient}, [64.0], further, keep_mean=True)
+        extra_inputs = {"previous_weights": training.weights, "previous_mean": {PARAMETERS: gradient[PARAMETERS]}}
+        outputs, _ = training.aggregate({1: gradient}, [64.0], extra_inputs, keep_mean=True)
         training.run("evaluate", {"weights": training.weights}, {"split": "test", "start": 0, "count": 10})
         assert [fingerprint(value) for value in values] == before
         training.weights, training.state = outputs["weights"], outputs["optimizer"]
@@ -183,8 +183,8 @@ def test_what_no_counted_gradient_used_is_left_alone_and_what_one_used_counts_as
             task.loss(model, training.context.batch(Split.TRAIN, indices)).backward()
             plain.append([parameter.grad for parameter in model.parameters()])
         for parameter, *parts in zip(model.parameters(), *plain, strict=True):
-            there = [part for part in parts if part is not None]
-            total = sum(part.double() * 0.5 for part in there) if there else None
+            present = [part for part in parts if part is not None]
+            total = sum(part.double() * 0.5 for part in present) if present else None
             parameter.grad = None if total is None else total.to(parameter.dtype)
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         live.step()
@@ -202,8 +202,8 @@ def test_statistics_of_the_step_are_those_of_their_definitions() -> None:
     before, mean_before = training.weights, outputs["mean"]
     training.weights, training.state = outputs["weights"], outputs["optimizer"]
     second, _ = training.gradient(0, 1)
-    further = {"previous_weights": before, "previous_mean": mean_before}
-    outputs, metrics = training.aggregate({2: second}, [64.0], further, keep_mean=True)
+    extra_inputs = {"previous_weights": before, "previous_mean": mean_before}
+    outputs, metrics = training.aggregate({2: second}, [64.0], extra_inputs, keep_mean=True)
     mean = second[PARAMETERS].double()
     step = training.weights[PARAMETERS].double() - before[PARAMETERS].double()
     assert fingerprint(outputs["mean"]) == fingerprint({PARAMETERS: second[PARAMETERS]})  # before clipping
@@ -215,7 +215,7 @@ def test_statistics_of_the_step_are_those_of_their_definitions() -> None:
         "learning_rate": torch.tensor(0.05, dtype=torch.float64),
         "effective_learning_rate": torch.tensor(0.5, dtype=torch.float64),  # momentum 0.9
     }
-    assert metrics == {name: pytest.approx(figure.item(), rel=1e-9) for name, figure in expected.items()}
+    assert metrics == {name: pytest.approx(value.item(), rel=1e-9) for name, value in expected.items()}
 
 
 def test_evaluation_averages_over_samples_and_not_over_batches() -> None:
@@ -250,8 +250,8 @@ def test_metrics_may_be_called_by_numbers_and_are_named_by_them() -> None:
     context = Context(Numbered(), 0)
     weights = run_kind("init", {}, {"model": {}, "optimizer": SGD}, context)[0]["weights"]
     params = {"split": "test", "start": 0, "count": 10, "model": {}}
-    figures = run_kind("evaluate", {"weights": weights}, params, context)[1]
-    assert figures == {"0": 0.25, "1": 0.5, "samples": 10.0, **context.fingerprint_split(Split.TEST)}
+    metrics = run_kind("evaluate", {"weights": weights}, params, context)[1]
+    assert metrics == {"0": 0.25, "1": 0.5, "samples": 10.0, **context.fingerprint_split(Split.TEST)}
 
 
 class Numbered(Digits):

@@ -78,8 +78,8 @@ def test_k_functional_steps_equal_k_live_ones(name: str, steps: int, seed: int, 
         optimizer.step()
         before, flat = flat, flat.clone()
         inputs = fingerprint(state), before.clone(), gradient.clone()
-        room = {name: torch.full_like(tensor, 7) for name, tensor in state.items()} if state else None
-        new_state = stepper.step(flat, gradient, state, clip_norm, room=room)
+        out = {name: torch.full_like(tensor, 7) for name, tensor in state.items()} if state else None
+        new_state = stepper.step(flat, gradient, state, clip_norm, room=out)
         assert inputs[0] == fingerprint(state)
         assert torch.equal(inputs[1], before)
         assert clip_norm is not None or torch.equal(inputs[2], gradient)  # the mean may be handed out
@@ -130,8 +130,8 @@ def test_a_parameter_without_a_gradient_is_left_alone_as_the_live_optimizer_leav
             if clip_norm is not None:
                 nn.utils.clip_grad_norm_(parameters, clip_norm)
             optimizer.step()
-            room = {name: torch.full_like(tensor, 7) for name, tensor in state.items()}
-            state = decode(b"".join(encode(stepper.step(flat, gradient, state, clip_norm, room=room, unused=unused))))
+            out = {name: torch.full_like(tensor, 7) for name, tensor in state.items()}
+            state = decode(b"".join(encode(stepper.step(flat, gradient, state, clip_norm, room=out, unused=unused))))
     assert flat.tolist() == nn.utils.parameters_to_vector(parameters).tolist()
 
 
@@ -235,15 +235,15 @@ def test_many_parameters_are_one_to_an_optimizer_that_moves_each_number_by_itsel
     model = FlatModel(nn.Sequential(*layers), torch.device("cpu"))
     settings = {"name": name, "lr": 0.1, **({"momentum": 0.9} if name == "sgd" else {})}
 
-    def remembered(state: Tensors) -> dict[str, int]:
+    def count_state(state: Tensors) -> dict[str, int]:
         return {key.split(".")[1]: tensor.numel() for key, tensor in state.items() if tensor.dim()}
 
-    whole, parted = Stepper(model.layout, settings), Stepper(model.layout, settings)
+    whole, split = Stepper(model.layout, settings), Stepper(model.layout, settings)
     state = whole.step(model.weights()[PARAMETERS], torch.ones(36), whole.first_state())
-    assert remembered(state) == {"0": 36}
-    assert remembered(whole.step(model.weights()[PARAMETERS], torch.ones(36), state)) == {"0": 36}
-    state = parted.step(model.weights()[PARAMETERS], torch.ones(36), state, unused=frozenset((2, 3)))
-    assert remembered(state) == {"0": 12, "2": 12, "4": 12}
+    assert count_state(state) == {"0": 36}
+    assert count_state(whole.step(model.weights()[PARAMETERS], torch.ones(36), state)) == {"0": 36}
+    state = split.step(model.weights()[PARAMETERS], torch.ones(36), state, unused=frozenset((2, 3)))
+    assert count_state(state) == {"0": 12, "2": 12, "4": 12}
 
 
 def test_the_state_of_another_model_is_refused() -> None:

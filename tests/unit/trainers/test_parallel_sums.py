@@ -50,12 +50,12 @@ def test_what_goes_wrong_on_another_core_is_raised(monkeypatch: pytest.MonkeyPat
 @given(sizes=st.lists(st.integers(0, 9), max_size=20), more=st.integers(0, 30))
 def test_as_much_is_begun_ahead_as_there_is_room_for(sizes: list[int], more: int) -> None:
     """A mock for the pool counts what was begun, with no thread to wait for."""
-    room, pool = max(sizes, default=0) + more, Mock()
+    budget, pool = max(sizes, default=0) + more, Mock()
     pool.submit.side_effect = lambda do, item: Mock(result=partial(do, item))
     seen = []
-    for number in thread_pools.map_with_prefetch(pool, int, dict(enumerate(sizes)), room):
-        begun = pool.submit.call_count
-        assert sum(sizes[number:begun]) <= room
-        assert begun == len(sizes) or sum(sizes[number : begun + 1]) > room
+    for number in thread_pools.map_with_prefetch(pool, int, dict(enumerate(sizes)), budget):
+        submitted = pool.submit.call_count
+        assert sum(sizes[number:submitted]) <= budget
+        assert submitted == len(sizes) or sum(sizes[number : submitted + 1]) > budget
         seen.append(number)
     assert seen == [*range(len(sizes))]

@@ -94,8 +94,8 @@ def test_work_that_is_told_whose_chance_it_has_drops_the_same_units() -> None:
     training = Training("dropout")
     params = {"epoch": 0, "block": 0, "batch_size": 64}
     one, (other, _) = training.gradient(0, 0)[0], training.run("gradient", {"weights": training.weights}, params)
-    chance = {**params, "chance": 2}  # init was 1
-    again, _ = training.run("gradient", {"weights": training.weights}, chance)
+    seeded = {**params, "chance": 2}  # init was 1
+    again, _ = training.run("gradient", {"weights": training.weights}, seeded)
     assert fingerprint(again["gradient"]) == fingerprint(one) != fingerprint(other["gradient"])
 
 

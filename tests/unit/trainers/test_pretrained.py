@@ -23,7 +23,7 @@ def trained(width: int) -> dict[str, Tensor]:
     return dict(Good().model(width).state_dict())
 
 
-def begun(task: Task, given: Mapping[str, Tensor], **params: Any) -> Mapping[str, Tensor]:
+def initialize(task: Task, given: Mapping[str, Tensor], **params: Any) -> Mapping[str, Tensor]:
     """By the names of a state_dict."""
     context = Context(task, SEED)
     outputs, _ = run_kind("init", {"given": given}, {"model": {}, **params}, context)
@@ -34,26 +34,26 @@ def test_what_a_task_leaves_out_is_fresh() -> None:
     given = trained(4)
     torch.manual_seed(SEED)
     fresh = Good().model().state_dict()
-    ours = begun(HeadAnew(), given)
+    ours = initialize(HeadAnew(), given)
     assert all(torch.equal(ours[name], given[name]) for name in ("0.weight", "0.bias"))
     assert all(torch.equal(ours[name], fresh[name]) for name in ("2.weight", "2.bias"))
 
 
 def test_a_small_model_may_begin_with_slices_of_a_larger_one() -> None:
     same, larger = trained(4), trained(10)
-    assert all(torch.equal(tensor, same[name]) for name, tensor in begun(Sliced(), same).items())
+    assert all(torch.equal(tensor, same[name]) for name, tensor in initialize(Sliced(), same).items())
     rows = torch.tensor([0, 3, 6, 9])
-    ours = begun(Sliced(), larger)
+    ours = initialize(Sliced(), larger)
     assert torch.equal(ours["0.weight"], larger["0.weight"][rows])
     assert torch.equal(ours["2.weight"], larger["2.weight"][:, rows])
 
 
 def test_models_to_be_merged_are_taken_as_they_are() -> None:
     given = trained(4)
-    ours = begun(HeadAnew(), given, source=True)
+    ours = initialize(HeadAnew(), given, source=True)
     assert all(torch.equal(tensor, given[name]) for name, tensor in ours.items())
 
 
 def test_a_part_that_the_model_does_not_have_is_refused() -> None:
     with pytest.raises(WeightsMismatch, match=r"encoder\.weight"):
-        begun(Confused(), trained(4))
+        initialize(Confused(), trained(4))

@@ -125,7 +125,7 @@ def test_seeding_equals_torchs_own() -> None:
 
 
 def test_derived_seeds_differ_by_seed_purpose_and_number() -> None:
-    asked = product(range(10), ("epoch", "work"), range(9))
-    seeds = {derive_seed(seed, purpose, number) for seed, purpose, number in asked}
+    inputs = product(range(10), ("epoch", "work"), range(9))
+    seeds = {derive_seed(seed, purpose, number) for seed, purpose, number in inputs}
     assert len(seeds) == 180
     assert all(0 <= seed < 2**63 for seed in seeds)

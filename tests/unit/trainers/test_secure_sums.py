@@ -36,13 +36,13 @@ def test_the_sum_is_that_of_all_who_answered(away: set[str], data: st.DataObject
     """At each step some leave, and four stay to the end."""
     staying = [site for site in SITES if site not in away]
     parties, numbers, masked = hidden(SITES, staying)
-    there = data.draw(st.sets(st.sampled_from(staying), min_size=THRESHOLD))
-    openers = data.draw(st.sets(st.sampled_from(sorted(there)), min_size=THRESHOLD))
-    gone = frozenset(staying) - there
-    opened = {site: parties[site].reveal_shares(frozenset(there), gone) for site in openers}
+    present = data.draw(st.sets(st.sampled_from(staying), min_size=THRESHOLD))
+    openers = data.draw(st.sets(st.sampled_from(sorted(present)), min_size=THRESHOLD))
+    dropped = frozenset(staying) - present
+    opened = {site: parties[site].reveal_shares(frozenset(present), dropped) for site in openers}
     keys = {site: parties[site].keys for site in SITES}
-    total = unmask_sum({site: masked[site] for site in sorted(there)}, keys, sorted(gone), opened)
-    assert torch.equal(total, torch.stack([numbers[site] for site in there]).sum(0))
+    total = unmask_sum({site: masked[site] for site in sorted(present)}, keys, sorted(dropped), opened)
+    assert torch.equal(total, torch.stack([numbers[site] for site in present]).sum(0))
 
 
 def test_what_a_site_sends_is_another_each_time_and_like_chance() -> None:
@@ -61,15 +61,15 @@ def test_what_a_site_sends_is_another_each_time_and_like_chance() -> None:
 
 def test_a_sum_is_opened_once_and_for_more_than_half_only() -> None:
     parties, _, _ = hidden(SITES, SITES)
-    everybody = frozenset(SITES)
+    all_sites = frozenset(SITES)
     with pytest.raises(SecureSumRefused, match=r"at least 4 .*got 3"):
         parties["site-0"].reveal_shares(frozenset(SITES[:3]), frozenset(SITES[3:]))
-    first = parties["site-0"].reveal_shares(everybody, frozenset())
-    assert parties["site-0"].reveal_shares(everybody, frozenset()) == first, (
+    first = parties["site-0"].reveal_shares(all_sites, frozenset())
+    assert parties["site-0"].reveal_shares(all_sites, frozenset()) == first, (
         "the server asks again what it has not heard"
     )
     with pytest.raises(SecureSumRefused, match="already revealed"):
-        parties["site-0"].reveal_shares(everybody - {"site-6"}, frozenset({"site-6"}))
+        parties["site-0"].reveal_shares(all_sites - {"site-6"}, frozenset({"site-6"}))
     with pytest.raises(SecureSumRefused, match=r"threshold is 3, .* 7 sites"):
         Party("site-0").share_secrets({site: Party(site).keys for site in SITES}, 3)
 
@@ -86,9 +86,9 @@ def test_a_site_that_is_asked_again_says_the_same_and_hides_nothing_else() -> No
     others = {by: sealed[by]["site-0"] for by in SITES[1:]}
     first = one.mask(numbers.clone(), others)
     assert torch.equal(one.mask(numbers.clone(), others), first)
-    for told, by in ((numbers + 1, others), (numbers, {site: others[site] for site in SITES[1:5]})):
+    for values, by in ((numbers + 1, others), (numbers, {site: others[site] for site in SITES[1:5]})):
         with pytest.raises(SecureSumRefused, match="masks were already used"):
-            one.mask(told.clone(), by)
+            one.mask(values.clone(), by)
 
 
 @given(st.binary(min_size=32, max_size=32), st.integers(1, 9), st.data())

@@ -19,7 +19,7 @@ from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, Split, Task, run_kind
 from ripieno.trainers.data import Shards, sequential_sample_cache
 from ripieno.trainers.errors import ClientTooSmall, DataInvalid
-from tests.support.digits_runs import StopAfter, digits_spec, inline
+from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 SIZES = [5, 1, 7, 4]
 
@@ -154,9 +154,9 @@ def test_a_run_on_a_stream_is_that_on_the_same_data_in_memory_also_if_it_was_sto
         digits_spec(tmp_path, epochs=1.5).model_copy(update={"task": f"tests.support.sharded_task:{task}"})
         for task in ("Digits", "InMemory")
     )
-    whole = start(in_memory, open_pool=inline)
+    whole = start(in_memory, open_pool=open_inline_pool)
     stop = StopAfter(12)
-    stopped = start(streamed, open_pool=inline, observers=[stop], stop=stop, name="stopped")
+    stopped = start(streamed, open_pool=open_inline_pool, observers=[stop], stop=stop, name="stopped")
     assert stopped.outcome == "interrupted"
-    resumed = resume(stopped.folder, open_pool=inline)
+    resumed = resume(stopped.folder, open_pool=open_inline_pool)
     assert (resumed.outcome, resumed.weights_sha256) == ("done", whole.weights_sha256)

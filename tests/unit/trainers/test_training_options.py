@@ -16,7 +16,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.trainers.training.options import StepOptions, TrainOptions, encode_options
-from tests.support.digits_runs import inline
+from tests.support.digits_runs import open_inline_pool
 
 TASK = "tests.support.digits_task:Digits"
 LIMIT = 0.004
@@ -38,7 +38,7 @@ class ClippingSgd(SGD):
 
 def train(state: Path, verb: str, section: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     spec = Spec.model_validate({"task": TASK, "state": str(state), "tracking": {"enabled": False}, verb: section})
-    outcome = start(spec, open_pool=inline)
+    outcome = start(spec, open_pool=open_inline_pool)
     assert outcome.model_file is not None, outcome.reason
     return load_file(outcome.model_file)
 

@@ -24,8 +24,8 @@ class Pages:
 
     title = "some"
 
-    def __init__(self, *looks: PageContent) -> None:
-        self._looks = iter(looks)
+    def __init__(self, *contents: PageContent) -> None:
+        self._looks = iter(contents)
 
     def collect(self) -> PageContent:
         if (look := next(self._looks, None)) is None:
@@ -33,27 +33,27 @@ class Pages:
         return look
 
 
-async def first(count: int, told: AsyncIterator[str]) -> Sequence[str]:
-    return [await anext(told) for _ in range(count)]
+async def first(count: int, events: AsyncIterator[str]) -> Sequence[str]:
+    return [await anext(events) for _ in range(count)]
 
 
 def test_each_event_has_what_has_changed_since_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendering, "LOOK_EVERY_S", 0.0)
     monkeypatch.setattr(rendering, "DRAW_EVERY_S", 0.0)
     monkeypatch.setattr(rendering, "IDLE_RATIO", 0.0)
-    calm = PageContent({"problem": "", "log": "a"}, lambda: [Chart("loss", "", [Series([1], [1.0])])])
-    further = PageContent({"problem": "", "log": "a & b"}, lambda: [Chart("loss", "", [Series([1, 2], [1.0, 0.5])])])
-    told = asyncio.run(first(4, stream_events(Pages(calm, calm, further))))
-    news = [json.loads(event.removeprefix("data: ")) if event.startswith("data: ") else None for event in told]
-    assert [set(event["sections"]) if event else None for event in news] == [
+    unchanged = PageContent({"problem": "", "log": "a"}, lambda: [Chart("loss", "", [Series([1], [1.0])])])
+    changed = PageContent({"problem": "", "log": "a & b"}, lambda: [Chart("loss", "", [Series([1, 2], [1.0, 0.5])])])
+    events = asyncio.run(first(4, stream_events(Pages(unchanged, unchanged, changed))))
+    updates = [json.loads(event.removeprefix("data: ")) if event.startswith("data: ") else None for event in events]
+    assert [set(event["sections"]) if event else None for event in updates] == [
         {"problem", "log", "drawn"},
         None,
         {"log", "drawn"},
         {"problem"},
     ]
-    assert news[2]["charts"][0]["data"][0]["y"] == [1.0, 0.5]
-    assert "a &amp; b</pre>" in news[2]["sections"]["log"]
-    assert "&#39;some&#39;" in news[3]["sections"]["problem"]
+    assert updates[2]["charts"][0]["data"][0]["y"] == [1.0, 0.5]
+    assert "a &amp; b</pre>" in updates[2]["sections"]["log"]
+    assert "&#39;some&#39;" in updates[3]["sections"]["problem"]
 
 
 def test_of_many_runs_only_those_are_read_again_that_have_changed(

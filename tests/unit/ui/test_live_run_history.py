@@ -16,10 +16,10 @@ from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Started
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.summary.result_classifier import Verdict
-from tests.support.recorded_events import spec_of, wakes_of
+from tests.support.recorded_events import make_spec, record_event_batches
 
-SPEC = spec_of(epochs=0.1)
-WAKES = [wake for wake, _ in wakes_of(SPEC)]
+SPEC = make_spec(epochs=0.1)
+EVENT_BATCHES = [batch for batch, _ in record_event_batches(SPEC)]
 STARTED = Started("followed", SPEC.model_dump(mode="json", exclude_unset=True), "", "", {}, 0, "")
 FAILED, RESUMED = Ended("failed", "the disk is full", "", ""), Resumed(2, {}, "")
 
@@ -27,20 +27,20 @@ FAILED, RESUMED = Ended("failed", "the disk is full", "", ""), Resumed(2, {}, ""
 def records(failed_at: int | None) -> list[Record]:
     """Of a run, or of the same that failed at one of its wakes, and was gone on with."""
     if failed_at is None:
-        return [STARTED, *WAKES]
-    lost = WAKES[failed_at]._replace(now_s=WAKES[failed_at].now_s - 1e-9)
-    return [STARTED, *WAKES[:failed_at], lost, FAILED, RESUMED, *WAKES[failed_at:]]
+        return [STARTED, *EVENT_BATCHES]
+    lost = EVENT_BATCHES[failed_at]._replace(now_s=EVENT_BATCHES[failed_at].now_s - 1e-9)
+    return [STARTED, *EVENT_BATCHES[:failed_at], lost, FAILED, RESUMED, *EVENT_BATCHES[failed_at:]]
 
 
 def as_it_was() -> History:
     """By whoever saw it happen."""
     history = History()
-    for wake, actions in wakes_of(SPEC):
-        history.seen(wake, actions)
+    for batch, actions in record_event_batches(SPEC):
+        history.seen(batch, actions)
     return history
 
 
-@pytest.mark.parametrize("failed_at", [None, 5, len(WAKES) - 1])
+@pytest.mark.parametrize("failed_at", [None, 5, len(EVENT_BATCHES) - 1])
 @pytest.mark.parametrize("each", [1, 7])
 def test_followed_record_by_record_it_has_the_history_of_one_that_is_read_at_once(
     tmp_path: Path, failed_at: int | None, each: int
@@ -61,9 +61,9 @@ def test_followed_record_by_record_it_has_the_history_of_one_that_is_read_at_onc
 
 def test_a_failure_is_no_end_while_nobody_goes_on(tmp_path: Path) -> None:
     with closing(FileJournal(tmp_path / "followed" / "journal", "followed")) as journal:
-        for record in [STARTED, *WAKES[:9], FAILED]:
+        for record in [STARTED, *EVENT_BATCHES[:9], FAILED]:
             journal.append(record)
-    assert read_history(tmp_path / "followed").observer.elapsed_s == WAKES[8].now_s
+    assert read_history(tmp_path / "followed").observer.elapsed_s == EVENT_BATCHES[8].now_s
 
 
 @given(st.lists(st.tuples(st.sampled_from(list(Verdict)), st.floats(1e-3, 1e3)), min_size=1, max_size=50))

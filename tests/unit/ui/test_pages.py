@@ -27,7 +27,7 @@ from ripieno.orchestrator.ui.app import create_app
 from ripieno.orchestrator.ui.auth import Authenticator
 from ripieno.orchestrator.ui.data_source import Source
 from ripieno.orchestrator.ui.pages import RunPage
-from tests.support.digits_runs import digits_spec, inline
+from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.unit.cli.test_run_listing import append, make
 
 HERE = "http://127.0.0.1:7302"
@@ -59,7 +59,7 @@ def queue(tmp_path: Path) -> Iterator[Queue]:
 
 
 def test_a_run_without_a_controller_has_its_figures_and_curves(tmp_path: Path) -> None:
-    run = start(digits_spec(tmp_path, epochs=0.2), open_pool=inline)
+    run = start(digits_spec(tmp_path, epochs=0.2), open_pool=open_inline_pool)
     with browser(tmp_path) as visit:
         assert f'href="/runs/{run.run}"' in visit.get("/").text
         page = visit.get(f"/runs/{run.run}").text
@@ -74,7 +74,7 @@ def test_a_run_without_a_controller_has_its_figures_and_curves(tmp_path: Path) -
 def test_a_search_has_its_best_trials_and_pictures_of_all_before_it_has_left_a_table(tmp_path: Path) -> None:
     search = {"workers": 2, "trials": 4, "epochs": 0.1, "space": {"optimizer.lr": {"log": [0.01, 1.0]}}}
     settings = {"task": "tests.support.digits_task:Digits", "state": str(tmp_path), "tracking": {"enabled": False}}
-    run = start(Spec.model_validate({**settings, "search": {**search, "confirm": None}}), open_pool=inline)
+    run = start(Spec.model_validate({**settings, "search": {**search, "confirm": None}}), open_pool=open_inline_pool)
     pages = []
     for _ in range(2):
         with browser(tmp_path) as visit:
@@ -94,16 +94,16 @@ def test_the_page_of_a_run_that_sites_dial_in_to_says_who_is_in_and_who_was_turn
     files.path.mkdir()
     files.spec.write_text(spec.model_dump_json())
     events: list[Event] = [Joined("a"), Joined("b"), Left("b", Cause.LOST_WORKER)]
-    wakes = [EventBatch(float(number), [event]) for number, event in enumerate(events)]
-    append(files, Started("r-1", spec.model_dump(mode="json"), "", "", {}, 0, ""), *wakes)
+    batches = [EventBatch(float(number), [event]) for number, event in enumerate(events)]
+    append(files, Started("r-1", spec.model_dump(mode="json"), "", "", {}, 0, ""), *batches)
     RejectionLog(files.rejection_log)("192.0.2.7", f"it shows {EVIL}")
     with browser(tmp_path) as visit:
         page = visit.get("/runs/r-1").text
-    told = [page.partition(f'id="site-{who}"')[2].partition("</tr>")[0] for who in ("a", "b", "c", "192.0.2.7")]
-    for row, said in zip(
-        told, ("here", "gone: lost worker", "has not come", "turned away: it shows &lt;img"), strict=True
+    rows = [page.partition(f'id="site-{who}"')[2].partition("</tr>")[0] for who in ("a", "b", "c", "192.0.2.7")]
+    for row, expected in zip(
+        rows, ("here", "gone: lost worker", "has not come", "turned away: it shows &lt;img"), strict=True
     ):
-        assert said in row
+        assert expected in row
 
 
 def test_nothing_that_a_run_is_called_or_says_becomes_markup(tmp_path: Path) -> None:
@@ -175,14 +175,14 @@ def test_what_waits_says_why_and_is_hurried_paused_and_gone_on_with(queue: Queue
 
 
 def test_whoever_comes_from_elsewhere_has_the_role_that_the_controller_gave_them(queue: Queue) -> None:
-    elsewhere = "http://cluster.example:7302"
+    other_url = "http://cluster.example:7302"
     ann = Client(queue.state).admit("ann", "view")
     ben = Client(queue.state).admit("ben", "operate")
-    with browser(queue.state, visitors=True, at=elsewhere) as visit:
+    with browser(queue.state, visitors=True, at=other_url) as visit:
         for place in ("/", "/runs/sweep"):
             assert visit.get(place).status_code == 401
             assert "sweep" not in visit.get(place).text
-        ours = {"origin": elsewhere}
+        ours = {"origin": other_url}
         assert visit.post("/sign-in", headers=ours, data={"token": "guessed"}).status_code == 401
         let_in = visit.post("/sign-in", headers=ours, data={"token": ann.token})
         assert {"HttpOnly", "SameSite=strict"} <= {*let_in.headers["set-cookie"].split("; ")}
@@ -220,6 +220,6 @@ def test_while_no_controller_answers_its_runs_are_shown_as_their_files_are(tmp_p
 def test_a_run_that_takes_the_name_of_one_that_was_deleted_is_shown_and_not_that_one(tmp_path: Path) -> None:
     page = RunPage(source(tmp_path), Client(tmp_path), "again")
     for epochs in (0.2, 0.4):
-        run = start(digits_spec(tmp_path, epochs=epochs), open_pool=inline, name="again")
+        run = start(digits_spec(tmp_path, epochs=epochs), open_pool=open_inline_pool, name="again")
         assert page.collect().sections["results"]["rounds"] == str(run.rounds)
         rmtree(tmp_path / "again")

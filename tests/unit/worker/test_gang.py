@@ -19,9 +19,9 @@ from ripieno.orchestrator.workers.local_ranks import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, run_kind
-from tests.support.fork_server import warm
+from tests.support.fork_server import get_fork_server
 from tests.support.gpt_task import Sleepy
-from tests.support.two_host_worker import another_host
+from tests.support.two_host_worker import simulate_peer_host
 
 TASK = "tests.support.gpt_task:Sleepy"
 OPTIMIZER = {"name": "sgd", "lr": 0.1}
@@ -53,12 +53,12 @@ def values(tmp_path: Path) -> Iterator[SharedFolder]:
 def test_a_process_that_the_others_wait_for_is_named_with_its_line(
     values: SharedFolder, monkeypatch: pytest.MonkeyPatch, task: str, hosts: int, where: str
 ) -> None:
-    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(warm())))
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     weights = run_kind("init", {}, {"model": {}}, Context(Sleepy(), seed=1))[0]["weights"]
     SharedValues(values).put(Ref("w"), weights)
     with ExitStack() as stack:
-        further = [stack.enter_context(another_host(warm(), TASK)) for _ in range(1, hosts)]
-        monkeypatch.setenv(PEER_HOSTS_ENV, " ".join(further))
+        peer_hosts = [stack.enter_context(simulate_peer_host(get_fork_server(), TASK)) for _ in range(1, hosts)]
+        monkeypatch.setenv(PEER_HOSTS_ENV, " ".join(peer_hosts))
         gang = Gang(TaskSettings(task, seed=1, ranks=2), values.path, min_timeout_s=1.0)
         for number in (1, 2):
             gang.execute(Work(number, 0, "local_steps", {"weights": Ref("w")}, PARAMS))

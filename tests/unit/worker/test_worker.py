@@ -38,14 +38,14 @@ def test_a_secret_is_not_printed() -> None:
 
 
 @pytest.fixture
-def heard() -> Recorder:
+def events() -> Recorder:
     return Recorder()
 
 
 @pytest.fixture
-def server(tmp_path: Path, heard: Recorder) -> Iterator[SessionServer]:
+def server(tmp_path: Path, events: Recorder) -> Iterator[SessionServer]:
     folder = SharedFolder(tmp_path / "shared", create=True)
-    server = SessionServer("r-test", tmp_path / "shared", heard, heartbeat_s=1.0)
+    server = SessionServer("r-test", tmp_path / "shared", events, heartbeat_s=1.0)
     yield server
     server.close()
     folder.close()
@@ -68,13 +68,13 @@ def test_getting_ready_is_as_quick_as_it_is_on_a_slow_worker_too() -> None:
     assert settings.extra_s(Work(0, 0, "gradient", {}, {}), 4.0) > 16
 
 
-def test_a_slow_worker_takes_its_time_and_says_so(server: SessionServer, heard: Recorder) -> None:
+def test_a_slow_worker_takes_its_time_and_says_so(server: SessionServer, events: Recorder) -> None:
     settings = WorkerSettings(server.endpoint, "worker-0", slow_factor=4.0)
     thread = Thread(target=work_for_engine, args=(settings, lambda folder: execute))
     thread.start()
     began_s = time.perf_counter()
-    heard.next().peer.assign([assignment(1), assignment(2)])
-    done, failed = heard.next().result, heard.next().result
+    events.next().peer.assign([assignment(1), assignment(2)])
+    done, failed = events.next().result, events.next().result
     assert time.perf_counter() - began_s >= 0.08
     assert 0.04 <= done.computed_s < 1.0
     assert (dict(done.outputs), dict(done.metrics)) == ({"out": "1.out"}, {"loss": float("inf")})

@@ -16,10 +16,10 @@ from torch.nn.functional import (
     triplet_margin_loss,
 )
 
-from tests.zoo.model_case import CLASSES, Animal, Batch, labelled
+from tests.zoo.model_case import CLASSES, Batch, ModelCase, labeled
 
-FEATURES = labelled(6)
-POINTS = labelled(1)
+FEATURES = labeled(6)
+POINTS = labeled(1)
 
 
 def mlp(inputs: int, outputs: int) -> nn.Sequential:
@@ -33,24 +33,24 @@ def pair(**parts: nn.Module) -> nn.Module:
 def adversarial(model: Any, batch: Batch) -> Tensor:
     """Both players in one loss, the critic held still for the maker's part."""
     real, maker, critic = batch[0], model["maker"], model["critic"]
-    made = maker(torch.randn(len(real), 3, device=real.device))
+    fake = maker(torch.randn(len(real), 3, device=real.device))
     truth = real.new_ones(len(real), 1)
     of_critic = binary_cross_entropy_with_logits(critic(real), truth) + binary_cross_entropy_with_logits(
-        critic(made.detach()), 1 - truth
+        critic(fake.detach()), 1 - truth
     )
     critic.requires_grad_(False)
-    of_maker = binary_cross_entropy_with_logits(critic(made), truth)
+    of_maker = binary_cross_entropy_with_logits(critic(fake), truth)
     critic.requires_grad_(True)
     return of_critic + of_maker
 
 
 def penalised(model: Any, batch: Batch) -> Tensor:
     """Wasserstein, with the critic's gradient kept near one."""
-    real, made = batch[0], model["maker"](torch.randn(len(batch[0]), 3, device=batch[0].device))
-    mixed = torch.lerp(real, made.detach(), torch.rand(len(real), 1, device=real.device)).requires_grad_()
+    real, fake = batch[0], model["maker"](torch.randn(len(batch[0]), 3, device=batch[0].device))
+    mixed = torch.lerp(real, fake.detach(), torch.rand(len(real), 1, device=real.device)).requires_grad_()
     with torch.enable_grad():
         (slope,) = torch.autograd.grad(model["critic"](mixed).sum(), mixed, create_graph=True)
-    return (model["critic"](made) - model["critic"](real)).mean() + 10 * (slope.norm(dim=1) - 1).square().mean()
+    return (model["critic"](fake) - model["critic"](real)).mean() + 10 * (slope.norm(dim=1) - 1).square().mean()
 
 
 def variational(model: Any, batch: Batch) -> Tensor:
@@ -173,19 +173,19 @@ def weights_of_tasks() -> nn.Module:
     )
 
 
-ANIMALS = [
-    Animal("gan", lambda: pair(maker=mlp(3, 6), critic=mlp(6, 1)), FEATURES, adversarial),
-    Animal("gan with gradient penalty", lambda: pair(maker=mlp(3, 6), critic=mlp(6, 1)), FEATURES, penalised),
-    Animal("vae", lambda: pair(encoder=mlp(6, 4), decoder=mlp(2, 6)), FEATURES, variational),
-    Animal("contrastive", lambda: mlp(6, 4), FEATURES, contrastive),
-    Animal("stopped gradient", lambda: pair(body=mlp(6, 4), head=mlp(4, 4)), FEATURES, predictive),
-    Animal("triplets", lambda: mlp(6, 4), FEATURES, triplets),
-    Animal("arcface", ArcFace, FEATURES, angular),
-    Animal("diffusion", lambda: mlp(7, 6), FEATURES, denoised),
-    Animal("physics-informed", lambda: mlp(1, 1), POINTS, physical),
-    Animal("neural ode", lambda: pair(field=mlp(6, 6), head=nn.Linear(6, CLASSES)), FEATURES, flowing),
-    Animal("mixture density", lambda: mlp(6, 2), FEATURES, mixed_densities),
-    Animal("several tasks", weights_of_tasks, FEATURES, weighted_tasks),
-    Animal("experts", Experts, FEATURES),
-    Animal("branches by chance", SometimesUsed, FEATURES),
+CASES = [
+    ModelCase("gan", lambda: pair(maker=mlp(3, 6), critic=mlp(6, 1)), FEATURES, adversarial),
+    ModelCase("gan with gradient penalty", lambda: pair(maker=mlp(3, 6), critic=mlp(6, 1)), FEATURES, penalised),
+    ModelCase("vae", lambda: pair(encoder=mlp(6, 4), decoder=mlp(2, 6)), FEATURES, variational),
+    ModelCase("contrastive", lambda: mlp(6, 4), FEATURES, contrastive),
+    ModelCase("stopped gradient", lambda: pair(body=mlp(6, 4), head=mlp(4, 4)), FEATURES, predictive),
+    ModelCase("triplets", lambda: mlp(6, 4), FEATURES, triplets),
+    ModelCase("arcface", ArcFace, FEATURES, angular),
+    ModelCase("diffusion", lambda: mlp(7, 6), FEATURES, denoised),
+    ModelCase("physics-informed", lambda: mlp(1, 1), POINTS, physical),
+    ModelCase("neural ode", lambda: pair(field=mlp(6, 6), head=nn.Linear(6, CLASSES)), FEATURES, flowing),
+    ModelCase("mixture density", lambda: mlp(6, 2), FEATURES, mixed_densities),
+    ModelCase("several tasks", weights_of_tasks, FEATURES, weighted_tasks),
+    ModelCase("experts", Experts, FEATURES),
+    ModelCase("branches by chance", SometimesUsed, FEATURES),
 ]

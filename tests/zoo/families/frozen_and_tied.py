@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
-from tests.zoo.model_case import CLASSES, Animal, Batch, labelled
+from tests.zoo.model_case import CLASSES, Batch, ModelCase, labeled
 
-FEATURES = labelled(6)
+FEATURES = labeled(6)
 
 
 def mlp(width: int = 5) -> nn.Sequential:
@@ -205,24 +205,24 @@ def untouched_low_rank() -> nn.Module:
     return nn.Sequential(LowRank(6, 5), nn.Tanh(), LowRank(5, CLASSES))
 
 
-ANIMALS = [
-    Animal("mlp", mlp, FEATURES),
-    Animal("scripted", scripted, FEATURES),
-    Animal("shared layer", Shared, FEATURES),
-    Animal("on meta", on_meta, FEATURES, refused=r"0\.weight.* meta"),
-    Animal("a term of all parameters", mlp, FEATURES, unrolled),
-    Animal("head alone", head_alone, FEATURES),
-    Animal("biases alone", biases_alone, FEATURES),
-    Animal("parameters() of the head alone", Adapter, FEATURES),
-    Animal("frozen half numbers", HalfPrecision, FEATURES),
-    Animal("merged in eval", untouched_low_rank, FEATURES),
-    Animal("tied autoencoder", TiedAutoencoder, FEATURES),
-    Animal("state_dict without the frozen", lambda: Backbone(frozen=True), FEATURES),
-    Animal("state_dict without a trained part", lambda: Backbone(frozen=False), FEATURES),
-    Animal("forgets its file", Forgetful, FEATURES, refused="weight differs.* loading"),
-    Animal("same memory", SameMemory, FEATURES, refused="one and other.* memory"),
-    Animal("extra state, a tensor", lambda: ExtraState(True), FEATURES),
-    Animal("extra state, a dict", lambda: ExtraState(False), FEATURES, refused="extra state.* dict"),
-    Animal("complex buffer", lambda: Waves(False), FEATURES),
-    Animal("complex buffer in the file", lambda: Waves(True), FEATURES, refused=r"shift .*torch\.complex64"),
+CASES = [
+    ModelCase("mlp", mlp, FEATURES),
+    ModelCase("scripted", scripted, FEATURES),
+    ModelCase("shared layer", Shared, FEATURES),
+    ModelCase("on meta", on_meta, FEATURES, refused=r"0\.weight.* meta"),
+    ModelCase("a term of all parameters", mlp, FEATURES, unrolled),
+    ModelCase("head alone", head_alone, FEATURES),
+    ModelCase("biases alone", biases_alone, FEATURES),
+    ModelCase("parameters() of the head alone", Adapter, FEATURES),
+    ModelCase("frozen half numbers", HalfPrecision, FEATURES),
+    ModelCase("merged in eval", untouched_low_rank, FEATURES),
+    ModelCase("tied autoencoder", TiedAutoencoder, FEATURES),
+    ModelCase("state_dict without the frozen", lambda: Backbone(frozen=True), FEATURES),
+    ModelCase("state_dict without a trained part", lambda: Backbone(frozen=False), FEATURES),
+    ModelCase("forgets its file", Forgetful, FEATURES, refused="weight differs.* loading"),
+    ModelCase("same memory", SameMemory, FEATURES, refused="one and other.* memory"),
+    ModelCase("extra state, a tensor", lambda: ExtraState(True), FEATURES),
+    ModelCase("extra state, a dict", lambda: ExtraState(False), FEATURES, refused="extra state.* dict"),
+    ModelCase("complex buffer", lambda: Waves(False), FEATURES),
+    ModelCase("complex buffer in the file", lambda: Waves(True), FEATURES, refused=r"shift .*torch\.complex64"),
 ]

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from tests.zoo.model_case import Animal, Batch, labelled, tokens
+from tests.zoo.model_case import Batch, ModelCase, labeled, tokens
 
 WORDS = tokens(length=7, words=20)
 
@@ -22,21 +22,21 @@ def labels(model: Any, batch: Batch) -> Tensor:
     return loss
 
 
-def animal(name: str, model: str, data: Any = WORDS, loss: Any = language) -> Animal:
+def case(name: str, model: str, data: Any = WORDS, loss: Any = language) -> ModelCase:
     """model: a function of `language_models`, which only a process that makes one imports."""
-    return Animal(name, lambda: getattr(import_module("tests.zoo.language_models"), model)(), data, loss)
+    return ModelCase(name, lambda: getattr(import_module("tests.zoo.language_models"), model)(), data, loss)
 
 
-ANIMALS = [
-    animal("gpt-2", "gpt2"),
-    animal("bert", "bert"),
-    animal("distilbert under a head", "distilbert", loss=labels),
-    animal("llama", "llama"),
-    animal("mixtral", "mixtral"),
-    animal("t5", "t5"),
-    animal("vit", "vit", labelled(3, 8, 8), labels),
-    animal("lora", "lora"),
-    animal("dora", "dora"),
-    animal("ia3", "ia3"),
-    animal("prompt", "prompt"),
+CASES = [
+    case("gpt-2", "gpt2"),
+    case("bert", "bert"),
+    case("distilbert under a head", "distilbert", loss=labels),
+    case("llama", "llama"),
+    case("mixtral", "mixtral"),
+    case("t5", "t5"),
+    case("vit", "vit", labeled(3, 8, 8), labels),
+    case("lora", "lora"),
+    case("dora", "dora"),
+    case("ia3", "ia3"),
+    case("prompt", "prompt"),
 ]

@@ -16,9 +16,9 @@ from torch.func import functional_call
 from torch.nn.functional import linear
 from torch.nn.utils import parametrizations, parametrize
 
-from tests.zoo.model_case import CLASSES, Animal, labelled
+from tests.zoo.model_case import CLASSES, ModelCase, labeled
 
-FEATURES = labelled(6)
+FEATURES = labeled(6)
 
 
 def with_first(change: Any) -> nn.Module:
@@ -121,16 +121,16 @@ class Hypernetwork(nn.Module):
         return outputs
 
 
-ANIMALS = [
-    Animal("weight norm", lambda: with_first(parametrizations.weight_norm), FEATURES),
-    Animal("weight norm, as it was", lambda: with_first(old_weight_norm), FEATURES),
-    Animal("spectral norm", lambda: with_first(parametrizations.spectral_norm), FEATURES),
-    Animal("spectral norm, as it was", lambda: with_first(nn.utils.spectral_norm), FEATURES),
-    Animal("orthogonal", lambda: with_first(parametrizations.orthogonal), FEATURES),
-    Animal("symmetric", symmetric, FEATURES),
-    Animal("quantised by tensor", lambda: Quantised(per_channel=False), FEATURES),
-    Animal("quantised by channel", lambda: Quantised(per_channel=True), FEATURES),
-    Animal("binary weights", lambda: with_first(lambda layer: Binary(6, 5)), FEATURES),
-    Animal("gradient reversal", Adversarial, FEATURES),
-    Animal("hypernetwork", Hypernetwork, FEATURES),
+CASES = [
+    ModelCase("weight norm", lambda: with_first(parametrizations.weight_norm), FEATURES),
+    ModelCase("weight norm, as it was", lambda: with_first(old_weight_norm), FEATURES),
+    ModelCase("spectral norm", lambda: with_first(parametrizations.spectral_norm), FEATURES),
+    ModelCase("spectral norm, as it was", lambda: with_first(nn.utils.spectral_norm), FEATURES),
+    ModelCase("orthogonal", lambda: with_first(parametrizations.orthogonal), FEATURES),
+    ModelCase("symmetric", symmetric, FEATURES),
+    ModelCase("quantised by tensor", lambda: Quantised(per_channel=False), FEATURES),
+    ModelCase("quantised by channel", lambda: Quantised(per_channel=True), FEATURES),
+    ModelCase("binary weights", lambda: with_first(lambda layer: Binary(6, 5)), FEATURES),
+    ModelCase("gradient reversal", Adversarial, FEATURES),
+    ModelCase("hypernetwork", Hypernetwork, FEATURES),
 ]

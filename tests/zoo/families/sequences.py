@@ -10,10 +10,10 @@ from torch.nn.functional import cross_entropy, ctc_loss
 from torch.nn.utils.rnn import PackedSequence, pack_sequence
 
 from tests.zoo.families.custom_losses import Experts
-from tests.zoo.model_case import CLASSES, SAMPLES, Animal, Batch, labelled, tokens
+from tests.zoo.model_case import CLASSES, SAMPLES, Batch, ModelCase, labeled, tokens
 
 WORDS = tokens(length=6, words=11)
-SERIES = labelled(6, 3)
+SERIES = labeled(6, 3)
 
 
 class Recurrent(nn.Module):
@@ -165,22 +165,22 @@ def decayed(model: Towers, batch: Batch) -> Tensor:
     return encoded(model, batch) + 0.1 * sum(parameter.square().sum() for parameter in model.parameters())
 
 
-ANIMALS = [
-    Animal("lists of blocks", Listed, labelled(6)),
-    Animal("a method in place of forward", Towers, labelled(6), encoded),
-    Animal("a term of the parameters of blocks", Towers, labelled(6), decayed),
-    Animal("lstm", lambda: Recurrent(nn.LSTM, num_layers=2, dropout=0.2), SERIES),
-    Animal("gru, both ways", lambda: Recurrent(nn.GRU, bidirectional=True), SERIES),
-    Animal("rnn", lambda: Recurrent(nn.RNN), SERIES),
-    Animal("lstm with projection", lambda: Recurrent(nn.LSTM, proj_size=2), SERIES),
-    Animal("sequences of any length, two targets", Packed, uneven, of_both_targets, collate=packed),
-    Animal("cell in a loop", Cells, SERIES),
-    Animal("ctc", Aligned, SERIES, aligned),
-    Animal("embedding with padding", lambda: Bag(nn.Embedding(11, 4, padding_idx=0)), WORDS),
-    Animal("embedding bag", lambda: Bag(nn.EmbeddingBag(11, 4)), offsets),
-    Animal("embedding with max_norm", lambda: Bag(nn.Embedding(11, 4, max_norm=0.5)), WORDS, changes=NORMS),
-    Animal("embedding within its max_norm", lambda: Bag(nn.Embedding(11, 4, max_norm=99.0)), WORDS),
-    Animal("graph", lambda: Graph(persistent=False), SERIES),
-    Animal("graph in the file", lambda: Graph(persistent=True), SERIES, refused="adjacency is sparse"),
-    Animal("lazy", lambda: nn.Sequential(nn.Flatten(), nn.LazyLinear(3)), SERIES, refused="lazy module"),
+CASES = [
+    ModelCase("lists of blocks", Listed, labeled(6)),
+    ModelCase("a method in place of forward", Towers, labeled(6), encoded),
+    ModelCase("a term of the parameters of blocks", Towers, labeled(6), decayed),
+    ModelCase("lstm", lambda: Recurrent(nn.LSTM, num_layers=2, dropout=0.2), SERIES),
+    ModelCase("gru, both ways", lambda: Recurrent(nn.GRU, bidirectional=True), SERIES),
+    ModelCase("rnn", lambda: Recurrent(nn.RNN), SERIES),
+    ModelCase("lstm with projection", lambda: Recurrent(nn.LSTM, proj_size=2), SERIES),
+    ModelCase("sequences of any length, two targets", Packed, uneven, of_both_targets, collate=packed),
+    ModelCase("cell in a loop", Cells, SERIES),
+    ModelCase("ctc", Aligned, SERIES, aligned),
+    ModelCase("embedding with padding", lambda: Bag(nn.Embedding(11, 4, padding_idx=0)), WORDS),
+    ModelCase("embedding bag", lambda: Bag(nn.EmbeddingBag(11, 4)), offsets),
+    ModelCase("embedding with max_norm", lambda: Bag(nn.Embedding(11, 4, max_norm=0.5)), WORDS, changes=NORMS),
+    ModelCase("embedding within its max_norm", lambda: Bag(nn.Embedding(11, 4, max_norm=99.0)), WORDS),
+    ModelCase("graph", lambda: Graph(persistent=False), SERIES),
+    ModelCase("graph in the file", lambda: Graph(persistent=True), SERIES, refused="adjacency is sparse"),
+    ModelCase("lazy", lambda: nn.Sequential(nn.Flatten(), nn.LazyLinear(3)), SERIES, refused="lazy module"),
 ]

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, normalize
 
-from tests.zoo.model_case import CLASSES, Animal, Batch, labelled
+from tests.zoo.model_case import CLASSES, Batch, ModelCase, labeled
 
-FEATURES = labelled(6)
+FEATURES = labeled(6)
 
 
 class Assigned(nn.Module):
@@ -263,40 +263,40 @@ def late(what: str) -> Any:
     return lambda: Late(what)
 
 
-def outside(name: str, what: str) -> Animal:
-    return Animal(name, lambda: Outside(what), FEATURES, outside=True)
+def outside(name: str, what: str) -> ModelCase:
+    return ModelCase(name, lambda: Outside(what), FEATURES, outside=True)
 
 
 FROZEN = r"teacher\.weight is frozen.* modified"
 VIEW = r"before shares memory with head\.weight"
 MOVED = "was modified in the forward"
 
-ANIMALS = [
-    Animal("buffers assigned anew", Assigned, FEATURES),
-    Animal("buffers that are views", lambda: Aliased(False), FEATURES),
-    Animal("buffer in a weight's memory", lambda: Aliased(True), FEATURES, changes=VIEW, locally_too=True),
-    Animal("codebook", Codebook, FEATURES, reconstruct),
-    Animal("queue", Queue, FEATURES, against_queue),
-    Animal("teacher in buffers", TeacherOfBuffers, FEATURES, own_loss),
-    Animal("teacher through data", lambda: Teacher("data"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
-    Animal("teacher in place", lambda: Teacher("in place"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
-    Animal(
+CASES = [
+    ModelCase("buffers assigned anew", Assigned, FEATURES),
+    ModelCase("buffers that are views", lambda: Aliased(False), FEATURES),
+    ModelCase("buffer in a weight's memory", lambda: Aliased(True), FEATURES, changes=VIEW, locally_too=True),
+    ModelCase("codebook", Codebook, FEATURES, reconstruct),
+    ModelCase("queue", Queue, FEATURES, against_queue),
+    ModelCase("teacher in buffers", TeacherOfBuffers, FEATURES, own_loss),
+    ModelCase("teacher through data", lambda: Teacher("data"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
+    ModelCase("teacher in place", lambda: Teacher("in place"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
+    ModelCase(
         "teacher anew", lambda: Teacher("anew"), FEATURES, own_loss, changes="weight was replaced", locally_too=True
     ),
-    Animal("prototypes in place", lambda: Prototypes(True), FEATURES, changes=f"prototypes {MOVED}"),
-    Animal("prototypes through data", lambda: Prototypes(False), FEATURES, changes=f"prototypes {MOVED}"),
-    Animal("clipped", lambda: Clipped(0.05), FEATURES, changes=rf"critic\.weight {MOVED}"),
-    Animal("clipped far out", lambda: Clipped(50.0), FEATURES),
-    Animal("moved in memory", Flattened, FEATURES),
-    Animal("layer made late", late("layer"), FEATURES, changes=r"extra\.weight was added", locally_too=True),
-    Animal("buffer made late", late("buffer"), FEATURES, changes="shift was added", locally_too=True),
-    Animal("buffer out of none", late("none"), FEATURES, changes="nothing was added", locally_too=True),
-    Animal("cache made late", late("cache"), FEATURES),
-    Animal("growing buffer", late("history"), FEATURES, changes=r"history .* shape \[\d, 6\]", locally_too=True),
-    Animal("buffers parted", Parted, FEATURES, changes="start .*untied.* mean", locally_too=True),
+    ModelCase("prototypes in place", lambda: Prototypes(True), FEATURES, changes=f"prototypes {MOVED}"),
+    ModelCase("prototypes through data", lambda: Prototypes(False), FEATURES, changes=f"prototypes {MOVED}"),
+    ModelCase("clipped", lambda: Clipped(0.05), FEATURES, changes=rf"critic\.weight {MOVED}"),
+    ModelCase("clipped far out", lambda: Clipped(50.0), FEATURES),
+    ModelCase("moved in memory", Flattened, FEATURES),
+    ModelCase("layer made late", late("layer"), FEATURES, changes=r"extra\.weight was added", locally_too=True),
+    ModelCase("buffer made late", late("buffer"), FEATURES, changes="shift was added", locally_too=True),
+    ModelCase("buffer out of none", late("none"), FEATURES, changes="nothing was added", locally_too=True),
+    ModelCase("cache made late", late("cache"), FEATURES),
+    ModelCase("growing buffer", late("history"), FEATURES, changes=r"history .* shape \[\d, 6\]", locally_too=True),
+    ModelCase("buffers parted", Parted, FEATURES, changes="start .*untied.* mean", locally_too=True),
     outside("count of its calls", "count"),
     outside("drawn attribute", "drawn"),
     outside("mean in no file", "mean"),
     outside("fused in eval", "fused"),
-    Animal("unfrozen later", Unfreezing, FEATURES, changes=r"body\.weight was unfrozen", locally_too=True),
+    ModelCase("unfrozen later", Unfreezing, FEATURES, changes=r"body\.weight was unfrozen", locally_too=True),
 ]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from tests.zoo.model_case import CLASSES, Animal, Batch, labelled
+from tests.zoo.model_case import CLASSES, Batch, ModelCase, labeled
 
-IMAGES = labelled(2, 8, 8)
+IMAGES = labeled(2, 8, 8)
 
 
 class Residual(nn.Module):
@@ -99,16 +99,16 @@ def channels_last() -> nn.Module:
     return model.to(memory_format=torch.channels_last)  # type: ignore[call-overload,no-any-return]
 
 
-ANIMALS = [
-    Animal("convolutions", lambda: body(nn.ReLU(), nn.Dropout(0.3)), IMAGES),
-    Animal("batch norm", lambda: body(Residual(nn.BatchNorm2d(4))), IMAGES),
-    Animal("batch norm of cumulative mean", lambda: body(Residual(nn.BatchNorm2d(4, momentum=None))), IMAGES),
-    Animal("group norm", lambda: body(Residual(nn.GroupNorm(2, 4))), IMAGES),
-    Animal("instance norm", lambda: body(nn.InstanceNorm2d(4, affine=True, track_running_stats=True)), IMAGES),
-    Animal("squeeze and excite", lambda: body(SqueezeExcite(), nn.Conv2d(4, 4, 3, padding=1, groups=4)), IMAGES),
-    Animal("stochastic depth", lambda: body(*(StochasticDepth(nn.GroupNorm(1, 4)) for _ in range(3))), IMAGES),
-    Animal("frozen batch norm", FrozenNorm, IMAGES),
-    Animal("vision transformer", Patches, IMAGES),
-    Animal("u-net", Hourglass, IMAGES, reconstruct),
-    Animal("channels last", channels_last, IMAGES),
+CASES = [
+    ModelCase("convolutions", lambda: body(nn.ReLU(), nn.Dropout(0.3)), IMAGES),
+    ModelCase("batch norm", lambda: body(Residual(nn.BatchNorm2d(4))), IMAGES),
+    ModelCase("batch norm of cumulative mean", lambda: body(Residual(nn.BatchNorm2d(4, momentum=None))), IMAGES),
+    ModelCase("group norm", lambda: body(Residual(nn.GroupNorm(2, 4))), IMAGES),
+    ModelCase("instance norm", lambda: body(nn.InstanceNorm2d(4, affine=True, track_running_stats=True)), IMAGES),
+    ModelCase("squeeze and excite", lambda: body(SqueezeExcite(), nn.Conv2d(4, 4, 3, padding=1, groups=4)), IMAGES),
+    ModelCase("stochastic depth", lambda: body(*(StochasticDepth(nn.GroupNorm(1, 4)) for _ in range(3))), IMAGES),
+    ModelCase("frozen batch norm", FrozenNorm, IMAGES),
+    ModelCase("vision transformer", Patches, IMAGES),
+    ModelCase("u-net", Hourglass, IMAGES, reconstruct),
+    ModelCase("channels last", channels_last, IMAGES),
 ]

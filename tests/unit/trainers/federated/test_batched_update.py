@@ -123,19 +123,19 @@ def first(context: Context, model: str) -> Mapping[str, Tensors]:
     return {"weights": run_kind("init", {}, {"model": {"name": model}}, context)[0]["weights"]}
 
 
-def together(context: Context, weights: Mapping[str, Tensors], asked: Mapping[str, Any], work_id: int = 7) -> Any:
-    params = {**asked, "clients": CLIENTS, "first_id": FIRST_ID, "partition": DIRICHLET}
+def together(context: Context, weights: Mapping[str, Tensors], request: Mapping[str, Any], work_id: int = 7) -> Any:
+    params = {**request, "clients": CLIENTS, "first_id": FIRST_ID, "partition": DIRICHLET}
     return run_kind("local_updates", weights, params, context.for_work(work_id))
 
 
-def require_equal(task: Task, model: str, asked: Mapping[str, Any]) -> None:
+def require_equal(task: Task, model: str, request: Mapping[str, Any]) -> None:
     """One after another is the oracle."""
     context = Context(task, seed=3)
     weights = first(context, model)
-    outputs, metrics = together(context, weights, asked)
+    outputs, metrics = together(context, weights, request)
     for row, client in enumerate(CLIENTS):
-        params = {**asked, "client": str(client), "simulated": {"number": client, "partition": DIRICHLET}}
-        alone, figures = run_kind("local_update", weights, params, context.for_work(FIRST_ID + row))
+        params = {**request, "client": str(client), "simulated": {"number": client, "partition": DIRICHLET}}
+        alone, values = run_kind("local_update", weights, params, context.for_work(FIRST_ID + row))
         moved = alone["update"][PARAMETERS] - weights["weights"][PARAMETERS]
         torch.testing.assert_close(
             outputs["updates"][PARAMETERS][row],
@@ -143,7 +143,7 @@ def require_equal(task: Task, model: str, asked: Mapping[str, Any]) -> None:
             rtol=0,
             atol=1e-4 * float(moved.abs().max()),
         )
-        assert {name: metrics[f"{name}.{client}"] for name in figures} == pytest.approx(figures, rel=1e-4)
+        assert {name: metrics[f"{name}.{client}"] for name in values} == pytest.approx(values, rel=1e-4)
 
 
 @pytest.mark.parametrize("optimizer", [SGD, ADAM], ids=["sgd", "adamw"])
@@ -159,28 +159,28 @@ def test_so_do_those_of_large_convolutions(optimizer: Mapping[str, Any]) -> None
 
 def test_channels_are_last_while_clients_are_together_and_for_no_work_after_that() -> None:
     context, model = Context(Small(), seed=3), "large convolutions"
-    weights, asked, last = first(context, model), settings(model, {**SGD, "lr": 0.01}, epochs=1), set()
-    context.model(asked["model"]).module.get_submodule("2").register_forward_hook(
+    weights, request, last = first(context, model), settings(model, {**SGD, "lr": 0.01}, epochs=1), set()
+    context.model(request["model"]).module.get_submodule("2").register_forward_hook(
         lambda layer, inputs, output: last.add(output.is_contiguous(memory_format=torch.channels_last))
     )
-    together(context, weights, asked)
+    together(context, weights, request)
     assert last == {True}
     last.clear()
-    params = {**asked, "client": "0", "simulated": {"number": 0, "partition": DIRICHLET}}
+    params = {**request, "client": "0", "simulated": {"number": 0, "partition": DIRICHLET}}
     run_kind("local_update", weights, params, context)
     assert last == {False}
 
 
 @pytest.mark.parametrize("model", ["large", "large convolutions, viewed"])
 def test_clients_of_a_large_model_end_with_the_bits_that_each_would_have_alone(model: str) -> None:
-    context, asked = Context(Small(), seed=3), settings(model, ADAM)
+    context, request = Context(Small(), seed=3), settings(model, ADAM)
     weights = first(context, model)
-    outputs, metrics = together(context, weights, asked)
+    outputs, metrics = together(context, weights, request)
     for row, client in enumerate(CLIENTS):
-        params = {**asked, "client": str(client), "simulated": {"number": client, "partition": DIRICHLET}}
-        alone, figures = run_kind("local_update", weights, params, context.for_work(FIRST_ID + row))
+        params = {**request, "client": str(client), "simulated": {"number": client, "partition": DIRICHLET}}
+        alone, values = run_kind("local_update", weights, params, context.for_work(FIRST_ID + row))
         assert torch.equal(outputs["updates"][PARAMETERS][row], alone["update"][PARAMETERS])
-        assert {name: metrics[f"{name}.{client}"] for name in figures} == figures
+        assert {name: metrics[f"{name}.{client}"] for name in values} == values
 
 
 def test_a_large_model_that_remembers_what_it_has_seen_is_refused_all_the_same() -> None:
@@ -206,8 +206,8 @@ def test_so_do_clients(case: str) -> None:
 
 def test_dropout_draws_for_each_client_and_from_the_seed() -> None:
     context = Context(Small(), seed=3)
-    weights, asked = first(context, "dropout"), settings("dropout", SGD)
-    one, same, other = (together(context, weights, asked, work)[0]["updates"][PARAMETERS] for work in (7, 7, 8))
+    weights, request = first(context, "dropout"), settings("dropout", SGD)
+    one, same, other = (together(context, weights, request, work)[0]["updates"][PARAMETERS] for work in (7, 7, 8))
     assert torch.equal(one, same)
     assert not torch.equal(one, other)
 
@@ -215,8 +215,10 @@ def test_dropout_draws_for_each_client_and_from_the_seed() -> None:
 @pytest.mark.parametrize("model", ["linear", "large"])
 def test_the_sum_of_all_who_can_be_counted_gives_the_mean_that_their_own_weights_give(model: str) -> None:
     context = Context(Exploding(), seed=3)
-    weights, asked = first(context, model), settings(model, SGD)
-    (apart, metrics), (whole, same) = (together(context, weights, {**asked, "summed": how}) for how in ("", "weighted"))
+    weights, request = first(context, model), settings(model, SGD)
+    (apart, metrics), (whole, same) = (
+        together(context, weights, {**request, "summed": how}) for how in ("", "weighted")
+    )
     assert same == pytest.approx(metrics, nan_ok=True)
     counted = [
         {
@@ -232,15 +234,15 @@ def test_the_sum_of_all_who_can_be_counted_gives_the_mean_that_their_own_weights
     assert len(counted) == len(CLIENTS) - 1
     rule = {"rule": {"name": "fedavg"}, "population": 6, "proxy": {"split": "validation", "samples": 5}}
     params = {**rule, "model": {"name": model}, "updates": counted}
-    (one, figures), (other, same) = (
+    (one, values), (other, same) = (
         run_kind("combine", {**weights, f"{name}.{FIRST_ID}": value}, params, context.for_work(99))
         for (name, value) in [*apart.items(), *whole.items()]
     )
     torch.testing.assert_close(other["weights"], one["weights"], rtol=2**-23, atol=0)
     compared = ("counted", "samples", "dropped", "update_norm", "sum_norm2")
-    assert [same[name] for name in compared] == pytest.approx([figures[name] for name in compared], rel=1e-4)
-    ways = apart["updates"][PARAMETERS].double() - weights["weights"][PARAMETERS]
-    heavy = torch.stack([ways[one["id"] - FIRST_ID] * one["weight"] for one in counted])
+    assert [same[name] for name in compared] == pytest.approx([values[name] for name in compared], rel=1e-4)
+    deltas = apart["updates"][PARAMETERS].double() - weights["weights"][PARAMETERS]
+    heavy = torch.stack([deltas[one["id"] - FIRST_ID] * one["weight"] for one in counted])
     lengths, two = heavy.norm(dim=1), ~torch.eye(len(counted), dtype=torch.bool)
     cosine = (heavy @ heavy.T)[two].sum() / torch.outer(lengths, lengths)[two].sum()
     assert same["coherence"] == pytest.approx(float(cosine), rel=1e-3)
@@ -265,13 +267,13 @@ class Exploding(Small):
 
 
 def test_a_client_that_diverges_leaves_the_others_alone() -> None:
-    (calm, _), (outputs, metrics) = (
+    (reference, _), (outputs, metrics) = (
         together(context, first(context, "linear"), settings("linear", SGD))
         for context in (Context(Small(), seed=3), Context(Exploding(), seed=3))
     )
     assert not isfinite(metrics[f"update_norm.{CLIENTS[1]}"])
     others = [0, 2, 3]
-    assert torch.equal(outputs["updates"][PARAMETERS][others], calm["updates"][PARAMETERS][others])
+    assert torch.equal(outputs["updates"][PARAMETERS][others], reference["updates"][PARAMETERS][others])
 
 
 @pytest.mark.parametrize(

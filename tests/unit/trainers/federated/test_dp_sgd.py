@@ -23,7 +23,7 @@ CONTEXT = Context(Digits(), 0)
 WEIGHTS = run_kind("init", {}, {"model": MODEL}, CONTEXT)[0]["weights"]
 
 
-def way(privacy: SamplePrivacy, batch_size: int = len(SAMPLES)) -> tuple[torch.Tensor, float]:
+def delta(privacy: SamplePrivacy, batch_size: int = len(SAMPLES)) -> tuple[torch.Tensor, float]:
     """How far one step with learning rate 1 goes, and how many gradients were bounded."""
     model = CONTEXT.model(MODEL)
     model.load(WEIGHTS)
@@ -34,7 +34,7 @@ def way(privacy: SamplePrivacy, batch_size: int = len(SAMPLES)) -> tuple[torch.T
 
 @pytest.mark.parametrize("clip_norm", [1e6, 0.5])
 def test_without_noise_a_step_is_the_mean_of_the_bounded_gradients(clip_norm: float) -> None:
-    moved, clipped = way(SamplePrivacy(clip_norm, 0.0))
+    moved, clipped = delta(SamplePrivacy(clip_norm, 0.0))
     plain = unflatten(ARCHITECTURES["mlp"](), WEIGHTS)
     total, longer = torch.zeros_like(moved), 0
     for sample in SAMPLES:
@@ -60,15 +60,15 @@ def test_a_sample_moves_the_sum_by_its_own_gradient_alone_also_where_buffers_lea
 
 
 def test_the_noise_is_as_large_as_was_asked_for_and_never_the_same() -> None:
-    without, _ = way(SamplePrivacy(1.5, 0.0))
-    one, other = (way(SamplePrivacy(1.5, 2.0))[0] - without for _ in range(2))
+    without, _ = delta(SamplePrivacy(1.5, 0.0))
+    one, other = (delta(SamplePrivacy(1.5, 2.0))[0] - without for _ in range(2))
     assert float(one.std()) == pytest.approx(2.0 * 1.5 / len(SAMPLES), rel=0.05)
     assert abs(float(torch.corrcoef(torch.stack([one, other]))[0, 1])) < 0.1
 
 
 def test_samples_join_a_step_by_a_chance_of_their_own() -> None:
     """Each gradient is cut to 1, so that no step is longer than the samples in it: 10 of 40 in the mean."""
-    lengths = [float(way(SamplePrivacy(1e-3, 0.0), batch_size=10)[0].norm()) for _ in range(20)]
+    lengths = [float(delta(SamplePrivacy(1e-3, 0.0), batch_size=10)[0].norm()) for _ in range(20)]
     assert len(set(lengths)) > 1
 
 

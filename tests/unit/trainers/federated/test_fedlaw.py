@@ -23,7 +23,7 @@ from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
 from ripieno.trainers.training.local_training import TrainingPlan
 from ripieno.trainers.training.server_dataset import Proxy, ProxyScore
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 
 SIZE = 17
 FEDAVG: dict[str, Any] = {"name": "fedavg"}
@@ -70,7 +70,7 @@ def loss_of(combined: Combined, proxy: NearTarget) -> float:
 
 
 @pytest.mark.parametrize("rule", [{"name": "fedlaw", "epochs": 0}, {"name": "fine_tuning", "epochs": 0}])
-@pytest.mark.parametrize("architecture", ["batch norm", *seldom("mlp", "cnn")])
+@pytest.mark.parametrize("architecture", ["batch norm", *soak_only("mlp", "cnn")])
 def test_zero_epochs_on_the_server_are_federated_averaging_bit_for_bit(rule: dict[str, Any], architecture: str) -> None:
     learning, averaging = (Federation(each, clients=5, architecture=architecture) for each in (rule, FEDAVG))
     for cohort in ([0, 1, 2, 3, 4], [1, 3], [2]):

@@ -60,15 +60,15 @@ def test_it_equals_the_plain_loop_bit_for_bit(architecture: str, optimizer: dict
 
 
 def test_a_client_that_is_stopped_answers_as_if_it_had_been_asked_for_as_many_steps() -> None:
-    federation, looks = Federation(FEDAVG), count(1)
+    federation, checks = Federation(FEDAVG), count(1)
     params: dict[str, Any] = {"client": "ann", "simulated": None, "epochs": 2, "batch_size": 64, "optimizer": SGD}
     params |= {"model": federation.arguments}
     inputs, context = {"weights": federation.weights}, federation.context.for_work(9)
-    stopped = run_kind("local_update", inputs, params, replace(context, interrupted=lambda: next(looks) == 5))
-    asked = run_kind("local_update", inputs, {**params, "stop_after": 5}, context)
-    assert stopped[1] == asked[1]
-    assert (asked[1]["steps"], asked[1]["weight"], asked[1]["samples"]) == (5, 320, 1300)
-    assert fingerprint(stopped[0]["update"]) == fingerprint(asked[0]["update"])
+    stopped = run_kind("local_update", inputs, params, replace(context, interrupted=lambda: next(checks) == 5))
+    interrupted = run_kind("local_update", inputs, {**params, "stop_after": 5}, context)
+    assert stopped[1] == interrupted[1]
+    assert (interrupted[1]["steps"], interrupted[1]["weight"], interrupted[1]["samples"]) == (5, 320, 1300)
+    assert fingerprint(stopped[0]["update"]) == fingerprint(interrupted[0]["update"])
 
 
 def test_federated_averaging_over_one_client_is_its_local_training_bit_for_bit() -> None:

@@ -119,8 +119,8 @@ def test_fedawa_gives_more_to_those_that_agree_by_the_papers_formulas() -> None:
 def test_a_servers_optimizer_steps_as_torchs_along_the_way_that_the_rule_went(optimizer: dict[str, Any]) -> None:
     federation = Federation({"name": "fedavg"}, server_optimizer=optimizer)
     live = torch.nn.Parameter(federation.weights[PARAMETERS].clone())
-    made = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam}[optimizer["name"]]
-    plain = made([live], **{name: value for name, value in optimizer.items() if name != "name"})
+    optimizer_class = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam}[optimizer["name"]]
+    plain = optimizer_class([live], **{name: value for name, value in optimizer.items() if name != "name"})
     for _ in range(3):
         before, alone = federation.weights, Federation({"name": "fedavg"})
         alone.weights, alone.work_id = before, federation.work_id

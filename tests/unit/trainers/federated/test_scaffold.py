@@ -20,7 +20,7 @@ from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.aggregation.rule_interface import Control
 from ripieno.trainers.data.client_partition import Iid
 from ripieno.trainers.weights.flat_layout import PARAMETERS
-from tests.support.soak_marks import seldom
+from tests.support.soak_marks import soak_only
 from tests.unit.trainers.federated.quadratic_clients import Quadratics
 
 CLIENTS, SIZE, LR = 5, 3, 0.1
@@ -131,7 +131,7 @@ def test_one_step_of_all_clients_is_a_step_of_gradient_descent(seed: int, server
         torch.testing.assert_close(federation.weights[PARAMETERS], expected, rtol=1e-12, atol=1e-14)
 
 
-@pytest.mark.parametrize("momentum", [0.5, *seldom(0.0)])
+@pytest.mark.parametrize("momentum", [0.5, *soak_only(0.0)])
 def test_it_reaches_the_optimum_of_heterogeneous_clients_where_averaging_stops_beside_it(momentum: float) -> None:
     distances = {}
     for rule in (SCAFFOLD, {"name": "fedavg"}):

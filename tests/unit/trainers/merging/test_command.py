@@ -31,9 +31,9 @@ def test_models_on_disk_are_merged_into_a_folder(tmp_path: Path, capsys: pytest.
     out = tmp_path / "out"
     options = ["--option", "alpha=0.5", "--base", base, "--out", str(out)]
     assert run_merge_command(["task_arithmetic", *options, one, two]) == 0
-    said = capsys.readouterr().out
-    assert "2 tensors of 3 models" in said
-    assert "1 copied" in said
+    output = capsys.readouterr().out
+    assert "2 tensors of 3 models" in output
+    assert "1 copied" in output
     manifest = json.loads((out / "merge.json").read_bytes())
     assert manifest["options"] == {"alpha": 0.5}
     merged = open_source("out", out).tensor("weight")
@@ -47,18 +47,18 @@ def test_all_that_is_wrong_is_told_at_once_and_nothing_is_written(
     one, wide = saved(tmp_path, "one", 1), saved(tmp_path, "wide", 2, width=8)
     out = tmp_path / "out"
     assert run_merge_command(["ties", "--out", str(out), "--option", "density=7", one, wide]) == 2
-    said = capsys.readouterr().err
+    output = capsys.readouterr().err
     for clause in (
         "ties.density: 7",
         "ties needs a base",
         "'weight' has shape [8, 16]",
         "nothing was written",
     ):
-        assert clause in said
+        assert clause in output
     assert run_merge_command(["tise", "--out", str(out), one, "nowhere"]) == 2
-    said = capsys.readouterr().err
-    assert "did you mean 'ties'" in said
-    assert "source 'nowhere'" in said
+    output = capsys.readouterr().err
+    assert "did you mean 'ties'" in output
+    assert "source 'nowhere'" in output
     assert not out.exists()
 
 
@@ -140,10 +140,10 @@ def test_heads_that_differ_are_kept_from_the_first_source_with_its_configuration
         (folders[name] / "model.safetensors").write_bytes(b"".join(encode(tensors)))
         (folders[name] / "config.json").write_text(name)
     base, one, two, out = map(str, folders.values())
-    ask = ["task_arithmetic", "--option", "alpha=0.5", "--base", base, "--out", out, one, two]
-    assert run_merge_command(ask) == 2
+    arguments = ["task_arithmetic", "--option", "alpha=0.5", "--base", base, "--out", out, one, two]
+    assert run_merge_command(arguments) == 2
     assert "--keep-heads" in capsys.readouterr().err
-    assert run_merge_command([*ask, "--keep-heads"]) == 0
+    assert run_merge_command([*arguments, "--keep-heads"]) == 0
     assert f"kept from {one}: topic.weight" in capsys.readouterr().out
     merged = open_source("out", folders["out"])
     assert merged.headers.keys() == {"encoder.weight", "encoder.LayerNorm.weight", "topic.weight"}
@@ -168,28 +168,28 @@ def test_a_folder_that_cannot_be_is_told_in_a_sentence(
     (tmp_path / "file").write_text("")
     one, two = saved(tmp_path, "one", 1), saved(tmp_path, "two", 2)
     assert run_merge_command(["uniform", "--out", out, one, two]) == 2
-    said = capsys.readouterr().err.splitlines()
-    assert said[0].startswith(f"--out {out}: cannot access ")
-    assert said[1:] == ["nothing was written"]
+    output = capsys.readouterr().err.splitlines()
+    assert output[0].startswith(f"--out {out}: cannot access ")
+    assert output[1:] == ["nothing was written"]
 
 
 def test_a_full_disk_leaves_nothing_and_the_same_again_succeeds(tmp_path: Path) -> None:
     one, two = saved(tmp_path, "one", 1, width=512), saved(tmp_path, "two", 2, width=512)
     out = tmp_path / "out"
     # -B: the size limit would truncate bytecode files
-    ask = [sys.executable, "-B", "-m", "ripieno", "merge", "uniform", "--out", str(out), one, two]
+    arguments = [sys.executable, "-B", "-m", "ripieno", "merge", "uniform", "--out", str(out), one, two]
     limit = (
         "import os, resource, signal, sys; signal.signal(signal.SIGXFSZ, signal.SIG_IGN);"
         "resource.setrlimit(resource.RLIMIT_FSIZE, (4096, resource.RLIM_INFINITY));"
         "os.execv(sys.argv[1], sys.argv[1:])"
     )
-    limited = [sys.executable, "-c", limit, *ask]
+    limited = [sys.executable, "-c", limit, *arguments]
     failed = subprocess.run(limited, capture_output=True, text=True, check=False)
     assert failed.returncode == 1
     assert failed.stderr.splitlines()[0].startswith(f"--out {out}: cannot access ")
     assert "Traceback" not in failed.stderr
     assert not out.exists()
-    assert run_merge_command(ask[5:]) == 0
+    assert run_merge_command(arguments[5:]) == 0
 
 
 def test_a_merge_that_is_terminated_leaves_nothing(tmp_path: Path) -> None:
@@ -203,8 +203,8 @@ def test_a_merge_that_is_terminated_leaves_nothing(tmp_path: Path) -> None:
         assert process.stdout is not None
         assert b"peak memory" in process.stdout.readline()
         process.terminate()
-        _, said = process.communicate()
-    assert (process.returncode, said) == (128 + signal.SIGTERM, b"interrupted; nothing was written\n")
+        _, output = process.communicate()
+    assert (process.returncode, output) == (128 + signal.SIGTERM, b"interrupted; nothing was written\n")
     assert not out.exists()
 
 

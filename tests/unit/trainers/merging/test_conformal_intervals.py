@@ -46,7 +46,7 @@ def test_the_pinball_loss_is_that_of_scikit_learn() -> None:
 
 
 @pytest.mark.parametrize(
-    ("outputs", "targets", "levels", "said"),
+    ("outputs", "targets", "levels", "expected"),
     [
         (torch.ones(4, 2), torch.ones(4), LEVELS, r"\[4, 2\].* 3"),
         (torch.ones(4, 3), torch.ones(4, 3), LEVELS, r"targets .*\[4, 3\]"),
@@ -55,9 +55,9 @@ def test_the_pinball_loss_is_that_of_scikit_learn() -> None:
     ],
 )
 def test_what_is_no_prediction_of_quantiles_is_refused(
-    outputs: Tensor, targets: Tensor, levels: tuple[float, ...], said: str
+    outputs: Tensor, targets: Tensor, levels: tuple[float, ...], expected: str
 ) -> None:
-    with pytest.raises(ValueError, match=said):
+    with pytest.raises(ValueError, match=expected):
         compute_pinball_loss(outputs, targets, levels)
 
 
@@ -79,14 +79,14 @@ def test_from_the_least_pinball_loss_no_member_leads_further_down(seed: int, mem
         assert loss(0.999 * weights + 0.001 * corner) >= loss(weights) - 1e-9
 
 
-@pytest.mark.parametrize("way", WEIGHTINGS)
-def test_of_new_samples_as_many_lie_below_each_quantile_as_its_rank_says(way: str) -> None:
+@pytest.mark.parametrize("weighting", WEIGHTINGS)
+def test_of_new_samples_as_many_lie_below_each_quantile_as_its_rank_says(weighting: str) -> None:
     """The oracle: of n + 1 samples in any order the last is as likely at each rank, whatever the members are worth."""
     below, draws, samples = np.zeros(3), 60, 60
     for seed in range(draws):
         predictions, truth = quantiles(seed, 3, 1000)
         fitted = [prediction[:samples] for prediction in predictions]
-        weights = fit_ensemble_weights(way, MemberPredictions.from_predictions(fitted, truth[:samples], LEVELS))
+        weights = fit_ensemble_weights(weighting, MemberPredictions.from_predictions(fitted, truth[:samples], LEVELS))
         module = Quantiles([Constant(prediction[samples:]) for prediction in predictions], LEVELS)
         module.weights.copy_(weights)
         below += (truth[samples:] < module(torch.ones(1))).double().mean(dim=0).numpy() / draws

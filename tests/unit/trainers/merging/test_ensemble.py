@@ -159,9 +159,9 @@ def test_an_ensemble_of_one_predicts_as_its_member() -> None:
 def test_the_weights_that_the_manual_shows_follow_a_drift() -> None:
     """Two members, each right for half of the time."""
     text = (Path(__file__).parents[4] / "docs/pages/ensembles.md").read_text(encoding="utf-8")
-    (shown,) = re.findall(r"```python\n([^`]*def learn.*?)```", text, re.DOTALL)
+    (code,) = re.findall(r"```python\n([^`]*def learn.*?)```", text, re.DOTALL)
     manual: dict[str, Any] = {}
-    exec(compile(shown, "ensembles.md", "exec"), manual)
+    exec(compile(code, "ensembles.md", "exec"), manual)
     ensemble = Ensemble([Constant(torch.tensor([[2.0, 0.0]])), Constant(torch.tensor([[0.0, 2.0]]))])
     inputs, losses, equal = torch.zeros(1), [], cross_entropy(ensemble(torch.zeros(1)), torch.tensor([0]))
     for truth in [0] * 200 + [1] * 200:

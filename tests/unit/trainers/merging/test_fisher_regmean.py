@@ -63,8 +63,8 @@ def test_fisher_weighs_each_number_by_its_information(seed: int) -> None:
     torch.testing.assert_close(merged, torch.from_numpy(expected), rtol=1e-4, atol=1e-4)
     scaled = fisher.function(None, list(weights), information=list(information * 1e-9))
     torch.testing.assert_close(scaled, merged)
-    for alike in (information[:1].expand(3, 4, 5), torch.zeros(3, 4, 5)):
-        torch.testing.assert_close(fisher.function(None, list(weights), information=list(alike)), weights.mean(0))
+    for equal in (information[:1].expand(3, 4, 5), torch.zeros(3, 4, 5)):
+        torch.testing.assert_close(fisher.function(None, list(weights), information=list(equal)), weights.mean(0))
 
 
 def test_what_layers_are_given_tells_how_large_their_outputs_are() -> None:

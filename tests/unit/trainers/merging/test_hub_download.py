@@ -16,14 +16,14 @@ OTHERS = ("config.json", "tokenizer.json", "README.md", "onnx/config.json", "onn
 
 
 @pytest.mark.parametrize(
-    ("there", "wanted"),
+    ("available", "wanted"),
     [
         (["model.safetensors", "pytorch_model.bin"], ["model.safetensors"]),
         (["pytorch_model.bin"], ["pytorch_model.bin"]),
     ],
 )
 def test_weights_are_fetched_in_one_form_with_what_opens_them(
-    there: list[str], wanted: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    available: list[str], wanted: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     download_model.cache_clear()
 
@@ -31,7 +31,7 @@ def test_weights_are_fetched_in_one_form_with_what_opens_them(
         name: str, revision: str, allow_patterns: list[str], ignore_patterns: str, tqdm_class: object
     ) -> str:
         assert (name, revision) == ("somebody/small-model", "v1.0")
-        for file in (*there, *OTHERS):
+        for file in (*available, *OTHERS):
             if any(fnmatch(file, pattern) for pattern in allow_patterns) and not fnmatch(file, ignore_patterns):
                 (tmp_path / file).touch()
         return str(tmp_path)

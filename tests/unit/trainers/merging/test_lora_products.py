@@ -12,10 +12,10 @@ A, B = "q.lora_A.default.weight", "q.lora_B.default.weight"
 
 def adapter(name: str, seed: int, rank: int = 2, used: int = 2) -> InMemory:
     """used: how many of its rank add anything."""
-    chance = torch.Generator().manual_seed(seed)
-    a, b = torch.randn(rank, 5, generator=chance), torch.randn(4, rank, generator=chance)
+    rng = torch.Generator().manual_seed(seed)
+    a, b = torch.randn(rank, 5, generator=rng), torch.randn(4, rank, generator=rng)
     b[:, used:] = 0
-    return InMemory(name, {A: a, B: b, "bias": torch.randn(3, generator=chance)})
+    return InMemory(name, {A: a, B: b, "bias": torch.randn(3, generator=rng)})
 
 
 def merged(*sources: InMemory, method: str = "uniform") -> dict[str, torch.Tensor]:

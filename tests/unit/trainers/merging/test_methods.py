@@ -71,9 +71,9 @@ def test_with_an_alpha_for_each_source_task_arithmetic_goes_through_the_weighted
 @given(seed=seeds)
 def test_an_analogy_brings_to_one_model_what_lies_between_two_others(seed: int) -> None:
     base, (one, other) = models(seed, 2, 5, 3)
-    learnt = torch.ones(5, 3)
-    made = apply("task_arithmetic", base, [one, other + learnt, other], alpha={"each": [1, 1, -1]})
-    close(made, one + learnt)
+    learned = torch.ones(5, 3)
+    merged = apply("task_arithmetic", base, [one, other + learned, other], alpha={"each": [1, 1, -1]})
+    close(merged, one + learned)
 
 
 @given(seed=seeds)
@@ -203,8 +203,8 @@ def test_karcher_has_the_mean_norm_and_the_direction_that_is_nearest_to_all(seed
 
     generator = torch.Generator().manual_seed(seed)
     for _ in range(5):
-        aside = 1e-2 * torch.randn(40, generator=generator, dtype=torch.float64)
-        assert spread(middle) <= spread(middle + aside)
+        noise = 1e-2 * torch.randn(40, generator=generator, dtype=torch.float64)
+        assert spread(middle) <= spread(middle + noise)
 
 
 @given(seed=seeds)

@@ -123,10 +123,10 @@ def test_predictions_are_of_the_inputs_that_the_tasks_own_metrics_give_the_model
             return {"accuracy": float((model(1 - batch[0]).argmax(1) == batch[1]).double().mean())}
 
     inputs, context = {"weights": parents("mlp", 1)[1][0]}, Context(Inverted(), 3)
-    asked: Any = {"split": "validation", "start": 0, "count": 200, "model": {}}
-    found = run_kind("predict", inputs, asked, context)[0]["predictions"]
+    params: Any = {"split": "validation", "start": 0, "count": 200, "model": {}}
+    found = run_kind("predict", inputs, params, context)[0]["predictions"]
     right = float((found["probabilities"].argmax(1) == found["targets"]).double().mean())
-    assert right == pytest.approx(run_kind("evaluate", inputs, asked, context)[1]["accuracy"])
+    assert right == pytest.approx(run_kind("evaluate", inputs, params, context)[1]["accuracy"])
 
 
 def test_an_ensemble_is_cross_fitted_on_every_fifth_sample() -> None:
@@ -172,8 +172,8 @@ def test_an_ensemble_is_a_model_that_is_no_worse_than_its_members() -> None:
     error = (module.eval()(features).exp() - truth).square().sum()
     for number in range(3):
         assert error <= (inputs[f"predictions.{number}"]["probabilities"] - truth).square().sum() + 1e-4
-    figures = evaluated(outputs["weights"], arguments)
-    assert figures["accuracy"] == pytest.approx((module(features).argmax(1) == targets).double().mean().item())
+    values = evaluated(outputs["weights"], arguments)
+    assert values["accuracy"] == pytest.approx((module(features).argmax(1) == targets).double().mean().item())
 
 
 def test_atlas_is_no_worse_than_its_base_on_what_it_is_judged_by() -> None:

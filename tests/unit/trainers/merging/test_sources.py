@@ -173,7 +173,7 @@ def test_a_folder_without_a_model_or_with_a_false_index_is_refused(tmp_path: Pat
     with pytest.raises(SourceInvalid, match=r"contains no .*pytorch_model\.bin"):
         open_source("mine", tmp_path)
     folder = sharded(tmp_path / "shards", TENSORS)
-    for index, sentence in [
+    for index, message in [
         ({"weight_map": {"z": "model-a.safetensors"}}, "'z' in model-a"),
         ({"weight_map": {"a": "gone.safetensors"}}, "gone.safetensors .*does not exist"),
         ({"weight_map": {}}, "no tensors"),
@@ -181,7 +181,7 @@ def test_a_folder_without_a_model_or_with_a_false_index_is_refused(tmp_path: Pat
         ([], "not a valid shard index"),
     ]:
         (folder / INDEX).write_text(json.dumps(index))
-        with pytest.raises(SourceInvalid, match=sentence):
+        with pytest.raises(SourceInvalid, match=message):
             open_source("mine", folder)
 
 
@@ -255,15 +255,15 @@ def test_sources_that_differ_are_refused_all_at_once_and_without_reading_numbers
         InMemory("finer", {**tensors, "b": torch.ones(4)}),
         InMemory("same", tensors),
     ]
-    sentences = [str(error) for error in differences(sources)]
-    for sentence, source, clause in zip(
-        sentences,
+    messages = [str(error) for error in differences(sources)]
+    for message, source, clause in zip(
+        messages,
         ["fewer", "more", "wider", "finer"],
         ["'a' is only in 'one'", "'z' is missing", "[2, 4], but [2, 3]", "'b' has dtype torch.float32"],
         strict=True,
     ):
-        assert f"sources '{source}' and 'one'" in sentence
-        assert clause in sentence
+        assert f"sources '{source}' and 'one'" in message
+        assert clause in message
 
 
 def test_every_tensor_that_is_not_finite_is_named_with_its_source() -> None:
@@ -331,8 +331,8 @@ def test_integers_that_differ_are_refused_but_for_a_counter(dtype: torch.dtype) 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_parents_of_two_starts_are_refused_and_those_of_one_are_not(seed: int) -> None:
-    parent, stranger = start(seed), start(seed + 100)
-    sources = [InMemory("parent", parent), InMemory("child", near(parent, seed)), InMemory("stranger", stranger)]
+    parent, unrelated = start(seed), start(seed + 100)
+    sources = [InMemory("parent", parent), InMemory("child", near(parent, seed)), InMemory("stranger", unrelated)]
     (error,) = unusable(sources, allow_unrelated=False)
     assert isinstance(error, SourcesUnrelated)
     assert (error.source, error.peer) == ("stranger", "parent")

@@ -193,12 +193,12 @@ def test_bytes_are_told_in_the_unit_that_people_use() -> None:
 
 def test_what_the_manual_shows_merges_three_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = (ROOT / "docs/pages/merge-large-models.md").read_text(encoding="utf-8")
-    *_, shown = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    *_, code = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     monkeypatch.chdir(tmp_path)
     for seed, name in enumerate(("base", "code", "math")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "model.safetensors").write_bytes(b"".join(encode(model(seed))))
-    exec(compile(shown, "merge-large-models.md", "exec"), {})
+    exec(compile(code, "merge-large-models.md", "exec"), {})
     assert json.loads((tmp_path / "merged" / MANIFEST).read_bytes())["method"] == "ties"
 
 
@@ -213,7 +213,7 @@ def test_a_merge_takes_no_more_memory_than_was_said_before(dtype: str, tmp_path:
     assert done.returncode == 0, done.stderr
     measured = json.loads(done.stdout)
     assert measured.keys() == METHODS.keys()
-    for method, figures in measured.items():
-        assert figures["taken"] <= figures["said"] + 2 * MIB, method  # what the allocator rounds up
+    for method, metrics in measured.items():
+        assert metrics["taken"] <= metrics["said"] + 2 * MIB, method  # what the allocator rounds up
         copies, written = (1, 1) if dtype == "float32" else (1.5, 0.5)
-        assert figures["said"] <= (4 * copies + METHODS[method].scratch + written) * figures["largest"]
+        assert metrics["said"] <= (4 * copies + METHODS[method].scratch + written) * metrics["largest"]

@@ -91,9 +91,9 @@ def test_another_order_computes_the_same_and_is_found_again_to_the_bit(name: str
     module, inputs = make().eval(), torch.randn(5, 6)
     weights, orders = seen(module, inputs)
     assert sorted(orders.units.values()) == units
-    chance = {name: torch.randn(tensor.shape) for name, tensor in weights.items()}
+    noise = {name: torch.randn(tensor.shape) for name, tensor in weights.items()}
     trained = set(dict(module.named_parameters()))
-    moved = match_weights(orders, weights, chance, trained)
+    moved = match_weights(orders, weights, noise, trained)
     assert fingerprint(moved) != fingerprint(weights)
     with torch.no_grad():
         before = module(inputs)
@@ -112,10 +112,10 @@ def test_axes_that_are_parted_nowhere_alike_stay_as_they_are() -> None:
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
 def test_models_trained_apart_merge_well_once_they_have_one_order(architecture: str) -> None:
     _, (child,) = parents(architecture, 1)
-    stranger = trained_apart(architecture)
+    unrelated = trained_apart(architecture)
     both: dict[str, Any] = {"sources": 2, "options": {}}
-    mean, _ = run("merge", sources([child, stranger]), architecture, method="uniform", **both)
-    merged, metrics = run("git_re_basin", sources([child, stranger]), architecture, **both)
+    mean, _ = run("merge", sources([child, unrelated]), architecture, method="uniform", **both)
+    merged, metrics = run("git_re_basin", sources([child, unrelated]), architecture, **both)
     of = {"architecture": architecture}
     assert metrics["cosine"] > metrics["cosine_before"]
     assert evaluated(merged["weights"], of)["loss"] < evaluated(mean["weights"], of)["loss"]

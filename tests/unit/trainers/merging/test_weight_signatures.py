@@ -61,17 +61,17 @@ def test_a_patch_adds_what_lies_across_the_weights_and_is_taken_away_again(
     before, after = (t["0.weight"].double().numpy().reshape(-1) for t in (clean, robust))
     change = after - before
     across = change - before * (change @ before) / (before @ before)
-    own, made = model["0.weight"].double().numpy().reshape(-1), tensors_of(patched)
+    own, signature = model["0.weight"].double().numpy().reshape(-1), tensors_of(patched)
     step = torch.finfo(dtype).eps * 4 * max(1, alpha) * max(1.0, np.abs(own).max())
-    np.testing.assert_allclose(made["0.weight"].double().numpy().reshape(-1), own + alpha * across, atol=step)
+    np.testing.assert_allclose(signature["0.weight"].double().numpy().reshape(-1), own + alpha * across, atol=step)
     rest = [name for name in model if name != "0.weight"]
-    assert fingerprint({name: made[name] for name in rest}) == fingerprint({name: model[name] for name in rest})
+    assert fingerprint({name: signature[name] for name in rest}) == fingerprint({name: model[name] for name in rest})
 
     run("task_arithmetic", "--base", patched, "--option", f"alpha={-alpha}", "--out", restored, patch)
     again = tensors_of(restored)["0.weight"].double().numpy().reshape(-1)
     np.testing.assert_allclose(again, own, atol=2 * step)
 
-    assume(fingerprint(made) != fingerprint(model))  # of few numbers, each of them perhaps rounded back
+    assume(fingerprint(signature) != fingerprint(model))  # of few numbers, each of them perhaps rounded back
     exact = str(folder / "exact")
     run("residual", "--base", patched, "--out", exact, files[2])
     assert fingerprint(tensors_of(exact)) == fingerprint(model)
@@ -122,6 +122,6 @@ def test_what_cannot_be_a_patch_is_refused(tmp_path: Path, capsys: pytest.Captur
     run("uniform", "--out", out, patch, model, expected=2)
     assert "weight signature" in capsys.readouterr().err
     run("task_arithmetic", "--base", unnumbered[0], "--out", out, patch, expected=2)
-    said = capsys.readouterr().err
-    assert "'0.weight' of shape [6, 5]" in said
+    output = capsys.readouterr().err
+    assert "'0.weight' of shape [6, 5]" in output
     assert not Path(out).exists()
