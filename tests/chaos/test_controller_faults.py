@@ -26,5 +26,5 @@ def queue() -> Iterator[Queue]:
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SCHEDULES))
-def test_every_run_ends_once_as_its_engine_said_whatever_befalls_the_controllers(queue: Queue, seed: int) -> None:
+def test_every_run_ends_once_with_its_engines_outcome_despite_controller_faults(queue: Queue, seed: int) -> None:
     ClusterSimulation(queue, seed).survive()

@@ -29,14 +29,14 @@ FAULTS = (None, Faults(crash=0.005, back_s=1.5, lost=0.002, lost_after_s=4.0, du
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS))
-def test_options_that_pass_the_gate_together_run_together(seed: int, tmp_path: Path) -> None:
+def test_valid_option_combinations_run(seed: int, tmp_path: Path) -> None:
     draw = Random(f"spec {seed}")
     require_a_sound_run(draw_spec(draw, tmp_path), draw)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + RUNS // 2))
-def test_so_they_do_on_workers_of_several_processes(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_valid_option_combinations_run_on_gangs(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     draw = Random(f"gang {seed}")
     require_a_sound_run(draw_spec(draw, tmp_path, TRAINERS[seed % len(TRAINERS)]), draw)

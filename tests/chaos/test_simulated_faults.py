@@ -19,7 +19,7 @@ SEEDS = range(FIRST, FIRST + SCHEDULES)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_run_comes_to_what_it_would_have_been_whatever_strikes_it(seed: int) -> None:
+def test_faults_do_not_change_the_outcome_of_a_run(seed: int) -> None:
     memory = Path("/dev/shm")
     with TemporaryDirectory(dir=memory if memory.is_dir() else None) as folder:
         run_schedule(draw_schedule(seed), Path(folder))

@@ -72,7 +72,7 @@ def test_resuming_again_starts_nothing(unpack: Unpack) -> None:
     assert len(list(state.iterdir())) == 3
 
 
-def test_damaged_weights_are_passed_over_and_never_replaced_by_fresh_ones(unpack: Unpack) -> None:
+def test_damaged_weights_are_skipped_and_never_reinitialized(unpack: Unpack) -> None:
     folder = unpack(FIRST, "train-killed") / "train-killed"
     last = read_last_state(folder)
     (newest,) = folder.glob(f"values/{last['weights']}.*")

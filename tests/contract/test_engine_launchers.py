@@ -33,7 +33,7 @@ class EnginesContract:
 
     @pytest.mark.soak
     @pytest.mark.timeout(3 * PATIENCE_S)
-    def test_a_run_is_begun_stopped_and_gone_on_with_to_its_end(self, engines: Engines, entry: Entry) -> None:
+    def test_a_run_is_started_stopped_and_resumed_to_completion(self, engines: Engines, entry: Entry) -> None:
         def make_entry() -> Entry:
             """As a controller does."""
             running = structs.replace(entry, since_s=time.time())

@@ -120,20 +120,20 @@ def alone() -> Worker:
     return Worker(None)
 
 
-def test_its_steps_are_those_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+def test_steps_equal_those_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
     (expected, theirs), (found, metrics) = (one.do("local_steps", FIRST, weights=weights) for one in (alone, gang))
     assert_alike(found["gradient"], expected["gradient"])
     assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
 
-def test_its_gradient_is_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+def test_the_gradient_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
     params = {**BLOCK, "trainer": {**gang.trainer, "optimizer": None, "clip_norm": None}}
     (expected, theirs), (found, metrics) = (one.do("gradient", params, weights=weights) for one in (alone, gang))
     assert_alike(found["gradient"], expected["gradient"])
     assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
 
-def test_it_goes_on_with_what_its_optimizer_remembers(gang: Worker, alone: Worker, weights: Tensors) -> None:
+def test_training_resumes_from_the_optimizer_state(gang: Worker, alone: Worker, weights: Tensors) -> None:
     both = []
     for one in (alone, gang):
         first, _ = one.do("local_steps", FIRST, weights=weights)
@@ -142,14 +142,14 @@ def test_it_goes_on_with_what_its_optimizer_remembers(gang: Worker, alone: Worke
     assert_alike(both[1], both[0])
 
 
-def test_weights_that_come_after_an_evaluation_are_seen(gang: Worker, weights: Tensors) -> None:
+def test_weights_loaded_after_an_evaluation_take_effect(gang: Worker, weights: Tensors) -> None:
     before, _ = gang.do("local_steps", FIRST, weights=weights)
     gang.do("evaluate", VALIDATION, weights={**weights, "parameters": weights["parameters"] * 2})
     again, _ = gang.do("local_steps", FIRST, weights=weights)
     assert torch.equal(again["gradient"]["parameters"], before["gradient"]["parameters"])
 
 
-def test_its_trials_are_those_of_one_process(gang: Worker, alone: Worker) -> None:
+def test_trials_equal_those_of_one_process(gang: Worker, alone: Worker) -> None:
     """From first weights, and on from there with what the optimizer remembers."""
     ends = []
     for one in (alone, gang):
@@ -161,7 +161,7 @@ def test_its_trials_are_those_of_one_process(gang: Worker, alone: Worker) -> Non
     assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
 
-def test_its_part_of_a_federated_round_is_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+def test_a_client_update_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
     alone.asked = gang.asked  # the order of its samples goes by the work's id
     client = {"client": "a", "simulated": None, "epochs": 2, "batch_size": 20, "optimizer": SGD, "model": {}}
     client["trainer"] = {**gang.trainer, "clip_norm": None}  # federated clients do not clip gradients
@@ -180,7 +180,7 @@ def test_a_trial_whose_model_does_not_fit_is_a_result(fork_server: ForkServer, m
     assert gang(Work(1, 0, "trial", {}, params)) == ({}, {"out_of_memory": 1.0})
 
 
-def test_it_evaluates_as_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
+def test_evaluation_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
     (_, expected), (_, found) = (one.do("evaluate", VALIDATION, weights=weights) for one in (alone, gang))
     assert found == pytest.approx(expected, rel=1e-5)
 
@@ -215,7 +215,7 @@ def test_in_half_precision_it_halves_the_scale_of_the_loss_until_no_gradient_ove
     assert difference.norm() < 0.1 * whole["gradient"]["parameters"].norm()
 
 
-def test_it_is_judged_in_full_precision_whatever_it_trains_in(
+def test_evaluation_uses_full_precision_whatever_the_training_precision(
     fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, alone: Worker, weights: Tensors
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
@@ -224,7 +224,7 @@ def test_it_is_judged_in_full_precision_whatever_it_trains_in(
     assert found == pytest.approx(expected, rel=1e-5)
 
 
-def test_another_trainer_of_another_size_goes_on_where_one_was(
+def test_training_resumes_with_another_backend_and_world_size(
     fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, alone: Worker, weights: Tensors
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))

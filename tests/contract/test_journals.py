@@ -31,7 +31,7 @@ class JournalContract:
     def reopened(self, journal: Any) -> Any:
         return journal
 
-    def test_it_gives_back_what_was_appended_in_order(self, journal: Any) -> None:
+    def test_records_are_read_back_in_order(self, journal: Any) -> None:
         everything: list[Record] = [
             STARTED,
             EventBatch(0.0, (Joined("w1", 2, "worker", {"zone": "a"}),)),
@@ -47,7 +47,7 @@ class JournalContract:
         assert list(journal.records()) == everything
         assert list(self.reopened(journal).records()) == everything
 
-    def test_floats_come_back_bit_for_bit(self, journal: Any) -> None:
+    def test_floats_round_trip_bit_for_bit(self, journal: Any) -> None:
         metrics = {"nan": math.nan, "inf": math.inf, "minus inf": -math.inf, "minus zero": -0.0, "tiny": 5e-324}
         journal.append(EventBatch(0.1 + 0.2, (Result(0, 1, "w", {}, metrics, 0.1, 0.2),)))
         (back,) = journal.records()
@@ -69,7 +69,7 @@ class JournalContract:
         journal.append(make_batch(2))
         assert next(reading) == make_batch(1)
 
-    def test_the_next_engine_goes_on_where_the_last_one_stopped(self, journal: Any) -> None:
+    def test_the_next_engine_appends_after_the_last_record(self, journal: Any) -> None:
         journal.append(STARTED)
         journal.append(make_batch(1))
         journal.sync()
@@ -86,7 +86,7 @@ class JournalContract:
         second.append(Resumed(2, None, ""))
         assert self.reopened(second).fence == 3
 
-    def test_what_is_forgotten_leaves_positions_and_the_first_record_alone(self, journal: Any) -> None:
+    def test_truncation_keeps_positions_and_the_first_record(self, journal: Any) -> None:
         everything = [STARTED, *(make_batch(number) for number in range(1, 40))]
         for record in everything:
             journal.append(record)

@@ -24,7 +24,7 @@ class LauncherContract:
         yield workplace
         workplace.pool.close()
 
-    def test_a_run_grows_and_shrinks_and_grows_again_around_who_stays(
+    def test_scaling_up_and_down_leaves_the_remaining_members_running(
         self, workplace: PoolHarness, tmp_path: Path
     ) -> None:
         (stays,) = pids(workplace, NAMES[:1], first=0)

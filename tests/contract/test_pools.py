@@ -118,14 +118,14 @@ class PoolContract:
             assert result.metrics == {"twice": 2.0 * result.work_id}
             assert result.failure is None
 
-    def test_failed_work_says_its_cause(self, history: History) -> None:
+    def test_failed_work_reports_its_cause(self, history: History) -> None:
         history.give(work(0, **{"raise": Cause.NON_FINITE.value}))
         history.until(lambda: bool(history.results))
         failure = history.results[0].failure
         assert failure is not None
         assert (failure.cause, failure.message) == (Cause.NON_FINITE, "as asked")
 
-    def test_a_deadline_wakes_with_no_events(self, history: History) -> None:
+    def test_a_deadline_returns_an_empty_event_batch(self, history: History) -> None:
         history.until(lambda: len(history.free) == WORKERS)
         deadline_s = history.wakes[-1].now_s + 0.01
         batch = history.wait(deadline_s)
@@ -133,7 +133,7 @@ class PoolContract:
             batch = history.wait(deadline_s)
         assert batch.now_s >= deadline_s
 
-    def test_the_clock_never_falls_and_results_are_stamped_before_they_are_handed_over(self, history: History) -> None:
+    def test_the_clock_is_monotonic_and_results_are_stamped_before_delivery(self, history: History) -> None:
         for number in range(10):
             history.give(work(number))
         history.until(lambda: len(history.results) >= 10)
@@ -153,7 +153,7 @@ class PoolContract:
         history.until(lambda: len(history.results) >= WORKERS)
         assert Counter(result.work_id for result in history.results) == dict.fromkeys(range(WORKERS), 1)
 
-    def test_a_new_pool_reports_what_went_with_the_old_one_before_all_else(
+    def test_a_new_pool_first_reports_the_work_lost_with_the_old_one(
         self, history: History, make: Callable[[], Pool]
     ) -> None:
         outstanding = [history.give(work(number), attempt=2) for number in range(2)]
@@ -236,7 +236,7 @@ class TestVirtualFaults:
         assert last.events == (result, Left("worker-0", Cause.TIMEOUT))
         assert history.wait() == EventBatch(9.0, (Joined("worker-0"),))
 
-    def test_answers_that_are_not_finite_are_the_failures_of_whom_they_are_of(self) -> None:
+    def test_non_finite_results_are_failures_of_their_worker(self) -> None:
         history = self.history(Faults(non_finite=1.0, non_finite_workers=["worker-0"]))
         history.until(lambda: bool(history.results))
         assert [result.failure.cause for result in history.results if result.failure] == [Cause.NON_FINITE]

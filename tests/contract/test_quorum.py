@@ -20,7 +20,7 @@ def test_a_run_repeats_itself(quorum: Quorum, through_json: bool) -> None:
     assert list(islice(again.rounds(quorum), 60)) == list(islice(cluster.rounds(quorum), 60))
 
 
-def test_its_memory_stays_small_however_many_the_workers(quorum: Quorum) -> None:
+def test_quorum_state_stays_small_for_any_number_of_workers(quorum: Quorum) -> None:
     cluster = Cluster(NoisyQuadratic(), shifted_exponential(0.7), learning_rate=0.1, n=300)
     memories: list[Json] = []
 

@@ -19,14 +19,14 @@ NEVER_INTERRUPT = ("fifo", "backfill")
 
 @pytest.mark.parametrize("name", NEVER_INTERRUPT)
 @given(st.integers(0, 10**6))
-def test_who_has_gpus_keeps_them_until_its_end(name: str, seed: int) -> None:
+def test_a_running_job_keeps_its_gpus_until_it_ends(name: str, seed: int) -> None:
     for state, placed in simulate_cluster(POLICIES[name](), seed):
         assert all(placed[job.id] == job.held for job in state.jobs if job.held)
 
 
 @pytest.mark.parametrize("policy", [Fifo(), Backfill(reserved=1000)], ids=["fifo", "backfill"])
 @given(st.integers(0, 10**6))
-def test_nobody_waits_longer_for_those_who_came_later(policy: Policy, seed: int) -> None:
+def test_later_jobs_do_not_delay_earlier_ones(policy: Policy, seed: int) -> None:
     for state, placed in simulate_cluster(policy, seed, cycles=15, shared=False):
         for count in range(len(state.jobs)):
             first = policy.place(structs.replace(state, jobs=state.jobs[:count]))
@@ -36,7 +36,7 @@ def test_nobody_waits_longer_for_those_who_came_later(policy: Policy, seed: int)
 
 
 @given(st.integers(0, 10**6))
-def test_fifo_starts_nobody_before_who_came_earlier(seed: int) -> None:
+def test_fifo_starts_jobs_in_submission_order(seed: int) -> None:
     for state, placed in simulate_cluster(Fifo(), seed, shared=False):
         started = [job.id in placed for job in state.jobs]
         assert started == sorted(started, reverse=True)
@@ -58,7 +58,7 @@ class Ranked:
 
 
 @given(st.integers(0, 10**6))
-def test_fifo_stops_lower_priorities_for_a_higher_one_and_nobody_else(seed: int) -> None:
+def test_fifo_preempts_only_lower_priorities(seed: int) -> None:
     for state, placed in simulate_cluster(Ranked(Fifo()), seed, shared=False):
         jobs = sorted(Ranked.seen(state).jobs, key=lambda job: -job.priority)
         started = [job for job in jobs if job.id in placed and not job.held]
@@ -76,7 +76,7 @@ def test_fifo_stops_lower_priorities_for_a_higher_one_and_nobody_else(seed: int)
 
 @pytest.mark.parametrize("name", ["las", "goodput"])
 @given(st.integers(0, 10**6))
-def test_nobody_waits_for_lower_priorities_and_who_may_keep_what_it_has_does(name: str, seed: int) -> None:
+def test_no_job_waits_for_lower_priorities_and_protected_jobs_keep_their_gpus(name: str, seed: int) -> None:
     for state, placed in simulate_cluster(Ranked(POLICIES[name]()), seed, shared=False, max_nodes=1):
         jobs = Ranked.seen(state).jobs
         given_up = state.gpus - sum(sum(held.values()) for held in placed.values())
@@ -90,14 +90,14 @@ def test_nobody_waits_for_lower_priorities_and_who_may_keep_what_it_has_does(nam
 
 
 @given(st.integers(0, 10**6))
-def test_las_leaves_no_gpus_to_nobody_that_a_waiting_gang_could_use(seed: int) -> None:
+def test_las_leaves_no_gpus_idle_that_a_waiting_gang_could_use(seed: int) -> None:
     for state, placed in simulate_cluster(Las(), seed):
         free = state.gpus - sum(sum(held.values()) for held in placed.values())
         assert all(job.sizes[0] > free for job in state.jobs if job.id not in placed)
 
 
 @given(st.integers(0, 10**6))
-def test_goodput_lets_no_gpu_idle_beside_an_elastic_job_that_waits_and_no_two_wide_jobs_share_a_node(seed: int) -> None:
+def test_goodput_leaves_no_gpu_idle_while_an_elastic_job_waits_and_wide_jobs_share_no_node(seed: int) -> None:
     for state, placed in simulate_cluster(Goodput(), seed):
         free = state.gpus - sum(sum(held.values()) for held in placed.values())
         assert not free or all(job.id in placed for job in state.jobs if not job.rigid)
@@ -108,7 +108,7 @@ def test_goodput_lets_no_gpu_idle_beside_an_elastic_job_that_waits_and_no_two_wi
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.integers(0, 30)), min_size=1, max_size=5), st.integers(1, 40))
-def test_with_shares_fifo_is_as_even_among_users_as_whole_gpus_are(users: list[tuple[int, int]], gpus: int) -> None:
+def test_fifo_with_shares_is_as_fair_as_whole_gpus_allow(users: list[tuple[int, int]], gpus: int) -> None:
     """users: weight and number of jobs, the first user's before the second's."""
     jobs = [
         Job(f"{user}-{n}", str(user), 0.0, (1,), (), 1.0) for user, (_, count) in enumerate(users) for n in range(count)
@@ -122,14 +122,14 @@ def test_with_shares_fifo_is_as_even_among_users_as_whole_gpus_are(users: list[t
             assert all(had[other] - 1 <= shares[other] * had[str(user)] / weight + 1e-9 for other in had)
 
 
-def test_a_share_is_for_one_wide_run_as_for_many_small_ones() -> None:
+def test_a_share_is_the_same_for_one_wide_run_and_many_small_ones() -> None:
     bens = [Job(f"ben-{number}", "ben", 0.0, (1,), (1.0,), 60.0) for number in range(30)]
     wide = Job("wide", "ann", 0.0, (1, 2, 4), (1.0, 1.9, 3.5), 9000.0)
     placed = Goodput().place(State(0.0, 1, 8, [*bens, wide], {"ann": 1.0, "ben": 1.0}))
     assert placed["wide"] == {0: 4}
 
 
-def test_a_user_gets_its_share_before_anybody_is_worth_more() -> None:
+def test_fair_shares_take_precedence_over_goodput() -> None:
     """Ben's jobs are the shorter ones, so that without shares all GPUs are his."""
     jobs = [
         Job(f"{user}-{number}", user, 0.0, (1,), (1.0,), left)

@@ -75,7 +75,7 @@ class SessionContract:
     def session(self, dial: Dial) -> WorkerSession:
         return dial()
 
-    def test_a_worker_is_known_by_what_it_said(self, dial: Dial, events: Recorder) -> None:
+    def test_a_peer_has_the_attributes_of_its_hello(self, dial: Dial, events: Recorder) -> None:
         dial("site-7", role="aggregator", slots=2, labels={"zone": "a"})
         joined = events.next()
         assert isinstance(joined, PeerJoined)
@@ -83,7 +83,7 @@ class SessionContract:
         assert joined.peer.labels == {"zone": "a"}
         assert joined.peer.shares is self.share
 
-    def test_work_and_its_result_arrive_as_they_were_sent(self, session: WorkerSession, events: Recorder) -> None:
+    def test_work_and_results_arrive_unchanged(self, session: WorkerSession, events: Recorder) -> None:
         peer = events.next().peer
         given_out = [assignment(number) for number in range(100)]
         peer.assign(given_out[:60])
@@ -98,7 +98,7 @@ class SessionContract:
             assert answered.result == done(given)
 
     @pytest.mark.parametrize("size_bytes", SIZES)
-    def test_inputs_are_there_when_work_is_and_outputs_when_its_result_is(
+    def test_inputs_arrive_with_the_work_and_outputs_with_the_result(
         self, session: WorkerSession, events: Recorder, folder: SharedFolder, size_bytes: int
     ) -> None:
         value = bytes(number % 251 for number in range(size_bytes))
@@ -127,7 +127,7 @@ class SessionContract:
         assert ("File too large" in events.next().damage) is not self.share  # where it shares, nothing is to be written
         assert events.next().damage == ""
 
-    def test_a_worker_may_let_go_what_the_engine_has_let_go(
+    def test_a_worker_may_free_values_that_the_engine_has_released(
         self, session: WorkerSession, events: Recorder, folder: SharedFolder
     ) -> None:
         peer = events.next().peer
@@ -140,7 +140,7 @@ class SessionContract:
             session.answer(given, done(given))
             events.next()
 
-    def test_a_value_may_stay_with_its_worker_until_it_is_let_go(
+    def test_a_value_may_stay_on_its_worker_until_it_is_released(
         self, session: WorkerSession, events: Recorder, folder: SharedFolder
     ) -> None:
         """An engine that shares the worker's memory has it all the same."""
@@ -170,7 +170,7 @@ class SessionContract:
         assert [events.next().result.attempt.work_id for _ in range(2)] == [1, 2]
         assert events.is_empty()
 
-    def test_work_that_was_not_begun_can_be_cancelled(self, session: WorkerSession, events: Recorder) -> None:
+    def test_pending_work_can_be_cancelled(self, session: WorkerSession, events: Recorder) -> None:
         peer = events.next().peer
         peer.assign([assignment(1), assignment(2), assignment(3)])
         started = take(session)
@@ -195,7 +195,7 @@ class SessionContract:
         take(session)
         assert not session.interrupted()
 
-    def test_a_worker_that_says_goodbye_is_gone_after_its_answers(self, dial: Dial, events: Recorder) -> None:
+    def test_a_graceful_exit_is_reported_after_the_workers_results(self, dial: Dial, events: Recorder) -> None:
         session = dial()
         events.next().peer.assign([assignment(1)])
         given = take(session)
@@ -206,7 +206,7 @@ class SessionContract:
         assert isinstance(left, PeerLeft)
         assert "enough" in left.reason
 
-    def test_an_engine_that_ends_lets_its_workers_go(
+    def test_closing_the_server_ends_its_workers_sessions(
         self, session: WorkerSession, events: Recorder, server: SessionServer
     ) -> None:
         events.next()
@@ -216,7 +216,7 @@ class SessionContract:
         waiting.join(5)
         assert session.take() is None
 
-    def test_a_dismissed_worker_is_gone_at_once(
+    def test_a_dismissed_worker_leaves_immediately(
         self, session: WorkerSession, events: Recorder, server: SessionServer
     ) -> None:
         peer = events.next().peer
@@ -266,18 +266,18 @@ class TestSite(SessionContract):
         folder = self.folder_of_authority
         return load_credentials(folder, worker, server.sites_at, folder.parent / "memory")
 
-    def test_a_worker_is_known_by_what_it_said(self, dial: Dial, events: Recorder) -> None:
+    def test_a_peer_has_the_attributes_of_its_hello(self, dial: Dial, events: Recorder) -> None:
         """But for its role and slots, which are not its to choose."""
         dial("site-7", labels={"zone": "a"})
         peer = events.next().peer
         assert (peer.worker, peer.role, peer.slots, peer.labels) == ("site-7", "worker", 1, {"zone": "a"})
         assert (peer.site, peer.shares, peer.local) == (True, False, False)
 
-    def test_it_is_told_what_a_launched_worker_knows(self, session: WorkerSession) -> None:
+    def test_a_site_receives_the_settings_of_a_launched_worker(self, session: WorkerSession) -> None:
         welcome = session.welcome()
         assert welcome == pb.Welcome(run="r-test", settings=b'{"task": "t"}', heartbeat_s=1.0, interleaves=True)
 
-    def test_who_was_replaced_is_told_so(self, dial: Dial, events: Recorder) -> None:
+    def test_a_replaced_process_is_notified(self, dial: Dial, events: Recorder) -> None:
         older = dial()
         older.welcome()
         dial()

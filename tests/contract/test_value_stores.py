@@ -48,7 +48,7 @@ A, B, C = Ref("1.weights"), Ref("2.gradient"), Ref("3.gradient")
 class ValuesContract:
     """What Values promise. A new kind subclasses this and supplies `values`, empty."""
 
-    def test_a_value_comes_back_bit_for_bit(self, values: TieredValues) -> None:
+    def test_a_value_round_trips_bit_for_bit(self, values: TieredValues) -> None:
         values.put(A, tensors())
         assert same(values.get(A), tensors())
         assert A in values
@@ -75,13 +75,13 @@ class ValuesContract:
         with pytest.raises(ValueConflict):
             values.put(A, {"x": torch.tensor([-0.0])})
 
-    def test_what_becomes_of_a_tensor_after_put_changes_nothing(self, values: TieredValues) -> None:
+    def test_modifying_a_tensor_after_put_does_not_change_the_value(self, values: TieredValues) -> None:
         mine = tensors()
         values.put(A, mine)
         mine["weight"].zero_()
         assert same(values.get(A), tensors())
 
-    def test_a_value_that_was_made_in_its_room_is_any_other_value(self, values: TieredValues) -> None:
+    def test_a_value_computed_in_preallocated_memory_behaves_like_any_other(self, values: TieredValues) -> None:
         for ref, scale in ((A, 1), (B, 10_000)):
             wanted = {"large": torch.arange(3.0 * scale), **tensors()}
             buffers = values.room(wanted)
@@ -101,13 +101,13 @@ class ValuesContract:
             with pytest.raises(ValueConflict):
                 values.put(ref, other)
 
-    def test_what_is_not_there_is_told_with_its_name(self, values: TieredValues) -> None:
+    def test_the_error_for_a_missing_value_names_it(self, values: TieredValues) -> None:
         with pytest.raises(ValueMissing, match=r"1\.weights"):
             values.get(A)
         with pytest.raises(ValueMissing, match=r"1\.weights"):
             values.persist([A])
 
-    def test_release_lets_go_of_what_it_is_given_and_of_nothing_else(self, values: TieredValues) -> None:
+    def test_release_frees_only_the_given_values(self, values: TieredValues) -> None:
         for ref in (A, B, C):
             values.put(ref, tensors())
         values.release([A, C, Ref("9.never")])
@@ -152,7 +152,7 @@ class ValuesContract:
         assert A not in values
         assert B in values
 
-    def test_what_is_kept_survives_release_and_retain(self, values: TieredValues) -> None:
+    def test_kept_values_survive_release_and_retain(self, values: TieredValues) -> None:
         values.put(A, tensors(1))
         values.keep([A])
         values.persist([A])  # which needs no second copy
@@ -161,7 +161,7 @@ class ValuesContract:
         assert A in values
         assert same(values.get(A), tensors(1))
 
-    def test_what_was_kept_and_came_again_otherwise_is_written_over(self, values: TieredValues) -> None:
+    def test_keeping_a_value_with_new_content_overwrites_it(self, values: TieredValues) -> None:
         """A site's answer that was kept, but never journalled, counts for nothing."""
         for seed in (1, 2):
             values.put(A, tensors(seed))
@@ -169,7 +169,7 @@ class ValuesContract:
             values.release([A])
         assert same(values.get(A), tensors(2))
 
-    def test_checksums_are_those_of_what_is_persisted_or_kept(self, values: TieredValues) -> None:
+    def test_checksums_cover_persisted_and_kept_values(self, values: TieredValues) -> None:
         for ref in (A, B, C):
             values.put(ref, tensors(1 if ref == A else 2))
         values.persist([A])
@@ -178,7 +178,7 @@ class ValuesContract:
         assert set(found) == {A, B}
         assert found[A] != found[B]
 
-    def test_what_is_not_there_cannot_be_kept(self, values: TieredValues) -> None:
+    def test_a_missing_value_cannot_be_kept(self, values: TieredValues) -> None:
         with pytest.raises(ValueMissing, match=r"1\.weights"):
             values.keep([A])
 
@@ -217,7 +217,7 @@ class TestPersisted:
             return MemoryFiles()
         return Storage(str(tmp_path / "values") if request.param == "a folder" else "mock:///")
 
-    def test_another_engine_finds_them(self, files: Any) -> None:
+    def test_another_engine_finds_stored_values(self, files: Any) -> None:
         first = MemoryValues(PersistedValues(files))
         first.put(A, tensors(1))
         first.persist([A])

@@ -154,7 +154,7 @@ class Killed:
         assert list(RunFolder(self.run).snapshots.iterdir())
 
 
-def test_a_run_ends_as_its_replay_though_its_workers_are_killed_and_it_is_told_to_end(
+def test_a_run_equals_its_replay_after_worker_kills_and_a_stop_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It began on a Ray of its own, and goes on without any."""

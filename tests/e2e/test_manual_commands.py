@@ -54,7 +54,7 @@ FAR = re.compile(r"bert-base|r-7f3a2c")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_page_is_typed_or_tried_elsewhere(page: Path) -> None:
+def test_every_page_is_executed_here_or_covered_by_another_test(page: Path) -> None:
     if any(block.language == "sh" for block in blocks(page)):
         assert page.name in TYPED or (ROOT / COVERED_BY[page.name]).exists()
 
@@ -65,7 +65,7 @@ def test_every_page_is_typed_or_tried_elsewhere(page: Path) -> None:
     [page for page in (*PAGES, *EXAMPLES) if page.name in TYPED],
     ids=lambda page: f"{page.parent.name}/{page.name}",
 )
-def test_what_a_page_says_can_be_typed(page: Path, tmp_path: Path) -> None:
+def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     for name in ("base", "code", "math"):
         (tmp_path / name).mkdir()

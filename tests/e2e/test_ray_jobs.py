@@ -79,7 +79,7 @@ class Training:
 
 @pytest.mark.timeout(900)  # machines may be busy
 @pytest.mark.parametrize("as_a_job", [pytest.param(True, marks=pytest.mark.soak), False], ids=["as a job", "here"])
-def test_a_stopped_job_leaves_a_snapshot_and_its_run_goes_on(head: Head, tmp_path: Path, as_a_job: bool) -> None:
+def test_a_stopped_job_writes_a_snapshot_and_can_be_resumed(head: Head, tmp_path: Path, as_a_job: bool) -> None:
     """By the same command line, or wherever its folder is seen."""
     training = Training(head, tmp_path)
     driver = training.held("by-default", since=10)
@@ -112,7 +112,7 @@ class TestJobs(EnginesContract):
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_a_job_that_is_stopped_with_patience_says_how_to_go_on(head: Head, tmp_path: Path) -> None:
+def test_a_gracefully_stopped_job_prints_how_to_resume(head: Head, tmp_path: Path) -> None:
     training = Training(head, tmp_path)
     patient = '{"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": "60"}}'
     driver = training.held("patient", "--runtime-env-json", patient, since=10)
@@ -127,7 +127,7 @@ def test_a_job_that_is_stopped_with_patience_says_how_to_go_on(head: Head, tmp_p
 
 
 @pytest.mark.soak
-def test_a_state_folder_that_would_go_with_the_job_is_refused(head: Head) -> None:
+def test_a_state_folder_inside_the_jobs_working_directory_is_rejected(head: Head) -> None:
     job = submit(head, ripieno("run", EXAMPLE, "--set", "state=./runs"))
     assert job.returncode == 1, "the command line of Ray knows no other code"
     assert "failed with exit code 2" in job.stdout

@@ -34,7 +34,7 @@ def hosts() -> Iterator[Hosts]:
 
 
 @pytest.mark.soak
-def test_a_worker_lies_on_two_hosts_and_takes_the_steps_of_one_on_one(hosts: Hosts, tmp_path: Path) -> None:
+def test_a_two_host_worker_takes_the_same_steps_as_on_one_host(hosts: Hosts, tmp_path: Path) -> None:
     place = tmp_path / "place"
     with ExitStack() as stack:
 

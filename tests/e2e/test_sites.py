@@ -20,9 +20,7 @@ ROUNDS = 4
 
 
 @pytest.mark.timeout(600)  # it takes 36 s of CPU, and machines may be busy
-def test_sites_and_their_server_are_killed_and_the_weights_are_those_of_the_replay(
-    ray_cluster: str, tmp_path: Path
-) -> None:
+def test_weights_equal_the_replay_after_sites_and_server_are_killed(ray_cluster: str, tmp_path: Path) -> None:
     options = "aggregation: {fedlaw: {epochs: 2}}\n      compression: int8"
     stage = BlockingSites(tmp_path, ray_cluster, RUN, SITES, ROUNDS, options)
     stage.hold("west")

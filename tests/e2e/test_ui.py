@@ -77,9 +77,7 @@ def test_a_page_follows_a_run_from_before_its_beginning_to_its_end(tmp_path: Pat
     assert not window.evaluate("document.documentElement.scrollWidth > innerWidth")
 
 
-def test_a_run_is_cancelled_by_keyboard_though_the_controller_was_gone_meanwhile(
-    tmp_path: Path, url: str, window: Any
-) -> None:
+def test_a_run_is_cancelled_by_keyboard_after_a_controller_outage(tmp_path: Path, url: str, window: Any) -> None:
     queue, stack = Queue(tmp_path / "runs"), ExitStack()
     queue.add(Entry(run="waits", spec=SPEC, cwd="", folder="", kind="CPU", submitted_s=0.0, why="others are first"))
 

@@ -23,9 +23,7 @@ GROWS_TO = {"GPU A100": 1}
 @pytest.mark.soak
 @pytest.mark.filterwarnings("ignore")  # Ray's own
 @pytest.mark.parametrize("newer", [False, True], ids=["older", "newer"])
-def test_a_node_of_its_type_comes_for_a_run_that_waits_and_goes_when_nobody_needs_it(
-    tmp_path: Path, newer: bool
-) -> None:
+def test_a_node_is_added_for_a_waiting_run_and_removed_when_idle(tmp_path: Path, newer: bool) -> None:
     queue, engines, heartbeats = Queue(tmp_path), VirtualEngines(), Heartbeats()
     with autoscaling_cluster(["H100", "A100"], tmp_path, newer=newer) as address:
         capacity = watch_cluster_capacity(address, GROWS_TO).total

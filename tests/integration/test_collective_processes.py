@@ -194,7 +194,7 @@ def test_a_corrupted_replica_is_repaired_from_a_peer_and_the_run_keeps_its_bits(
     require_replay(outcome)
 
 
-def test_an_interface_that_is_not_there_is_named_before_training(tmp_path):
+def test_a_missing_network_interface_is_reported_before_training(tmp_path):
     watcher, workers = Watcher(), Workers({"GLOO_SOCKET_IFNAME": "nowhere0"})
     outcome = start(make_spec(tmp_path, workers=2), open_pool=workers.open_pool, observers=[watcher])
     assert outcome.outcome == "failed"

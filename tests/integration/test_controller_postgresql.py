@@ -37,7 +37,7 @@ def server() -> Iterator[Server]:
             server.stop()
 
 
-def test_one_of_them_is_at_it_and_the_next_takes_over_when_it_or_its_connection_ends(
+def test_one_controller_leads_and_the_next_takes_over_when_it_or_its_connection_dies(
     server: Server, tmp_path: Path
 ) -> None:
     here, other = Queue(tmp_path / "a", server.url), Queue(tmp_path / "b", server.url)
@@ -73,7 +73,7 @@ def test_one_of_them_is_at_it_and_the_next_takes_over_when_it_or_its_connection_
     assert [entry.run for entry in here.open()] == ["run"]
 
 
-def test_who_may_have_been_followed_by_another_writes_nothing_more(server: Server, tmp_path: Path) -> None:
+def test_a_leader_that_may_have_been_replaced_stops_writing(server: Server, tmp_path: Path) -> None:
     queue = Queue(tmp_path, server.url)
     queue.add(Entry(run="run", spec={}, cwd="", folder="", kind="CPU", submitted_s=0.0))
     with acquire_leadership(queue, lambda: pytest.fail("nobody else is at it")) as lead:
@@ -87,7 +87,7 @@ def test_who_may_have_been_followed_by_another_writes_nothing_more(server: Serve
     assert queue.get("run").why == "it is next"
 
 
-def test_listings_show_every_change_whoever_makes_it(server: Server, tmp_path: Path) -> None:
+def test_listings_show_changes_by_any_controller(server: Server, tmp_path: Path) -> None:
     queue, other = Queue(tmp_path, server.url), Queue(tmp_path, server.url)
     random, names = Random(0), [str(number) for number in range(12)]
     for _ in range(100):

@@ -65,7 +65,7 @@ def command(disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list
 
 
 @pytest.mark.parametrize("kilobytes", [8, *soak_only(4)])
-def test_a_run_that_had_no_room_to_begin_leaves_nothing_and_is_started_again(
+def test_a_run_that_cannot_start_on_a_full_disk_leaves_nothing_and_can_be_restarted(
     disk: Disk, command: list[str], kilobytes: int
 ) -> None:
     disk.grow(kilobytes)
@@ -80,7 +80,7 @@ def test_a_run_that_had_no_room_to_begin_leaves_nothing_and_is_started_again(
 
 
 @pytest.mark.parametrize("kilobytes", [96, *soak_only(64, 150)])
-def test_a_run_on_a_full_disk_says_so_and_goes_on_when_there_is_room(
+def test_a_full_disk_is_reported_and_the_run_resumes_once_there_is_space(
     disk: Disk, command: list[str], kilobytes: int
 ) -> None:
     state = disk.folder / "runs"

@@ -43,7 +43,7 @@ def test_the_task_is_not_imported_here_and_its_lazy_imports_are_still_hashed(tmp
     assert "dry_run_task" not in sys.modules
 
 
-def test_problems_are_those_of_a_check_in_this_process(tmp_path: Path) -> None:
+def test_violations_equal_those_of_an_in_process_dry_run(tmp_path: Path) -> None:
     spec = {
         "task": "tests.support.digits_task:Digits",
         "train": {"workers": 1, "model": {"depht": 2}},

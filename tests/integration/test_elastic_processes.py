@@ -70,7 +70,7 @@ def test_a_run_begins_with_its_least_workers_and_uses_all(tmp_path: Path, monkey
     assert [left.worker for left in watched.went] == ["worker-0"]
 
 
-def test_a_worker_that_hangs_in_user_code_is_ended_and_the_run_goes_on(
+def test_a_worker_that_hangs_in_user_code_is_killed_and_the_run_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hang = tmp_path / "hang"

@@ -98,7 +98,7 @@ def spec_of(folder: Path, epochs: int) -> Spec:
 
 
 @pytest.mark.parametrize("losses", [1, pytest.param(2, marks=pytest.mark.soak)])
-def test_a_run_waits_for_room_grows_loses_a_node_and_ends_with_the_bits_of_its_replay(
+def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
     cluster: Any, paced: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, losses: int
 ) -> None:
     """The other node is full when one goes: what the run cannot do without takes room from what it can. The second one
@@ -138,7 +138,9 @@ def test_a_run_waits_for_room_grows_loses_a_node_and_ends_with_the_bits_of_its_r
 
 
 @pytest.mark.soak
-def test_a_small_member_finds_room_although_the_large_one_lost_with_it_finds_none(cluster: Any, tmp_path: Path) -> None:
+def test_a_small_member_is_placed_although_the_large_one_lost_with_it_does_not_fit(
+    cluster: Any, tmp_path: Path
+) -> None:
     """The large one would fit the other node if that were empty, so Ray keeps trying and grants no other group."""
 
     def count_starts(name: str) -> int:

@@ -51,9 +51,7 @@ def begin(state: Path, batches: int = 0, faults: Faults | None = None, **train: 
     return RunFolder(state / RUN)
 
 
-def test_a_second_driver_is_refused_with_exit_code_2_and_the_first_ones_process(
-    tmp_path: Path, ripieno: Ripieno
-) -> None:
+def test_a_second_engine_is_refused_with_exit_code_2_and_the_first_ones_pid(tmp_path: Path, ripieno: Ripieno) -> None:
     files = begin(tmp_path, batches=20)
     with closing(FileJournal(files.journal, RUN)):
         code, _, output = ripieno("resume", RUN)
@@ -63,7 +61,7 @@ def test_a_second_driver_is_refused_with_exit_code_2_and_the_first_ones_process(
 
 
 @pytest.mark.parametrize("damage", ["a torn tail", "a snapshot that is cut short", "both"])
-def test_a_torn_write_is_told_and_costs_nothing(tmp_path: Path, ripieno: Ripieno, damage: str) -> None:
+def test_a_torn_write_is_reported_and_loses_nothing(tmp_path: Path, ripieno: Ripieno, damage: str) -> None:
     files = begin(tmp_path, batches=40)
     if damage != "a snapshot that is cut short":
         append_torn_record(files.journal, Random(damage))
@@ -90,9 +88,7 @@ def test_damage_within_the_journal_ends_with_exit_code_2_file_and_offset(tmp_pat
     assert newest.read_bytes() == data
 
 
-def test_with_too_few_workers_a_run_waits_and_fails_in_the_end_with_the_reason(
-    tmp_path: Path, ripieno: Ripieno
-) -> None:
+def test_with_too_few_workers_a_run_waits_and_then_fails_with_the_reason(tmp_path: Path, ripieno: Ripieno) -> None:
     begin(tmp_path, min_workers=3)
     leaving = Faults(leaves=[(3.0, "worker-0"), (4.0, "worker-1")])
     code, output, _ = ripieno("resume", RUN, faults=leaving)
@@ -100,7 +96,7 @@ def test_with_too_few_workers_a_run_waits_and_fails_in_the_end_with_the_reason(
     assert re.search("2 .*at least 3 .*20 s", output)
 
 
-def test_a_run_that_had_too_few_workers_goes_on_when_they_are_back(tmp_path: Path, ripieno: Ripieno) -> None:
+def test_a_run_that_lacked_workers_resumes_when_they_return(tmp_path: Path, ripieno: Ripieno) -> None:
     begin(tmp_path, min_workers=4)
     away = Faults(leaves=[(3.0, "worker-0")], joins=[(9.0, "worker-7")])
     code, output, _ = ripieno("resume", RUN, faults=away)

@@ -54,7 +54,7 @@ def forked(started: Started, spec: Spec, values: SharedFolder) -> Pool:
 
 
 @pytest.mark.parametrize("hosts", [1, 2])
-def test_a_process_of_a_worker_is_killed_and_the_weights_are_those_of_the_replay(
+def test_weights_equal_the_replay_after_a_rank_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: int
 ) -> None:
     once = tmp_path / "once"
@@ -72,7 +72,7 @@ def test_a_process_of_a_worker_is_killed_and_the_weights_are_those_of_the_replay
 @pytest.mark.parametrize(
     "trainer", ["fsdp", pytest.param({"deepspeed": {"stage": 3}}, marks=pytest.mark.soak)], ids=["fsdp", "zero 3"]
 )
-def test_a_run_goes_on_with_more_and_with_fewer_processes_and_hosts(
+def test_a_run_resumes_with_more_or_fewer_ranks_and_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: Any
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
@@ -91,9 +91,7 @@ def test_a_run_goes_on_with_more_and_with_fewer_processes_and_hosts(
 
 
 @pytest.mark.soak
-def test_a_slow_worker_is_no_slower_at_each_step_than_at_the_one_before(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_stragglers_slowdown_does_not_compound_across_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "trainer": "ddp", "batch_size": 5, "local_steps": 10, "epochs": 2}
     spec = spec_of(tmp_path, "Tiny", inject={"slow": {"worker": 0, "factor": 5}}, **train)
@@ -110,7 +108,7 @@ def test_a_slow_worker_is_no_slower_at_each_step_than_at_the_one_before(
     ],
     ids=["overlap", "int8", "overlap, zero 3", "subspace"],
 )
-def test_workers_of_several_processes_spare_the_network_as_those_of_one_do(
+def test_gangs_save_network_traffic_like_single_process_workers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: Any, more: Mapping[str, Any]
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
@@ -199,7 +197,7 @@ def test_trials_of_several_processes_are_searched_confirmed_and_replayed(
 @pytest.mark.parametrize(
     "trainer", ["fsdp", pytest.param({"deepspeed": {"stage": 3}}, marks=pytest.mark.soak)], ids=["fsdp", "zero 3"]
 )
-def test_a_model_built_on_the_meta_device_learns_what_a_whole_one_does(tmp_path, monkeypatch, capfd, trainer):
+def test_a_model_built_on_the_meta_device_trains_like_an_ordinary_one(tmp_path, monkeypatch, capfd, trainer):
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "batch_size": 10, "epochs": 1}
     whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)

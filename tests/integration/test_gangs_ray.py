@@ -40,7 +40,7 @@ def cluster(once: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_process_on_its_second_node_is_killed_and_the_weights_are_those_of_one_host(
+def test_weights_equal_those_of_one_host_after_a_rank_on_the_second_node_is_killed(
     tmp_path: Path, once: Path, cluster: Cluster
 ) -> None:
     train = {"workers": 1, "trainer": "fsdp", "batch_size": 5, "local_steps": 2, "epochs": 1}
@@ -54,7 +54,7 @@ def test_a_process_on_its_second_node_is_killed_and_the_weights_are_those_of_one
     assert replay(outcome.folder).weights_sha256 == outcome.weights_sha256
 
 
-def test_a_member_begins_anew_on_another_node_when_one_of_its_two_is_gone(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_two_node_member_restarts_elsewhere_when_one_node_is_lost(cluster: Cluster, tmp_path: Path) -> None:
     file, launcher, lost = tmp_path / "begun", RayLauncher(cluster.address), list[bool]()
     entry, peer_entry = (f"tests.support.forked_entry_points:{name}" for name in ("note_further", "answer"))
     member = Member("both", entry, str(file), hosts=2, peer_entry=peer_entry)

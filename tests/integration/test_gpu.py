@@ -47,7 +47,7 @@ def run_spec(state, task, gpu, **section):
     ],
     ids=str,
 )
-def test_gpus_learn_what_cpus_do_and_replay_exactly(tmp_path, workers, gpu, trainer):
+def test_gpu_training_matches_the_cpu_and_replays_exactly(tmp_path, workers, gpu, trainer):
     train = {"workers": workers, "batch_size": 10, "quorum": "full", "optimizer": {"name": "adamw", "lr": 0.01}}
     on_cpu = run_spec(tmp_path, "gpt_task:Tiny", 0, train=train)
     on_gpu = run_spec(tmp_path, "gpt_task:OnMeta", gpu, train={**train, "trainer": trainer})

@@ -115,7 +115,7 @@ def make_result(number: int, **changed: Any) -> pb.Result:
     ],
     ids=["unknown cause", "preempted", "cancelled", "user error", "nan", "inf", "another's value"],
 )
-def test_what_a_site_should_not_have_said_is_a_bad_reply(
+def test_an_invalid_result_from_a_site_is_a_bad_reply(
     place: Served, north: RawWorker, changed: dict[str, Any], reason: str
 ) -> None:
     place.pool.folder.write("0.weights", [b"weights"])
@@ -136,7 +136,7 @@ def test_a_site_cannot_have_worked_longer_than_it_had_its_work(
     assert 0.0 <= place.result(0).computed_s < 60.0
 
 
-def test_cancelled_work_may_be_answered_so(place: Served, north: RawWorker) -> None:
+def test_cancelled_work_may_be_reported_as_cancelled(place: Served, north: RawWorker) -> None:
     number = place.ask("north")
     place.pool.cancel([number])
     north.send(result=make_result(number, failure=pb.Failure(cause="cancelled", message="before it was begun")))

@@ -31,7 +31,7 @@ QUIET: Any = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_b
 
 
 @pytest.mark.parametrize("wrapped", ["FromLightning", "FromFunctions"])
-def test_weights_and_figures_are_those_of_a_task_written_by_hand(tmp_path: Path, wrapped: str) -> None:
+def test_weights_and_metrics_equal_those_of_an_equivalent_plain_task(tmp_path: Path, wrapped: str) -> None:
     outcomes = [
         start(
             check({**RUN, "task": f"tests.support.lightning_tasks:{task}", "state": str(tmp_path)}),
@@ -171,7 +171,7 @@ def test_a_frozen_backbone_and_repeated_logs_equal_those_of_the_trainer(tmp_path
 
     train = {**RUN["train"], "workers": 1, "batch_size": 200, "epochs": 2}
     spec = {**RUN, "task": "tests.support.lightning_tasks:Transfer", "state": str(tmp_path), "train": train}
-    outcome = start(check({**spec, "evaluation_batch_size": 70}), open_pool=inline)
+    outcome = start(check({**spec, "evaluation_batch_size": 70}), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
 
     torch.manual_seed(0)

@@ -111,9 +111,7 @@ def tags_of(used: DatasetInput) -> dict[str, str]:
     return {tag.key: tag.value for tag in used.tags}
 
 
-def test_each_verb_says_what_data_it_used_and_equal_data_have_equal_digests(
-    state: Path, parents: list[Outcome]
-) -> None:
+def test_each_verb_logs_its_datasets_and_equal_data_have_equal_digests(state: Path, parents: list[Outcome]) -> None:
     outcome = run(state, "federated", federate={"workers": 2, "clients": 3, "rounds": 1, "registered_as": "averaged"})
     assert dict(outcome.rows)["registered"] == "models:/averaged/latest"
     assert len(MlflowClient(outcome.tracking_uri).search_model_versions("name = 'averaged'")) == 1
@@ -136,9 +134,7 @@ def the_digest_of(samples: list[tuple[torch.Tensor, torch.Tensor]]) -> str:
     return hashlib.sha256(str(count).encode() + data).hexdigest()[:32]
 
 
-def test_a_search_comes_from_its_start_and_leaves_models_that_a_merge_comes_from(
-    state: Path, parents: list[Outcome]
-) -> None:
+def test_lineage_links_a_search_to_its_start_and_a_merge_to_the_search(state: Path, parents: list[Outcome]) -> None:
     searched = run(
         state,
         "searched",
@@ -181,6 +177,6 @@ def test_mlflow_opens_an_ensemble_as_one_module(state: Path, parents: list[Outco
     assert float(right.double().mean()) == pytest.approx(outcome.metrics["test_accuracy"])
 
 
-def test_a_run_that_mlflow_does_not_have_is_told_in_its_words(state: Path, parents: list[Outcome]) -> None:
+def test_a_run_missing_from_mlflow_is_reported_with_mlflows_message(state: Path, parents: list[Outcome]) -> None:
     with pytest.raises(SourceMissing, match=r"from MLflow: .*abc"):
         find_models("mlflow:abc", state, parents[0].tracking_uri)

@@ -64,7 +64,7 @@ def test_adapters_are_federated_open_on_their_base_and_are_merged(
     assert sum(file.stat().st_size for file in (tmp_path / "adapter").iterdir()) < 20_000, "the base is not in it"
 
 
-def test_a_model_that_cannot_save_itself_is_told_where_it_is(tmp_path: Path) -> None:
+def test_a_model_without_a_save_method_reports_the_path_of_its_weights(tmp_path: Path) -> None:
     outcome = start(digits_spec(tmp_path, epochs=0.1), open_pool=open_inline_pool)
     with pytest.raises(NotExported, match=r"no save_pretrained.*model\.safetensors"):
         export(outcome.run, tmp_path, tmp_path / "new")

@@ -44,7 +44,7 @@ def address(cluster: Cluster) -> str:
 
 
 @pytest.mark.filterwarnings("ignore")  # Ray's own
-def test_what_lies_in_a_part_of_a_cluster_lies_on_its_nodes(address: str) -> None:
+def test_a_run_in_a_node_pool_is_placed_on_its_nodes(address: str) -> None:
     with connect_to_ray(address):
         capacity = count_pools(list_nodes(address))
         assert capacity == {"CPU": 1, "GPU": 0, "CPU zone=a": 5, "GPU H100 zone=a": 2, "GPU A100 zone=a": 1}
@@ -64,7 +64,7 @@ def test_what_lies_in_a_part_of_a_cluster_lies_on_its_nodes(address: str) -> Non
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_members_lie_close_together_or_apart_or_all_on_one_node(cluster: Cluster, address: str) -> None:
+def test_members_are_packed_spread_or_placed_on_one_node(cluster: Cluster, address: str) -> None:
     for _ in range(2):
         cluster.add_node(**{**NODE, "include_log_monitor": False, "num_cpus": 8, "labels": {"zone": "p"}})
     aggregator, worker = ResourceRequest(0.5, labels={"zone": "p"}), ResourceRequest(labels={"zone": "p"})
@@ -94,7 +94,7 @@ def test_each_member_sees_the_gpu_that_it_has_reserved(address: str, tmp_path: P
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_member_that_died_twice_on_a_node_or_is_slow_there_is_started_on_another(
+def test_a_member_that_died_twice_or_is_slow_moves_to_another_node(
     cluster: Cluster, address: str, tmp_path: Path
 ) -> None:
     node: Mapping[str, Any] = {**NODE, "include_log_monitor": False, "num_cpus": 1, "labels": {"zone": "d"}}
@@ -127,7 +127,7 @@ def _granted() -> set[str]:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_members_leave_a_node_that_is_about_to_go_for_where_others_make_room(
+def test_members_leave_a_draining_node_and_preempt_others_for_capacity(
     cluster: Cluster, address: str, tmp_path: Path
 ) -> None:
     node: Mapping[str, Any] = {**NODE, "include_log_monitor": False, "num_cpus": 1, "labels": {"zone": "c"}}

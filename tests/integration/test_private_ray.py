@@ -11,7 +11,7 @@ from tests.support.fork_server import get_fork_server
 from tests.support.remote_worker import wait_until
 
 
-def test_it_starts_actors_without_the_processes_of_its_pages_and_goes_with_a_killed_driver(tmp_path: Path) -> None:
+def test_private_ray_runs_actors_without_a_dashboard_and_exits_with_a_killed_driver(tmp_path: Path) -> None:
     file = tmp_path / "processes"
     with get_fork_server().fork(
         "tests.support.forked_entry_points:start_private_ray", str(file), path=sys.path

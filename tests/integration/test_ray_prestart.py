@@ -24,7 +24,7 @@ def has_exited(fork_server: ForkServer) -> bool:
     return not (Path(gettempdir()) / f"ripieno-zygote-{fork_server.name}").exists()
 
 
-def test_it_is_connected_and_forks_what_workers_import_and_ends_with_its_block(ray_cluster: str) -> None:
+def test_prestart_connects_preloads_worker_imports_and_stops_on_exit(ray_cluster: str) -> None:
     with Prestart(ray_cluster) as ahead:
         begin(ahead, Spec.model_validate(SPEC))
         ahead.wait()
@@ -38,7 +38,7 @@ def test_it_is_connected_and_forks_what_workers_import_and_ends_with_its_block(r
     wait_until(lambda: ahead.fork_server is not None and has_exited(ahead.fork_server), within_s=120)
 
 
-def test_a_gate_that_refuses_leaves_nothing_of_it(ray_cluster: str) -> None:
+def test_failed_validation_leaves_no_prestarted_process(ray_cluster: str) -> None:
     ahead = Prestart(ray_cluster)
     with pytest.raises(SpecInvalid, match="module 'nowhere'"), ahead:
         check({**SPEC, "task": "nowhere:Task"}, prestart=lambda spec: begin(ahead, spec))
@@ -49,7 +49,7 @@ def test_a_gate_that_refuses_leaves_nothing_of_it(ray_cluster: str) -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"seed": -1}, {"train": {**SPEC["train"], "quorum": {"static": {"k": 9}}}}])  # type: ignore[dict-item]
-def test_it_is_not_begun_for_a_spec_that_is_wrong_in_itself(wrong: dict[str, object]) -> None:
+def test_prestart_does_not_begin_for_an_invalid_spec(wrong: dict[str, object]) -> None:
     started: list[Spec] = []
     with pytest.raises(SpecInvalid):
         check({**SPEC, **wrong}, prestart=started.append)

@@ -64,15 +64,13 @@ def test_values_pass_from_worker_to_worker(any_place: PoolHarness) -> None:
     assert bytes(any_place.pool.folder.read("2.out")) == value[:5] + value + value[:3]
 
 
-def test_work_whose_input_is_nowhere_fails_and_its_worker_goes_on(any_place: PoolHarness) -> None:
+def test_work_with_a_missing_input_fails_and_its_worker_continues(any_place: PoolHarness) -> None:
     any_place.ask(0, "worker-0", "join", inputs=["7.out"])
     any_place.ask(1, "worker-0")
     assert causes(any_place.results(0, 1)) == [Cause.BAD_REPLY, None]
 
 
-def test_work_that_is_cancelled_while_it_is_done_stops_and_says_how_long_it_took(
-    any_place: PoolHarness, tmp_path: Path
-) -> None:
+def test_work_cancelled_while_running_stops_and_reports_its_duration(any_place: PoolHarness, tmp_path: Path) -> None:
     any_place.ask(0, "worker-0", "wait", file=str(tmp_path / "never"))
     wait_until((tmp_path / "never.begun").exists)
     any_place.pool.cancel([0])
@@ -97,7 +95,7 @@ def test_a_killed_worker_loses_its_work_leaves_and_is_back(
     assert place.event(Joined).worker == "worker-0"
 
 
-def test_what_a_lost_worker_left_behind_is_not_in_the_way_of_who_does_its_work(
+def test_a_lost_workers_partial_outputs_do_not_block_the_retry(
     place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
@@ -111,7 +109,7 @@ def test_what_a_lost_worker_left_behind_is_not_in_the_way_of_who_does_its_work(
     assert bytes(place.pool.folder.read("0.out")) == b"waited"
 
 
-def test_what_a_killed_worker_was_writing_is_gone_with_it(
+def test_a_killed_workers_unfinished_writes_are_freed(
     place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "draft", size=1 << 20, file=str(tmp_path / "go"))
@@ -145,7 +143,7 @@ def unfinished(place: PoolHarness) -> list[Path]:
     return [file for file in place.pool.folder.path.glob(".*-*") if file.stat().st_size == 1 << 20]
 
 
-def test_a_stopped_worker_is_noticed_within_two_heartbeats_and_joins_again_when_it_goes_on(
+def test_a_stopped_worker_is_noticed_within_two_heartbeats_and_rejoins_when_continued(
     place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
@@ -178,9 +176,7 @@ def test_a_process_that_hangs_is_ended_and_another_one_takes_its_place(any_place
     assert causes(any_place.results(3)) == [None]
 
 
-def test_the_time_of_work_counts_from_when_its_worker_has_done_what_it_was_given_before(
-    place: PoolHarness, tmp_path: Path
-) -> None:
+def test_a_work_timeout_starts_when_earlier_work_has_finished(place: PoolHarness, tmp_path: Path) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
     place.ask(1, "worker-0", "wait", file=str(tmp_path / "go"), timeout_s=0.5)
     wait_until((tmp_path / "go.begun").exists)
@@ -189,7 +185,7 @@ def test_the_time_of_work_counts_from_when_its_worker_has_done_what_it_was_given
     assert causes(place.results(0, 1)) == [None, None]
 
 
-def test_the_launcher_hears_whose_node_seems_slow(
+def test_the_launcher_is_notified_of_slow_nodes(
     place: PoolHarness, launcher: LocalProcesses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow = set[str]()
@@ -201,7 +197,7 @@ def test_the_launcher_hears_whose_node_seems_slow(
     assert slow == {"worker-1"}
 
 
-def test_work_that_never_ends_is_ended_though_it_was_given_before_anybody_had_answered(
+def test_endless_work_times_out_even_if_assigned_before_any_result(
     place: PoolHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outstanding_assignments, "MIN_TIMEOUT_S", 0.05)
@@ -211,9 +207,7 @@ def test_work_that_never_ends_is_ended_though_it_was_given_before_anybody_had_an
     assert causes(place.results(0, 1)) == [None, Cause.TIMEOUT]
 
 
-def test_a_worker_that_nobody_launched_goes_on_and_its_late_answer_is_dropped(
-    launcher: LocalProcesses, tmp_path: Path
-) -> None:
+def test_an_external_worker_continues_and_its_late_result_is_dropped(launcher: LocalProcesses, tmp_path: Path) -> None:
     pool = OwnedPool(tmp_path / "shared")
     launcher.set_members(members(["worker-0"], pool.endpoint), pool)
     history = History(pool)
@@ -269,7 +263,7 @@ def test_code_that_ends_its_process_has_raised_something_and_does_it_nowhere_els
     assert {failure.message for failure in reported if failure} == {f"process exit: the worker process {end}"}
 
 
-def test_of_the_work_that_a_process_had_only_what_it_was_at_is_to_blame_for_its_end(place: PoolHarness) -> None:
+def test_only_the_running_work_item_is_blamed_for_a_crash(place: PoolHarness) -> None:
     place.pool.submit(
         [
             Assignment(Work(number, 0, kind, {}, {"status": 3}), "worker-0", 1)

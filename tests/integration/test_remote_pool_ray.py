@@ -126,7 +126,7 @@ def test_workers_dial_this_machine_by_the_address_that_its_cluster_has_for_it(
     assert find_own_host(address.format(host=host, port=port)) == host
 
 
-def test_what_the_cluster_can_never_give_is_told_before_anything_starts(ray_cluster: str) -> None:
+def test_an_unsatisfiable_resource_request_is_rejected_before_start(ray_cluster: str) -> None:
     assert check_fits(ray_cluster, [ResourceRequest()] * 8) == {"CPU": 8, "GPU": 0}
     with pytest.raises(CannotFit, match=r"9 CPUs.*8 CPUs"):
         check_fits(ray_cluster, [ResourceRequest()] * 9)

@@ -83,7 +83,7 @@ def answer(session: WorkerSession, given: ReceivedWork, *outputs: str) -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_who_does_not_belong_here_is_turned_away_and_the_log_says_why(
+def test_an_unauthorized_worker_is_rejected_and_the_reason_is_logged(
     server: SessionServer, events: Recorder, wrong: dict[str, Any], reason: str
 ) -> None:
     with capture_logs() as logs, raw_worker(server.endpoint, **wrong) as worker:
@@ -179,7 +179,7 @@ def test_a_damaged_value_spoils_the_result_that_names_it_and_nothing_else(
     ],
     ids=["a path", "a path as an output", "an input", "another name", "not there", "too long"],
 )
-def test_what_is_no_value_of_its_work_is_refused_even_of_who_knows_the_secret(
+def test_an_upload_that_is_not_an_output_of_assigned_work_is_rejected_even_with_the_secret(
     server: SessionServer, events: Recorder, folder: SharedFolder, output: str, value: str, reason: str, shares: bool
 ) -> None:
     folder.write("given.start", [b"start"])
@@ -193,7 +193,7 @@ def test_what_is_no_value_of_its_work_is_refused_even_of_who_knows_the_secret(
         assert len(events.next().reason) < 2000
 
 
-def test_a_worker_that_is_silent_for_too_long_is_let_go(server: SessionServer, events: Recorder) -> None:
+def test_a_silent_worker_is_disconnected_after_the_timeout(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint) as worker:
         worker.welcome()
         events.next()
@@ -268,7 +268,7 @@ def test_a_folder_of_the_same_name_is_not_the_engines_shared_memory(
         assert session.folder.path != existing
 
 
-def test_a_new_engine_wants_nothing_of_what_the_old_one_gave(server: SessionServer, events: Recorder) -> None:
+def test_a_new_engine_rejects_results_of_the_old_engines_work(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint, last_epoch=12345, held=[pb.Attempt(work_id=9, attempt=1)]) as worker:
         assert not worker.welcome().resumed
         worker.send(result=pb.Result(attempt=pb.Attempt(work_id=9, attempt=1)))

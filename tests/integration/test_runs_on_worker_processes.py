@@ -102,7 +102,7 @@ class OtherHosts(LocalProcesses):
 
 
 @pytest.mark.soak
-def test_what_workers_of_other_hosts_remember_stays_with_them_and_the_run_is_still_its_replay(tmp_path: Path) -> None:
+def test_remote_workers_keep_their_state_and_the_run_equals_its_replay(tmp_path: Path) -> None:
     """Also where one dies, and what it had left unsaid is lost."""
     processes = OtherHosts(get_fork_server())
 
@@ -119,7 +119,7 @@ def test_what_workers_of_other_hosts_remember_stays_with_them_and_the_run_is_sti
 
 
 @pytest.mark.parametrize("compression", [None, pytest.param("int8", marks=pytest.mark.soak)])
-def test_ways_that_are_still_on_other_hosts_are_lost_with_the_engine_and_the_run_goes_on_as_its_replay(
+def test_pseudo_gradients_on_remote_hosts_are_lost_with_the_engine_and_the_resumed_run_equals_its_replay(
     tmp_path: Path, compression: str | None
 ) -> None:
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
@@ -222,7 +222,7 @@ def test_python_users_get_the_same_run() -> None:
         ripieno.run({"task": "tests.support.digits_task:Digits", "train": {"workers": 0}})
 
 
-def test_what_a_killed_worker_had_in_shared_memory_goes_with_the_run(tmp_path: Path) -> None:
+def test_a_killed_workers_shared_memory_is_freed_with_the_run(tmp_path: Path) -> None:
     """A worker of another host has a folder of its own; here it is one on this host, killed as the run ends."""
     program = "import sys; from pathlib import Path; from ripieno.cluster.shared_memory import SharedFolder\n"
     program += "import os; SharedFolder(Path(sys.argv[1]), create=True); os._exit(1)"
@@ -264,7 +264,7 @@ class SlowDisk:
         pass
 
 
-def test_rounds_go_on_while_a_snapshot_is_written_and_a_resume_loses_none(
+def test_rounds_continue_during_a_snapshot_and_a_resume_loses_none(
     tmp_path: Path, on_processes: OpenPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = digits_spec(tmp_path, workers=2, epochs=4).model_copy(update={"times": Times(snapshot_s=1e-9)})

@@ -11,7 +11,7 @@ from tests.support.fork_server import get_fork_server
 from tests.support.remote_worker import wait_until
 
 
-def test_it_outlives_who_had_it_started_while_a_driver_is_connected_and_no_longer(tmp_path: Path) -> None:
+def test_shared_ray_outlives_its_starter_only_while_a_driver_is_connected(tmp_path: Path) -> None:
     file = tmp_path / "ray"
     held, hold = os.pipe()
     with use_shared_ray(file) as environment:

@@ -142,7 +142,7 @@ def test_a_site_may_be_several_processes_which_the_server_need_not_know(
     assert joining.end() is None
 
 
-def test_what_fails_is_said_on_both_sides(served: Served, certificates: Path, data: Path) -> None:
+def test_a_failure_is_reported_on_both_sides(served: Served, certificates: Path, data: Path) -> None:
     (data / "samples").write_text("none")
     joining = Joining(site(served, certificates, data))
     failure = served.update(1).failure
@@ -183,7 +183,7 @@ def test_after_a_run_a_site_waits_for_the_next_one_at_the_address(
     ],
     ids=["no folder", "no task", "another task"],
 )
-def test_a_site_that_cannot_take_part_says_why_and_goes(
+def test_a_site_that_cannot_participate_reports_why_and_leaves(
     tmp_path: Path, certificates: Path, data: Path, task: str, options: dict[str, Any], reason: str
 ) -> None:
     served = Served(tmp_path / "shared", certificates, task)
@@ -207,7 +207,7 @@ def test_a_site_that_cannot_take_part_says_why_and_goes(
     ],
     ids=["address", "data", "certificates", "device", "task", "two at once"],
 )
-def test_what_is_known_to_be_wrong_is_told_before_anybody_is_dialled(
+def test_known_errors_are_reported_before_connecting(
     certificates: Path, data: Path, changed: dict[str, Any], reason: str
 ) -> None:
     given = {"address": f"{HOST}:1", "certificates": certificates / "site-north", "data": data, **changed}
@@ -215,13 +215,13 @@ def test_what_is_known_to_be_wrong_is_told_before_anybody_is_dialled(
         join(SiteConfig(**given), print)
 
 
-def test_a_site_that_is_not_wanted_is_told_so(served: Served, certificates: Path, data: Path) -> None:
+def test_an_unlisted_site_gets_the_reason_for_its_rejection(served: Served, certificates: Path, data: Path) -> None:
     error = Joining(site(served, certificates, data, "stranger")).end()
     assert isinstance(error, SiteRejected)
     assert "list of sites" in str(error)
 
 
-def test_of_two_processes_of_one_site_the_later_one_stays(served: Served, certificates: Path, data: Path) -> None:
+def test_the_newer_of_two_processes_of_a_site_wins(served: Served, certificates: Path, data: Path) -> None:
     older = Joining(site(served, certificates, data, once=False))
     served.update(1)
     newer = Joining(site(served, certificates, data))
@@ -234,14 +234,14 @@ def test_of_two_processes_of_one_site_the_later_one_stays(served: Served, certif
     assert newer.end() is None
 
 
-def test_a_site_gives_up_on_a_server_that_is_not_there(certificates: Path, data: Path) -> None:
+def test_a_site_gives_up_on_an_unreachable_server(certificates: Path, data: Path) -> None:
     with socket.create_server((HOST, 0)) as free:
         address = f"{HOST}:{free.getsockname()[1]}"
     with pytest.raises(ServerUnreachable, match=r"0.3 s: .*--serve"):
         join(SiteConfig(address, certificates / "site-north", data, patience_s=0.3), print)
 
 
-def test_a_site_whose_certificate_has_expired_in_the_midst_of_a_run_says_so(
+def test_a_certificate_that_expires_during_a_run_is_reported(
     served: Served, certificates: Path, data: Path, tmp_path: Path
 ) -> None:
     proxy = Proxy(served.pool.sites_at)

@@ -126,14 +126,16 @@ def test_a_site_whose_certificate_has_expired_is_turned_away(
     assert events.is_empty()
 
 
-def test_a_servers_certificate_is_no_sites(server: SessionServer, events: Recorder, certificates: Path) -> None:
+def test_a_server_certificate_is_rejected_for_a_site(
+    server: SessionServer, events: Recorder, certificates: Path
+) -> None:
     code, reasons = turned_away(server, open_channel(server.sites_at, certificates, certificates / "server"))
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "certificate purpose" in reasons[0]
     assert events.is_empty()
 
 
-def test_a_site_that_is_not_on_the_list_is_turned_away_and_told_why(
+def test_an_unlisted_site_is_rejected_with_the_reason(
     server: SessionServer, events: Recorder, certificates: Path, rejections: dict[str, str]
 ) -> None:
     channel = open_channel(server.sites_at, certificates, certificates / "site-stranger")
@@ -158,7 +160,7 @@ def test_a_site_that_is_not_on_the_list_is_turned_away_and_told_why(
     ],
     ids=["another site", "the aggregator", "role", "many slots", "no slots", "labels", "values", "protocol"],
 )
-def test_a_site_is_who_its_certificate_says_and_does_a_sites_work(
+def test_a_hello_must_match_the_certificate_and_the_site_role(
     server: SessionServer, events: Recorder, certificates: Path, hello: dict[str, Any], reason: str
 ) -> None:
     channel = open_channel(server.sites_at, certificates, certificates / "site-north")
@@ -168,7 +170,7 @@ def test_a_site_is_who_its_certificate_says_and_does_a_sites_work(
     assert events.is_empty()
 
 
-def test_a_site_that_comes_and_goes_without_end_has_to_wait_and_others_have_not(
+def test_reconnections_are_rate_limited_per_site(
     server: SessionServer, events: Recorder, certificates: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limit, "BURST", 3)
@@ -184,7 +186,7 @@ def test_a_site_that_comes_and_goes_without_end_has_to_wait_and_others_have_not(
     assert joined.count("north") <= 3
 
 
-def test_a_launched_workers_name_cannot_be_taken_by_a_site_nor_the_other_way_round(
+def test_sites_and_launched_workers_cannot_share_a_name(
     server: SessionServer, events: Recorder, certificates: Path, north: RawWorker
 ) -> None:
     events.next()
@@ -216,7 +218,7 @@ def test_one_site_cannot_take_up_all_connections(server: SessionServer, events: 
 @pytest.mark.parametrize(
     "reply", [b"GET / HTTP/1.1\r\n\r\n", secrets.token_bytes(500), b""], ids=["http", "noise", "-"]
 )
-def test_who_speaks_no_tls_is_turned_away(server: SessionServer, events: Recorder, reply: bytes) -> None:
+def test_a_client_without_tls_is_rejected(server: SessionServer, events: Recorder, reply: bytes) -> None:
     where = Address.from_text(server.sites_at)
     with capture_logs() as logs, socket.create_connection((where.host, where.port)) as stranger:
         stranger.sendall(reply)
@@ -226,9 +228,7 @@ def test_who_speaks_no_tls_is_turned_away(server: SessionServer, events: Recorde
     assert events.is_empty()
 
 
-def test_a_crowd_of_strangers_that_say_nothing_keeps_no_site_out(
-    server: SessionServer, events: Recorder, certificates: Path
-) -> None:
+def test_idle_connections_do_not_lock_out_a_site(server: SessionServer, events: Recorder, certificates: Path) -> None:
     where = Address.from_text(server.sites_at)
     with ExitStack() as stack, capture_logs() as logs:
         crowd = [
@@ -281,7 +281,7 @@ def test_a_site_does_not_speak_to_a_server_of_another_authority_or_name(
     assert events.is_empty()
 
 
-def test_a_refused_session_says_so_and_one_that_finds_nobody_is_patient(
+def test_a_rejected_session_raises_and_an_unreachable_server_is_retried(
     server: SessionServer, certificates: Path, tmp_path: Path
 ) -> None:
     stranger = load_credentials(certificates, "stranger", server.sites_at, tmp_path / "memory")
@@ -324,7 +324,7 @@ def test_a_site_waits_for_the_next_engine_at_the_same_address(
             assert isinstance(events.next(), PeerLeft)
 
 
-def test_a_site_that_is_waited_for_is_gone_when_the_engine_ends(
+def test_a_disconnected_site_is_reported_as_gone_at_shutdown(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     proxy = Proxy(server.sites_at)
@@ -340,9 +340,7 @@ def test_a_site_that_is_waited_for_is_gone_when_the_engine_ends(
         assert events.next() == PeerLeft(peer, "the engine has shut down")
 
 
-def test_an_engine_that_ends_says_goodbye_to_its_sites(
-    server: SessionServer, certificates: Path, tmp_path: Path
-) -> None:
+def test_shutdown_sends_goodbye_to_sites(server: SessionServer, certificates: Path, tmp_path: Path) -> None:
     endpoint = load_credentials(certificates, "north", server.sites_at, tmp_path / "memory")
     with WorkerSession(endpoint, "north") as session:
         assert session.welcome() is not None
@@ -374,7 +372,7 @@ def test_a_cut_stream_of_a_site_heals(
         proxy.close()
 
 
-def test_certificates_that_are_replaced_are_those_of_the_next_connection(
+def test_replaced_certificates_apply_to_the_next_connection(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     """By those of another authority, so that neither end can have gone on with what it had."""
@@ -397,7 +395,7 @@ def test_certificates_that_are_replaced_are_those_of_the_next_connection(
         assert "different CA" in turned_away(server, former)[1][0]
 
 
-def test_while_new_certificates_will_not_do_the_former_ones_are_shown(
+def test_the_old_certificates_are_served_while_the_new_ones_are_invalid(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     """As while the first of two files has been replaced."""
@@ -410,7 +408,7 @@ def test_while_new_certificates_will_not_do_the_former_ones_are_shown(
 
 
 @pytest.mark.parametrize(("exempt", "by_proxy"), [("", True), (HOST, False)], ids=["by proxy", "exempt"])
-def test_a_site_goes_by_the_proxy_that_its_environment_names(
+def test_a_site_uses_the_proxy_from_its_environment(
     server: SessionServer,
     certificates: Path,
     tmp_path: Path,
@@ -482,7 +480,9 @@ def test_a_value_that_is_counted_cannot_be_changed_after_it(
     assert bytes(folder.read("7.out")) == b"first"
 
 
-def test_what_a_result_does_not_name_is_let_go(north: RawWorker, events: Recorder, folder: SharedFolder) -> None:
+def test_uploads_that_a_result_does_not_name_are_freed(
+    north: RawWorker, events: Recorder, folder: SharedFolder
+) -> None:
     events.next().peer.assign([assignment(7), assignment(8)])
     for name in ("7.out", "7.more", "8.out"):
         north.send(chunk=chunk(name))
@@ -532,7 +532,7 @@ def test_a_result_that_is_too_large_counts_as_damaged(north: RawWorker, events: 
     assert "262,144" in events.next().damage
 
 
-def test_messages_without_sense_are_passed_over_until_there_are_too_many(
+def test_unexpected_messages_are_ignored_up_to_a_limit(
     north: RawWorker, server: SessionServer, events: Recorder
 ) -> None:
     events.next().peer.assign([assignment(7)])

@@ -48,7 +48,7 @@ def test_recurrent_layers_autocast_and_pinning():
 
 
 @pytest.mark.standin
-def test_it_rejects_what_cuda_rejects():
+def test_the_stand_in_rejects_what_cuda_rejects():
     ones = torch.ones(3, device=standin.get_device())
     for mistake in (
         lambda: ones + torch.ones(3),
@@ -71,7 +71,7 @@ def test_it_rejects_what_cuda_rejects():
 
 
 @pytest.mark.standin(memory_bytes=1000)
-def test_it_counts_transfers_synchronizations_and_memory():
+def test_the_stand_in_counts_transfers_synchronizations_and_memory():
     with standin.measure() as usage:
         values = torch.ones(50).to(standin.get_device(), non_blocking=True)
         assert (values * 2)[:5].cpu().tolist() == [2] * 5

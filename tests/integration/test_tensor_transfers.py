@@ -138,7 +138,7 @@ def test_control_work_passes_a_download(link: Link, events: Recorder, folder: Sh
     assert link.session.folder.size_bytes("1.weights") == 4 * SIZE
 
 
-def test_small_results_pass_an_upload_and_none_is_lost_if_the_stream_then_breaks(link: Link, events: Recorder) -> None:
+def test_small_results_overtake_an_upload_and_survive_a_broken_stream(link: Link, events: Recorder) -> None:
     link.peer.assign([assignment(number) for number in (1, 2, 3)])
     large, small, bare = link.take(), link.take(), link.take()
     link.proxy.slow(0.01)
@@ -165,7 +165,7 @@ def test_workers_of_one_host_share_one_copy(dial: Callable[[str], Link]) -> None
     assert sum(link.proxy.carried_bytes[DOWN] for link in links) < 1.1 * SIZE
 
 
-def test_an_output_does_not_come_back_to_the_host_that_made_it(dial: Callable[[str], Link], events: Recorder) -> None:
+def test_an_output_is_not_sent_back_to_the_host_that_computed_it(dial: Callable[[str], Link], events: Recorder) -> None:
     maker, reader = dial("worker-0"), dial("aggregator-0")
     maker.peer.assign([assignment(1)])
     maker.answer(maker.take(), VALUE)

@@ -70,7 +70,7 @@ def unheard(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return outcome.folder
 
 
-def test_a_run_that_mlflow_never_heard_of_is_sent_whole(unheard: Path) -> None:
+def test_a_run_unknown_to_mlflow_is_synced_completely(unheard: Path) -> None:
     report = sync_tracking(unheard)
     assert report.complete, report.message
     assert sync_tracking(unheard) == report  # nothing twice, and no word against it
@@ -110,7 +110,7 @@ def test_a_run_that_was_stopped_and_resumed_while_mlflow_was_away_is_sent_part_b
     require_whole(client, stopped.folder)
 
 
-def test_a_run_that_is_resumed_once_mlflow_is_back_sends_what_it_missed_before(tmp_path: Path) -> None:
+def test_a_run_resumed_after_an_mlflow_outage_sends_the_missed_records(tmp_path: Path) -> None:
     with no_writers():
         stop = StopAfter(60)
         stopped = start(
@@ -137,7 +137,7 @@ def require_whole(client: MlflowClient, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["other decisions", "none that fit"])
-def test_figures_that_this_code_would_not_have_made_are_not_sent(unheard: Path, how: str) -> None:
+def test_metrics_that_this_version_would_not_reproduce_are_not_sent(unheard: Path, how: str) -> None:
     files = RunFolder(unheard.with_name(f"r-{how.replace(' ', '-')}"))
     files.path.mkdir()
     copytree(unheard / "results", files.results)

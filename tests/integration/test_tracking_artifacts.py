@@ -37,7 +37,7 @@ def recorded(folder: Path, destination: Destination, final: FinalRecord) -> Trac
     return tracker.finish(final, PATIENCE_S)
 
 
-def test_files_tags_and_registry_entry_are_there_once_however_often_they_are_told(folder: Path, state: Path) -> None:
+def test_files_tags_and_registry_entry_are_logged_once_despite_repeats(folder: Path, state: Path) -> None:
     destination = Destination(sqlite_uri(state), "all of it")
     model, files = trained(folder, width=5)
     results = folder / "results"
@@ -110,7 +110,7 @@ def test_an_end_that_is_sent_again_does_not_take_an_alias_back(folder: Path, sta
         assert str(client.get_model_version_by_alias("aliases", "champion").version) == version
 
 
-def test_what_mlflow_refuses_does_not_keep_it_from_having_the_rest(folder: Path, state: Path) -> None:
+def test_an_item_that_mlflow_rejects_does_not_block_the_rest(folder: Path, state: Path) -> None:
     destination = Destination(sqlite_uri(state), "refused")
     _, files = trained(folder, width=3)
     child = ChildRun("trial-1", "trial 1", {}, [("accuracy", 0.5, 1)])
@@ -125,7 +125,7 @@ def test_what_mlflow_refuses_does_not_keep_it_from_having_the_rest(folder: Path,
     assert {run.info.run_name for run in runs} == {"r-1", "trial 1"}
 
 
-def test_a_stage_is_nested_in_its_chain_whichever_of_them_mlflow_hears_of_first(folder: Path, state: Path) -> None:
+def test_a_stage_is_nested_in_its_chain_in_either_sync_order(folder: Path, state: Path) -> None:
     destination = Destination(sqlite_uri(state), "chain")
     for name in ("chain", "stage"):
         (folder / name).mkdir()
@@ -148,7 +148,7 @@ def test_a_stage_is_nested_in_its_chain_whichever_of_them_mlflow_hears_of_first(
     assert client.get_run(mlflow_run.info.run_id).info.end_time == mlflow_run.info.end_time == kept.ended_ms
 
 
-def test_a_stage_whose_chain_is_not_in_mlflow_says_which_to_send_first(folder: Path, state: Path) -> None:
+def test_a_stage_whose_chain_is_not_in_mlflow_names_the_run_to_sync_first(folder: Path, state: Path) -> None:
     destination = Destination(sqlite_uri(state), "no chain", parent=folder / "r-chain")
     tracker = Tracker.catch_up(started(), folder, destination, patience_s=1.0)
     report = tracker.finish(FinalRecord("done"), PATIENCE_S)

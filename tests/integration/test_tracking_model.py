@@ -96,7 +96,7 @@ def record(folder: Path, files: ModelFiles, experiment: str) -> tuple[TrackingRe
     return report, only_run(client, experiment), client
 
 
-def test_it_opens_in_mlflow_and_as_safetensors_with_the_same_outputs(
+def test_the_model_gives_the_same_outputs_from_mlflow_and_from_safetensors(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model, files = trained(folder, width=6)

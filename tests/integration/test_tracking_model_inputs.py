@@ -95,7 +95,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_it_opens_and_is_called_as_the_task_calls_it(name: str, tmp_path: Path) -> None:
+def test_the_logged_model_accepts_the_inputs_that_the_task_passes(name: str, tmp_path: Path) -> None:
     case = CASES[name]
     case.model.eval()
     logged = LoggedModel("0", "m-1", "model", tmp_path.as_uri(), 0, 0, status=LoggedModelStatus.PENDING)

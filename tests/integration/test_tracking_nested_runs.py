@@ -134,7 +134,7 @@ def writers(folder: Path) -> list[psutil.Process]:
     return found
 
 
-def test_a_writer_killed_among_the_children_is_made_good_by_the_next(
+def test_the_next_writer_completes_the_nested_runs_of_a_killed_one(
     folder: Path, state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(folder)
@@ -164,7 +164,7 @@ def test_a_writer_killed_among_the_children_is_made_good_by_the_next(
         assert_recorded_once(client, run_id, expected)
 
 
-def test_a_search_of_runs_shows_whose_children_they_are(folder: Path, state: Path) -> None:
+def test_a_run_search_shows_each_nested_runs_parent(folder: Path, state: Path) -> None:
     destination = Destination(sqlite_uri(state), "nesting")
     tracker = Tracker.start(started(), folder, destination)
     track(tracker, plain_rounds(1, 3))

@@ -54,7 +54,7 @@ def failed_attempts(folder: Path) -> int:
 
 
 @pytest.mark.usefixtures("forked_writers")
-def test_a_server_may_be_absent_hang_die_and_come_back(tmp_path: Path, folder: Path) -> None:
+def test_tracking_survives_a_server_that_is_absent_hangs_dies_and_returns(tmp_path: Path, folder: Path) -> None:
     server = MlflowServer(tmp_path)
     tracker = Tracker.start(started(), folder, Destination(server.uri, "experiment"))
     track(tracker, rounds(0))  # absent
@@ -118,7 +118,7 @@ def failing_server() -> Iterator[str]:
 
 
 @pytest.mark.usefixtures("forked_writers")
-def test_a_server_that_only_fails_is_named_at_the_end_with_what_to_do(folder: Path) -> None:
+def test_a_server_that_always_fails_is_reported_at_the_end_with_the_fix(folder: Path) -> None:
     with failing_server() as uri:
         tracker = Tracker.start(started(), folder, Destination(uri, "experiment"))
         track(tracker, rounds(0))
@@ -132,7 +132,7 @@ def test_a_server_that_only_fails_is_named_at_the_end_with_what_to_do(folder: Pa
 
 
 @pytest.mark.usefixtures("forked_writers")
-def test_a_server_that_never_answers_is_waited_for_no_longer_than_asked(folder: Path) -> None:
+def test_waiting_for_an_unresponsive_server_respects_the_timeout(folder: Path) -> None:
     with closing(socket.socket()) as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
@@ -146,7 +146,7 @@ def test_a_server_that_never_answers_is_waited_for_no_longer_than_asked(folder: 
     assert "ripieno track sync r-1" in report.message
 
 
-def test_without_mlflow_a_run_goes_on_unrecorded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_mlflow_a_run_continues_untracked(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (folder / "mlflow.py").write_text("raise ModuleNotFoundError('No module named mlflow')")
     monkeypatch.syspath_prepend(folder)
     tracker = Tracker.start(started(), folder, Destination("http://127.0.0.1:1", "experiment"))
@@ -158,7 +158,7 @@ def test_without_mlflow_a_run_goes_on_unrecorded(folder: Path, monkeypatch: pyte
 
 
 @pytest.mark.usefixtures("forked_writers")
-def test_what_cannot_be_sent_does_not_raise(folder: Path) -> None:
+def test_unsendable_data_does_not_raise(folder: Path) -> None:
     tracker = Tracker.start(started(), folder, Destination("http://127.0.0.1:1", "experiment"))
     row = Row(1, {"loss": object()})  # type: ignore[dict-item]
     for _ in range(HAND_OVER_ENTRIES):
@@ -168,7 +168,7 @@ def test_what_cannot_be_sent_does_not_raise(folder: Path) -> None:
     assert "could not be sent" in report.message
 
 
-def test_without_a_writer_a_run_goes_on_unrecorded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_writer_a_run_continues_untracked(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(folder / "no-such-python"))
     tracker = Tracker.start(started(), folder, Destination("http://127.0.0.1:1", "experiment"))
     track(tracker, rounds(0))
@@ -177,7 +177,7 @@ def test_without_a_writer_a_run_goes_on_unrecorded(folder: Path, monkeypatch: py
     assert "no-such-python" in report.message
 
 
-def test_with_a_writer_that_dies_a_run_goes_on_unrecorded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_continues_untracked_when_its_writer_dies(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
     tracker = Tracker.start(started(), folder, Destination("http://127.0.0.1:1", "experiment"))
     for part in range(3):
@@ -186,7 +186,9 @@ def test_with_a_writer_that_dies_a_run_goes_on_unrecorded(folder: Path, monkeypa
     assert not report.complete
 
 
-def test_a_writer_that_does_not_read_costs_figures_and_no_time(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_writer_loses_metrics_but_does_not_slow_the_run(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (folder / "deaf").write_text("#!/bin/sh\nexec sleep 600\n")
     (folder / "deaf").chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(folder / "deaf"))

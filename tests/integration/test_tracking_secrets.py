@@ -17,9 +17,7 @@ from tests.support.digits_runs import digits_spec, open_inline_pool
 pytestmark = pytest.mark.usefixtures("forked_writers")
 
 
-def test_a_password_lies_in_the_spec_and_the_journal_and_nowhere_else(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_password_is_stored_only_in_the_spec_and_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outcome_reporting, "TRACKER_TIMEOUT_S", 15.0)
     spec = digits_spec(tmp_path, epochs=0.1)
     tracking = spec.tracking.model_copy(update={"enabled": True, "uri": "http://me:secret@127.0.0.1:1"})

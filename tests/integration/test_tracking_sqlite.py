@@ -45,7 +45,7 @@ def folder(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_run_is_recorded_whole_and_goes_on_after_a_resume(
+def test_a_run_is_tracked_completely_across_a_resume(
     folder: Path, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history = training(seed=1, stormy=True)
@@ -93,7 +93,7 @@ def test_a_run_is_recorded_whole_and_goes_on_after_a_resume(
     assert [point.value for point in stored if point.key == "goodput"] == [0.8]
 
 
-def test_an_engine_that_saw_nothing_of_the_run_says_its_last_figures_where_they_were(
+def test_an_engine_that_observed_no_rounds_logs_the_final_metrics_at_their_original_steps(
     folder: Path, destination: Destination
 ) -> None:
     """Killed after its last wake: its successor has nothing to do but to tell."""
@@ -123,7 +123,7 @@ def test_runs_that_start_at_once_on_no_database_share_one(tmp_path: Path, destin
         assert stored_points(client, report.mlflow_run_id) == sorted(expected_points(plain_rounds(1, 3)))
 
 
-def test_catching_up_sends_what_is_missing_and_nothing_twice(folder: Path, destination: Destination) -> None:
+def test_sync_sends_missing_records_without_duplicates(folder: Path, destination: Destination) -> None:
     history = plain_rounds(1, 2500)
     tracker = Tracker.start(started(), folder, destination)
     track(tracker, history[:300] + history[900:1400])
@@ -148,7 +148,7 @@ def engine(argument: str) -> None:
     signal.pause()
 
 
-def test_when_the_engine_is_killed_what_it_handed_over_is_recorded(folder: Path, destination: Destination) -> None:
+def test_records_handed_to_the_writer_survive_a_killed_engine(folder: Path, destination: Destination) -> None:
     argument = json.dumps([str(folder), destination.uri])
     with Command(f"{__name__}:engine", argument, output=folder / "said", folder=folder) as killed:
         until(lambda: killed.read_output() == "seen\n", PATIENCE_S)
@@ -160,7 +160,7 @@ def test_when_the_engine_is_killed_what_it_handed_over_is_recorded(folder: Path,
     assert stored_points(client, run_id) == sorted(expected_points(plain_rounds(1, 1000)))
 
 
-def test_a_run_that_was_deleted_in_mlflow_is_said_to_be_missing(folder: Path, destination: Destination) -> None:
+def test_a_run_deleted_in_mlflow_is_reported_as_missing(folder: Path, destination: Destination) -> None:
     tracker = Tracker.start(started(), folder, destination)
     run_id = until(lambda: load_identity(folder, destination.uri), PATIENCE_S)
     MlflowClient(destination.uri).delete_run(run_id)

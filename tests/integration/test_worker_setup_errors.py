@@ -22,7 +22,7 @@ from tests.support.remote_pool import OwnedPool
         ("cuda", "RuntimeError: this worker reserved a GPU", "task_settings.py"),
     ],
 )
-def test_why_a_worker_cannot_train_is_told_as_the_failure_of_each_work(
+def test_a_workers_setup_error_is_the_failure_of_each_work_item(
     tmp_path: Path, device: str, message: str, where: str
 ) -> None:
     (tmp_path / "broken_task.py").write_text("import torch\nWIDTH = {}['width']\n")

@@ -182,7 +182,7 @@ OPTIONS = [
 
 
 @pytest.mark.parametrize("seed", [*range(18), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(18, 90))])
-def test_whatever_fails_the_weights_are_those_of_a_replay(seed):
+def test_weights_equal_the_replay_under_any_faults(seed):
     spec = make_spec(**{"epochs": 3, "min_workers": 1, **OPTIONS[seed % len(OPTIONS)]})
     world = World(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0})
     world.run(through_snapshots=seed % 4 == 0).require_sound()
@@ -190,7 +190,7 @@ def test_whatever_fails_the_weights_are_those_of_a_replay(seed):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_shared_out_gradients_give_the_same_bits_whoever_comes_and_goes(seed):
+def test_distributed_gradients_give_the_same_bits_under_any_membership_changes(seed):
     spec = make_spec(gradients_per_round=5, batch_size=60, epochs=2, min_workers=1)
     world = World(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0}).run().require_sound()
     assert world.weights == World(make_spec(gradients_per_round=5, batch_size=60, epochs=2, workers=1)).run().weights
@@ -347,7 +347,7 @@ def test_unlike_or_unreachable_workers_end_a_collective_run_before_it_trains_and
     assert (world.kinds["step"], len(world.exchange.warnings)) == (0, 1)
 
 
-def test_a_newcomer_that_others_cannot_reach_is_excluded_and_training_goes_on():
+def test_an_unreachable_new_member_is_excluded_and_training_continues():
     def interfere(work, metrics):
         cut_off = work.kind == "connect" and "worker-4" in work.params["members"]
         return {f"unreachable.{rank}.4": 1.0 for rank in range(4)} if cut_off else metrics

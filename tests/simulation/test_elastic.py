@@ -79,12 +79,14 @@ class Run:
 
 @pytest.mark.parametrize("quorum", ["full", "dynamic", "dbw", "rate"])
 @given(joins=newcomers, leaves=newcomers, slow=st.sampled_from([0.5, 1.0, 8.0]))
-def test_an_epoch_is_one_pass_whoever_comes_and_goes(quorum: str, joins: Times, leaves: Times, slow: float) -> None:
+def test_an_epoch_is_one_pass_under_any_membership_changes(
+    quorum: str, joins: Times, leaves: Times, slow: float
+) -> None:
     Run(quorum, joins, leaves, slow).require_one_pass_an_epoch()
 
 
 @given(joins=newcomers, slow=st.sampled_from([1.0, 8.0, 1000.0]))
-def test_a_newcomer_stalls_nobody(joins: Times, slow: float) -> None:
+def test_a_joining_worker_does_not_stall_the_others(joins: Times, slow: float) -> None:
     """With newcomers, however slow, step after step is taken as early as it would be without them, or earlier; what
     one holds at the end goes back when its round closes, and may take one step more."""
     alone, grown = Run("static", k=LEAST), Run("static", joins, slow=slow, k=LEAST)
@@ -150,7 +152,7 @@ def test_the_wait_below_the_minimum_is_bounded_by_patience(left_s: int, late_s: 
 
 
 @given(left_s=st.integers(1, 15), away_s=st.integers(1, int(PATIENCE_S) - 1))
-def test_after_a_return_to_the_minimum_the_run_goes_on_and_nothing_is_lost(left_s: int, away_s: int) -> None:
+def test_shrinking_to_the_minimum_loses_nothing(left_s: int, away_s: int) -> None:
     run = Run("full", joins=[(left_s + away_s, "worker-1")], leaves=[(left_s, "worker-1")])
     run.require_one_pass_an_epoch()
     assert [closed.met_s for closed in run.closed if closed.met_s > left_s + away_s]

@@ -48,7 +48,7 @@ EIGHT = GlobalBatch(8, 8)
 
 
 @given(workers=st.integers(1, MOST), joins=moments, leaves=moments)
-def test_no_bit_depends_on_who_is_there_comes_or_goes(workers: int, joins: Times, leaves: Times) -> None:
+def test_weights_do_not_depend_on_membership(workers: int, joins: Times, leaves: Times) -> None:
     assert Run(EIGHT, workers, joins, leaves).weights == Run(EIGHT, 3).weights
 
 
@@ -57,7 +57,7 @@ def test_a_batch_grows_with_the_workers_up_to_its_most() -> None:
     assert sizes == {1: 4, 2: 4, 3: 6, 4: 4, 6: 6, 12: 10}, "the fewest that leave nobody idle"
 
 
-def test_larger_steps_count_as_what_they_are_worth() -> None:
+def test_larger_batches_count_by_their_gain() -> None:
     """So an epoch takes more data, and the learning rate is as much higher."""
     run = Run(GlobalBatch(1, 8), 8, epochs=20)
     gains, rates, epochs = run.of("gain"), run.of("learning_rate"), run.of("epoch")
@@ -72,7 +72,7 @@ def test_larger_steps_count_as_what_they_are_worth() -> None:
     assert run.strategy.state.batches.had == {8: len(gains)}
 
 
-def test_a_run_of_single_gradients_does_not_know_what_more_are_worth() -> None:
+def test_single_gradient_steps_give_no_estimate_of_the_gain() -> None:
     """Or nobody would ever give it a second worker, with which it would find out."""
     assert not Run(GlobalBatch(1, 8), 1).of("doubled_speed")
     assert all(1 <= speed <= 2 for speed in Run(GlobalBatch(1, 8), 2).of("doubled_speed"))
@@ -89,7 +89,7 @@ def test_a_gain_is_between_one_and_the_batchs_growth(variance: float, norm2: flo
 
 
 @given(noise=st.floats(0, 100), workers=st.integers(1, 16))
-def test_a_controller_foresees_what_more_workers_are_worth(noise: float, workers: int) -> None:
+def test_the_controller_predicts_the_speedup_of_more_workers(noise: float, workers: int) -> None:
     """From one measurement, and what the run says of twice as many: the noise of gradients has Amdahl's form."""
     scale = NoiseScale(variance=noise, norm2=1.0, seen=1.0)
     counts = [workers, 2 * workers, 4 * workers, 10 * workers]

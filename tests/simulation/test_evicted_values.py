@@ -16,7 +16,7 @@ from tests.support.resumable_scenario import (
 from tests.support.toy_problems.registry import CASES
 
 
-def test_what_absent_clients_remember_lies_in_storage_only(tmp_path: Path) -> None:
+def test_the_state_of_inactive_clients_is_only_in_storage(tmp_path: Path) -> None:
     world = Scenario(tmp_path, CASES["federate scaffold static"], NO_FAULTS, seed=7)
     engine = create_engine(world, CrashInjector(), [])
     most_resting = 0

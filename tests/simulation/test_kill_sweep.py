@@ -91,7 +91,7 @@ def cuts(draw: random.Random, position: int, passed: Mapping[str, int]) -> list[
     return [("appended", draw.randrange(passed["appended"])), *resumes]
 
 
-def test_a_killed_run_resumes_to_what_it_would_have_been(
+def test_a_killed_and_resumed_run_equals_the_uninterrupted_one(
     make_world: MakeWorld, uninterrupted: Uninterrupted, case: str
 ) -> None:
     """Sometimes the pool survives its engine, and sometimes all in flight is lost."""

@@ -117,7 +117,7 @@ def test_a_search_of_three_hundred_trials_that_is_killed_ten_times_ends_as_if_it
     assert replay_outcome(killed) == replay_outcome(whole)
 
 
-def test_where_the_workers_die_with_the_engine_only_what_came_since_the_last_snapshot_is_trained_again(
+def test_only_work_since_the_last_snapshot_is_redone_when_workers_die_with_the_engine(
     tmp_path: Path,
 ) -> None:
     done: list[int] = []

@@ -67,7 +67,7 @@ def parameters(strategy: Federation | SecureFederation, values: MemoryValues) ->
     return values.get(strategy.model.weights)[PARAMETERS]
 
 
-def test_its_weights_are_those_of_plain_averaging_to_the_step_of_its_integers() -> None:
+def test_weights_equal_plain_averaging_up_to_the_quantization_step() -> None:
     whole = replace(SETTINGS, local={**SETTINGS.local, "batch_size": 2000})  # so that no order counts
     plain, secure = Federation(whole), SecureFederation(whole)
     (plainly, _), (securely, works) = played(plain), played(secure)
@@ -77,7 +77,7 @@ def test_its_weights_are_those_of_plain_averaging_to_the_step_of_its_integers() 
     assert [work.kind for work in works].count("secure_update") == SITES * ROUNDS
 
 
-def test_no_value_of_a_site_tells_its_weights() -> None:
+def test_no_uploaded_value_reveals_a_sites_weights() -> None:
     """Whatever the server has, in memory or kept for a resume, lies in these values."""
     values, works = played(SecureFederation(SETTINGS))
     sent = [work for work in works if work.kind == "secure_update"]
@@ -89,7 +89,7 @@ def test_no_value_of_a_site_tells_its_weights() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_it_goes_on_while_sites_come_and_go(seed: int) -> None:
+def test_secure_aggregation_continues_while_sites_join_and_leave(seed: int) -> None:
     strategy = SecureFederation(SETTINGS)
     faults = Faults(crash=0.03, back_s=1.5, duplicate=0.1, slow=0.1)
     values, _ = played(strategy, faults)
@@ -98,7 +98,7 @@ def test_it_goes_on_while_sites_come_and_go(seed: int) -> None:
     assert strategy.figures["test_accuracy"] > 0.15
 
 
-def test_a_round_begins_anew_when_nobody_answers_in_a_stage() -> None:
+def test_a_round_restarts_when_no_site_answers_a_protocol_step() -> None:
     """As when the server is started again."""
     strategy, left = SecureFederation(SETTINGS), Counter[str]()
 

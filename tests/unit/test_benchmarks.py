@@ -11,7 +11,7 @@ from benchmarks.backup_workers.latency_traces import SPREAD, load_traces
 from benchmarks.code_hash import collect_sources
 
 
-def test_a_cell_comes_from_core_strategy_quorum_pool_and_objective() -> None:
+def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> None:
     behind = collect_sources("benchmarks.backup_workers.simulated_training")
     assert {
         "ripieno.orchestrator.core.core",

@@ -145,7 +145,7 @@ def test_the_manual_names_every_merge_method_with_its_options() -> None:
 
 
 @pytest.mark.parametrize("script", ["benchmark_tables", "cli_reference", "spec_reference"])
-def test_what_is_made_of_models_and_results_is_current(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_generated_pages_are_up_to_date(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
     place = importlib.util.spec_from_file_location(script, ROOT / "docs" / f"{script}.py")
     assert place is not None
     assert place.loader is not None

@@ -39,7 +39,7 @@ def test_a_known_mistake_gets_advice(variable: str, value: str, what: str, advic
     assert advice in finding.advice
 
 
-def test_what_does_not_answer_is_said_and_does_not_hang() -> None:
+def test_an_unresponsive_service_is_reported_without_hanging() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{unused.getsockname()[1]}"
@@ -52,7 +52,7 @@ def test_what_does_not_answer_is_said_and_does_not_hang() -> None:
     ("uri", "expected"),
     [("http://me:secret@127.0.0.1", "http://127.0.0.1"), ("http://127.0.0.1:x", "http://127.0.0.1:x")],
 )
-def test_a_server_that_cannot_be_asked_does_not_answer_and_its_password_is_not_shown(uri: str, expected: str) -> None:
+def test_an_invalid_server_is_reported_as_unreachable_without_its_password(uri: str, expected: str) -> None:
     finding = found({"MLFLOW_TRACKING_URI": uri})["MLflow"]
     assert finding.found.startswith(f"{expected}; ")
     assert not finding.well

@@ -11,7 +11,7 @@ from ripieno.orchestrator.formatting import format_amount, format_count, format_
     ("number", "expected"),
     [(0, "0"), (5.0008, "5"), (2.5, "2.5"), (10.1667, "10.17"), (0.0042, "0.0042"), (1e6, "1,000,000")],
 )
-def test_an_amount_has_the_digits_that_somebody_would_say(number: float, expected: str) -> None:
+def test_amounts_have_a_readable_number_of_digits(number: float, expected: str) -> None:
     assert format_amount(number) == expected
 
 

@@ -27,12 +27,12 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("name", ripieno.__all__)
-def test_every_name_that_is_promised_is_there(name: str) -> None:
+def test_every_public_name_exists(name: str) -> None:
     assert getattr(ripieno, name).__name__ == name
 
 
 @pytest.mark.parametrize("module", ["data", "extending", "layers", "merging"])
-def test_so_is_every_name_of_its_modules(module: str) -> None:
+def test_every_public_name_of_the_submodules_exists(module: str) -> None:
     found = import_module(f"ripieno.{module}")
     assert [name for name in found.__all__ if not hasattr(found, name)] == []
 
@@ -52,7 +52,7 @@ def test_a_task_imports_its_own_module_that_is_named_like_one_of_ours(project: P
     "call",
     ["run({'task': 'line:Line', 'train': {'workers': 2}})", "simulate({'task': 'line:Line', 'train': {'workers': 2}})"],
 )
-def test_a_run_that_the_import_of_its_task_begins_is_refused_in_one_sentence(project: Path, call: str) -> None:
+def test_a_run_started_while_importing_its_task_is_rejected(project: Path, call: str) -> None:
     text = (project / "line.py").read_text().replace("import Task", "import Task, run, simulate")
     (project / "line.py").write_text(f"{text}\n\n{call}\n")
     code, out, err = command("run", "train.yaml", "--check")

@@ -18,7 +18,7 @@ from tests.support.message_assertions import Mentions
 from tests.unit.engine.test_chain import Stages, chain_spec
 
 
-def test_runs_are_listed_done_again_and_gone_on_with_by_their_names(tmp_path: Path) -> None:
+def test_runs_are_listed_replayed_and_resumed_by_name(tmp_path: Path) -> None:
     stop = StopAfter(10)
     start(digits_spec(tmp_path), open_pool=open_inline_pool, name="stopped", stop=stop, observers=[stop])
     done = start(digits_spec(tmp_path, epochs=0.5), open_pool=open_inline_pool, name="whole")
@@ -36,7 +36,7 @@ def test_runs_are_listed_done_again_and_gone_on_with_by_their_names(tmp_path: Pa
         ripieno.resume("whale", state=tmp_path)
 
 
-def test_an_operation_that_is_not_repeatable_can_be_let_in_and_a_replay_then_holds_the_decisions(
+def test_a_nondeterministic_operation_can_be_allowed_and_a_replay_then_checks_decisions(
     tmp_path: Path,
 ) -> None:
     spec = digits_spec(tmp_path, epochs=0.5).model_copy(update={"task": "tests.support.invalid_tasks:Unrepeatable"})
@@ -48,7 +48,7 @@ def test_an_operation_that_is_not_repeatable_can_be_let_in_and_a_replay_then_hol
     assert (again.same, again.exact) == (True, False)
 
 
-def test_a_call_leaves_this_processs_threads_generators_and_determinism_as_they_were(tmp_path: Path) -> None:
+def test_a_call_restores_threads_rngs_and_determinism(tmp_path: Path) -> None:
     start(digits_spec(tmp_path, epochs=0.5), open_pool=open_inline_pool, name="r")
     before = torch.get_num_threads(), get_determinism()
     try:

@@ -55,7 +55,7 @@ def test_every_assignment_ends_once_or_is_still_out(history: list[tuple[EventBat
 
 
 @given(histories)
-def test_in_time_is_what_the_core_told_the_strategy_of(history: list[tuple[EventBatch, Actions]]) -> None:
+def test_in_time_results_are_those_delivered_to_the_strategy(history: list[tuple[EventBatch, Actions]]) -> None:
     attendance, verdicts, results = ResultClassifier(), Counter[Verdict](), 0
     for batch, actions in history:
         for one in attendance.answers(batch, actions):
@@ -65,7 +65,7 @@ def test_in_time_is_what_the_core_told_the_strategy_of(history: list[tuple[Event
 
 
 @given(histories)
-def test_the_workers_figures_add_up_to_those_of_the_run(history: list[tuple[EventBatch, Actions]]) -> None:
+def test_worker_statistics_add_up_to_those_of_the_run(history: list[tuple[EventBatch, Actions]]) -> None:
     summary = Summary()
     for batch, actions in history:
         summary.seen(batch, actions)
@@ -80,7 +80,7 @@ def test_the_workers_figures_add_up_to_those_of_the_run(history: list[tuple[Even
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=1))
-def test_so_large_a_share_is_at_or_below_each_quantile(values: list[float]) -> None:
+def test_each_quantile_has_its_share_of_values_at_or_below_it(values: list[float]) -> None:
     for share, value in zip((0.5, 0.9, 0.99), compute_quantiles(values), strict=True):
         assert value in values
         assert sum(other <= value for other in values) >= share * len(values)
@@ -88,7 +88,7 @@ def test_so_large_a_share_is_at_or_below_each_quantile(values: list[float]) -> N
 
 
 @pytest.mark.parametrize("cause", [None, Cause.CANCELLED])
-def test_what_comes_or_is_interrupted_after_its_rounds_quorum_is_late(cause: Cause | None) -> None:
+def test_results_that_arrive_or_are_interrupted_after_the_quorum_are_late(cause: Cause | None) -> None:
     attendance = ResultClassifier()
     first, second = (Work(number, 1, "gradient", {}, {}, late=Late.INTERRUPT) for number in range(2))
     attendance.answers(EventBatch(0.0, ()), given_out(first, second))
@@ -101,7 +101,7 @@ def test_what_comes_or_is_interrupted_after_its_rounds_quorum_is_late(cause: Cau
     assert list(attendance.overdue()) == []
 
 
-def test_what_is_kept_is_never_late() -> None:
+def test_kept_results_are_never_late() -> None:
     attendance = ResultClassifier()
     first, second = (Work(number, 1, "gradient", {}, {}, late=Late.KEEP) for number in range(2))
     attendance.answers(EventBatch(0.0, ()), given_out(first, second))

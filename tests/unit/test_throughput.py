@@ -12,7 +12,7 @@ def prepared(worker: str, **effort: float) -> Result:
     return Result(-1, 1, worker, {}, {"rehearsed": 1.0, **effort}, 1.0, 0.0)
 
 
-def test_tokens_and_operations_are_those_of_the_samples_that_steps_used() -> None:
+def test_tokens_and_flops_count_only_the_samples_that_steps_used() -> None:
     speed, effort = Throughput(), {"tokens": 100.0, "operations": 3e9, "peak": 1e12}
     speed.seen(EventBatch(0.0, (prepared("a", **effort), prepared("b", **effort))), Actions())
     for number, (opened_s, closed_s) in enumerate([(10.0, 12.0), (13.0, 15.0)], start=1):
@@ -21,7 +21,7 @@ def test_tokens_and_operations_are_those_of_the_samples_that_steps_used() -> Non
     assert speed.metrics == pytest.approx({"samples_per_s": 20, "tokens_per_s": 2000, "mfu": 0.03})
 
 
-def test_what_a_worker_does_not_know_is_not_told() -> None:
+def test_unknown_quantities_are_not_reported() -> None:
     speed = Throughput()
     assert speed.metrics == {}
     known = prepared("a", operations=3e9, peak=1e12)

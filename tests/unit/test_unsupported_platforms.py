@@ -15,7 +15,7 @@ def run_on(platform, code):
 
 @pytest.mark.parametrize(("platform", "name"), [("darwin", "macOS"), ("win32", "Windows")])
 @pytest.mark.parametrize("program", ["-m", str(Path("bin", "ripieno")), "ripieno.exe"])
-def test_the_command_prints_one_sentence(platform, name, program):
+def test_the_command_prints_a_one_line_error(platform, name, program):
     done = run_on(platform, f"sys.argv = [{program!r}]; runpy.run_module('ripieno', run_name='__main__')")
     (line,) = done.stderr.splitlines()
     assert done.returncode == 1

@@ -20,12 +20,12 @@ PARTS = st.text("ab%:.", min_size=1)
         ("runs", "runs/r-1/values"),
     ],
 )
-def test_what_lies_below_a_uri_is_said_before_its_options(uri: str, expected: str) -> None:
+def test_a_joined_path_precedes_the_uris_query(uri: str, expected: str) -> None:
     assert join_uri(uri, "r-1", "values") == expected
 
 
 @given(PARTS, PARTS, st.sampled_from(["", "/", "/a/b@c", "?x=y"]))
-def test_what_is_shown_of_a_uri_has_no_secret(user: str, password: str, rest: str) -> None:
+def test_a_displayed_uri_has_no_secret(user: str, password: str, rest: str) -> None:
     assert redact_credentials(f"s3://{user}:{password}@host{rest}") == f"s3://host{rest}"
     assert redact_credentials(f"s3://{user}@host{rest}") == f"s3://host{rest}"
 

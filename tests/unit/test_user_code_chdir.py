@@ -37,7 +37,7 @@ def other_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_it_finds_itself_again_where_it_went(other_folder: Path) -> None:
+def test_user_code_keeps_its_own_working_directory_between_calls(other_folder: Path) -> None:
     ours = Path.cwd()
     with isolate_user_code():
         os.chdir(other_folder)
@@ -51,14 +51,14 @@ def test_it_finds_itself_again_where_it_went(other_folder: Path) -> None:
 
 
 @pytest.mark.parametrize("wish", [SystemExit("enough"), GeneratorExit("enough")])
-def test_what_is_no_exception_becomes_one(other_folder: Path, wish: BaseException) -> None:
+def test_base_exceptions_become_ordinary_exceptions(other_folder: Path, wish: BaseException) -> None:
     with pytest.raises(RuntimeError, match=f"{type(wish).__name__}: enough"), isolate_user_code():
         raise wish
     with pytest.raises(RuntimeError, match=r"ProcessExit: os\._exit\(3\) was called"), isolate_user_code():
         os._exit(3)
 
 
-def test_a_run_lies_where_it_was_asked_for_though_its_task_goes_elsewhere(
+def test_the_run_folder_is_unaffected_by_a_task_that_changes_directory(
     other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (other_folder / "wandering.py").write_text(TASK)
@@ -76,7 +76,7 @@ def test_a_run_lies_where_it_was_asked_for_though_its_task_goes_elsewhere(
 
 
 @pytest.mark.parametrize("where", ["import", "__init__", "data", "model", "loss", "metrics"])
-def test_whoever_ends_the_process_at_the_gate_is_named(
+def test_code_that_exits_during_validation_is_named(
     where: str, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines = ["from tests.support.invalid_tasks import Good", "import os", "class Leaves(Good):"]

@@ -36,7 +36,7 @@ def test_a_process_that_is_started_from_a_folder_with_a_random_of_its_own_has_py
     assert "AssertionError: the user has one" in process.stderr
 
 
-def test_folders_have_one_place_wherever_they_were_before(project: Path) -> None:
+def test_import_folders_have_one_order_whatever_their_previous_position(project: Path) -> None:
     pythons = sysconfig.get_path("stdlib")
     sys.path[:] = [str(ROOT), str(project), pythons, f"{pythons}/lib-dynload", "/venv/site-packages"]
     for _ in range(2):
@@ -51,7 +51,7 @@ def test_the_order_of_the_starting_process_counts(monkeypatch: pytest.MonkeyPatc
     assert sys.path == ["/python", "/driver", "/own"]
 
 
-def test_another_copy_of_ripieno_lends_its_tasks_and_none_of_its_code(project: Path) -> None:
+def test_another_copy_of_ripieno_provides_its_tasks_but_not_its_code(project: Path) -> None:
     """Such as the one that Ray made for a job, of which a run is resumed or replayed elsewhere."""
     (copy := project / "copy" / "orchestrator" / "core").mkdir(parents=True)
     (copy.parent / "__init__.py").write_text("raise AssertionError('not to be imported')")

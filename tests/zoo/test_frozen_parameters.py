@@ -25,7 +25,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", ["train", "federate", "search", *soak_only("local steps", "autohas", "merge")])
-def test_it_is_as_if_the_task_had_frozen_it(tmp_path: Path, name: str) -> None:
+def test_freezing_in_the_spec_equals_freezing_in_the_task(tmp_path: Path, name: str) -> None:
     ((verb, section),) = SECTIONS[name].items()
     ours = start(spec_of(tmp_path, "NothingFrozen", {verb: {**section, "frozen": FROZEN}}), open_pool=open_inline_pool)
     theirs = start(spec_of(tmp_path, "HeadAlone", {verb: section}), open_pool=open_inline_pool)

@@ -107,9 +107,7 @@ def in_turn() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("case", "engine"), list(in_turn()))
-def test_steps_what_is_remembered_of_them_and_evaluations_are_the_plain_loops(
-    case: ModelCase, engine: str, pair: Pair
-) -> None:
+def test_steps_optimizer_state_and_evaluation_equal_the_plain_loop(case: ModelCase, engine: str, pair: Pair) -> None:
     assert told_by_the_gate(case, engine) == []
     context, model = Context(Zoo(), SEED).for_work(WORK), {"case": case.name}
     inputs = {"weights": run_kind("init", {}, {"model": model}, context)[0]["weights"]}
@@ -130,21 +128,19 @@ def test_steps_what_is_remembered_of_them_and_evaluations_are_the_plain_loops(
 
 
 @pytest.mark.parametrize(("engine", "name"), [(engine, name) for engine in BY_THE_GATE for name in BY_THE_GATE[engine]])
-def test_what_an_engine_cannot_part_is_refused_before_anything_starts(engine: str, name: str) -> None:
+def test_a_model_that_a_backend_cannot_shard_is_rejected_before_start(engine: str, name: str) -> None:
     assert told_by_the_gate(find_case(name), engine) == [FindingTopic.TRAINER]
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("engine", "name"), [(one, name) for one in BY_THE_WORKER for name in BY_THE_WORKER[one]])
-def test_a_parameter_that_is_used_where_it_is_not_whole_is_told_before_the_first_step(
-    engine: str, name: str, pair: Pair
-) -> None:
+def test_a_parameter_used_while_sharded_is_reported_before_the_first_step(engine: str, name: str, pair: Pair) -> None:
     with pytest.raises(WorkFailed, match=r"outside.* Use ddp"):
         pair.do("prepare", {}, model={"case": name}, trainer=ENGINES[engine], batch_size=BATCH)
 
 
 @pytest.mark.parametrize("engine", ["fsdp", "zero 2"])
-def test_processes_that_went_different_ways_unforeseen_hand_nothing_over(engine: str, pair: Pair) -> None:
+def test_ranks_with_unexpectedly_different_control_flow_return_no_result(engine: str, pair: Pair) -> None:
     model = {"case": "experts"}
     inputs = {"weights": run_kind("init", {}, {"model": model}, Context(Zoo(), SEED))[0]["weights"]}
     with pytest.raises(WorkFailed, match="all ranks"):

@@ -66,5 +66,5 @@ def test_a_gallery_task_trains(name):
 @pytest.mark.parametrize(
     ("name", "verb"), [(str(one), [*SECTIONS][n % 4]) for n, one in enumerate(TRAINED) if one.name != "ctc"]
 )
-def test_a_zoo_model_goes_through_a_verb(name, verb):
+def test_a_zoo_model_runs_under_each_verb(name, verb):
     compare_with_cpu(partial(CaseTask, find_model_case(name)), verb, SECTIONS[verb])

@@ -57,7 +57,7 @@ def require_same(compared: Compared) -> None:
 
 
 @pytest.mark.parametrize("case", TRAINED, ids=str)
-def test_gradients_of_one_worker_are_the_plain_loop_and_so_are_file_evaluation_and_replay(
+def test_single_worker_gradients_file_evaluation_and_replay_equal_the_plain_loop(
     case: ModelCase, tmp_path: Path
 ) -> None:
     def check_validation(runner: CaseRunner, weights: Tensors, plain: nn.Module) -> None:
@@ -88,7 +88,7 @@ def test_local_training_is_the_plain_loop(case: ModelCase, verb: Callable[[Model
 
 
 @pytest.mark.parametrize("case", REFUSED, ids=str)
-def test_what_no_file_could_hold_is_refused_before_anything_is_trained(case: ModelCase) -> None:
+def test_a_model_that_cannot_be_saved_is_rejected_before_training(case: ModelCase) -> None:
     with pytest.raises(ModelUnsupported, match=case.refused):
         CaseRunner(case).initialize(ADAMW)
     with pytest.raises(ModelUnsupported, match=case.refused):
@@ -107,7 +107,7 @@ def test_a_module_that_changes_its_parameters_is_refused_by_name_at_the_first_gr
 
 
 @pytest.mark.parametrize("case", CASES, ids=str)
-def test_the_gate_tells_all_that_cannot_be_trained_and_nothing_else(case: ModelCase) -> None:
+def test_the_dry_run_rejects_exactly_the_untrainable_models(case: ModelCase) -> None:
     part = DryRunPlan(
         model={},
         trained_splits=(Split.TRAIN,),

@@ -55,7 +55,7 @@ def each_in_turn() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("case", "verb"), list(each_in_turn()))
-def test_what_can_be_trained_comes_to_its_end_without_a_failure(case: ModelCase, verb: str) -> None:
+def test_a_trainable_model_finishes_without_failures(case: ModelCase, verb: str) -> None:
     core = build_core(Spec.model_validate({"task": "zoo:CaseTask", verb: {"workers": 1, **SECTIONS[verb]}}), ready=True)
     pool = make_deterministic_pool(1, make_executor(MemoryValues(), Context(CaseTask(case), seed=0)))
     assert {completed.result.failure for _, actions in run_event_loop(core, pool) for completed in actions.told} == {

@@ -67,12 +67,12 @@ def require_delivered(outcome: Outcome, task: str) -> None:
         *(pytest.param(*both, marks=pytest.mark.soak) for both in product(FEW, VERBS) if both not in OFTEN),
     ],
 )
-def test_a_run_delivers_what_it_prints_and_is_its_replay(tmp_path: Path, task: str, verb: str) -> None:
+def test_a_run_saves_the_model_that_it_reports_and_equals_its_replay(tmp_path: Path, task: str, verb: str) -> None:
     outcome = start(spec_of(tmp_path, task, VERBS[verb]), open_pool=make_virtual_opener(FAULTS))
     require_delivered(outcome, task)
 
 
-def test_a_run_that_was_stopped_goes_on_with_its_buffers_and_what_was_not_used(tmp_path: Path) -> None:
+def test_a_stopped_run_resumes_with_its_buffers_and_unused_parameters(tmp_path: Path) -> None:
     for task in ("AssignedAnew", "Experts"):
         spec = spec_of(tmp_path / task, task, VERBS["train"])
         whole = start(spec, open_pool=make_virtual_opener())
@@ -87,7 +87,7 @@ def test_a_run_that_was_stopped_goes_on_with_its_buffers_and_what_was_not_used(t
 
 
 @pytest.mark.parametrize("rule", ["fedavg", "fedlaw", "fine_tuning", {"fedbuff": {"buffer": 2}}], ids=str)
-def test_no_rule_of_aggregation_moves_what_is_frozen(tmp_path: Path, rule: Any) -> None:
+def test_no_aggregation_rule_changes_frozen_parameters(tmp_path: Path, rule: Any) -> None:
     outcome = start(
         spec_of(tmp_path, "HeadAlone", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=open_inline_pool
     )
@@ -107,7 +107,7 @@ AUTOHAS = {"updates": 2, "steps": 3, "candidates": 2, "warm_up": 1}
     ["random", "pbt", {"autohas": {**AUTOHAS, "weights": "kept"}}, {"autohas": {**AUTOHAS, "weights": "fresh"}}],
     ids=["random", "pbt", "autohas, kept", "autohas, fresh"],
 )
-def test_a_search_keeps_what_is_frozen_with_the_weights_that_were_trained_above_it(tmp_path: Path, method: Any) -> None:
+def test_a_search_saves_frozen_parameters_with_the_trained_ones(tmp_path: Path, method: Any) -> None:
     """Each first seed freezes other numbers; the file has those that its trial had."""
     space = {"optimizer.lr": {"log": [0.001, 0.1]}} if method == "pbt" else {"model.width": {"choice": [3, 5]}}
     search = {"workers": 2, "method": method, "space": space, "epochs": 2.0, "confirm": {"top": 2, "seeds": 2}}

@@ -51,7 +51,7 @@ def ripieno(*arguments: str) -> tuple[int, str, str]:
     return result.exit_code, result.stdout, result.stderr
 
 
-def test_a_value_that_is_given_as_other_programs_take_it_is_told_of_set(here: Path) -> None:
+def test_a_spec_key_passed_as_a_flag_suggests_set(here: Path) -> None:
     code, _, err = ripieno("run", "train.yaml", "train.epochs=3")
     assert code == 2
     assert "--set train.epochs=3" in err
@@ -67,7 +67,7 @@ def test_a_run_that_never_began_has_nothing_to_replay_send_or_explain(here: Path
     assert [file.name for file in folder.rglob("*")] == ["spec.json"]
 
 
-def test_all_problems_come_at_once_with_exit_code_2_and_nothing_is_written(here: Path) -> None:
+def test_all_errors_are_reported_together_with_exit_code_2_and_nothing_is_written(here: Path) -> None:
     (here / "train.yaml").write_text(
         "task: line:Lime\n"
         "train:\n"
@@ -121,7 +121,7 @@ def test_a_bad_override_is_reported_with_its_key(override: str, part: str) -> No
     assert part in err.partition(f"--set {override} {override.partition('=')[0]}: ")[2]
 
 
-def test_what_the_users_module_raises_is_told_with_its_line_and_without_traceback(here: Path) -> None:
+def test_an_error_in_the_users_module_shows_its_line_without_a_traceback(here: Path) -> None:
     (here / "broken.py").write_text("x = 1\n\nimport nothing_of_the_kind\n")
     code, _, err = ripieno("run", "train.yaml", "--set", "task=broken:Line")
     assert code == 2
@@ -147,14 +147,14 @@ def test_what_the_users_module_raises_is_told_with_its_line_and_without_tracebac
         (["show", "x", "--state", "elsewhere"], "no runs in elsewhere"),
     ],
 )
-def test_what_cannot_be_meant_is_exit_code_2(arguments: list[str], message: str) -> None:
+def test_invalid_usage_exits_with_code_2(arguments: list[str], message: str) -> None:
     code, _, err = ripieno(*arguments)
     assert code == 2
     assert message in err
     assert "Traceback" not in err
 
 
-def test_list_and_show_read_what_runs_left(here: Path) -> None:
+def test_list_and_show_read_stored_runs(here: Path) -> None:
     folder = make(here / "runs", "r-7f3", started_s=1.7e9)
     save_outcome(an_outcome(folder))
     code, out, _ = ripieno("list")
@@ -177,7 +177,7 @@ def test_a_run_whose_spec_is_of_another_version_is_left_alone(here: Path, comman
 
 
 @pytest.mark.usefixtures("here")
-def test_an_empty_state_folder_says_what_to_do() -> None:
+def test_an_empty_state_folder_prints_advice() -> None:
     assert ripieno("list") == (0, "no runs in runs; start one with: ripieno run SPEC\n", "")
 
 
@@ -186,7 +186,7 @@ def test_the_schema_is_json() -> None:
     assert (code, json.loads(out)["title"]) == (0, "Spec")
 
 
-def test_the_doctor_says_something_of_everything() -> None:
+def test_doctor_reports_on_every_check() -> None:
     code, out, _ = ripieno("doctor")
     assert code == 0
     for word in ("python", "packages", "cores", "memory", "/dev/shm", "disk", "GPUs", "Ray", "MLflow", "data sets"):
@@ -203,7 +203,7 @@ def test_the_doctor_says_something_of_everything() -> None:
         (["run", "nowhere.yaml"], ["numpy"]),
     ],
 )
-def test_what_is_not_needed_is_not_loaded(arguments: list[str], needed: list[str], tmp_path: Path) -> None:
+def test_unneeded_modules_are_not_imported(arguments: list[str], needed: list[str], tmp_path: Path) -> None:
     program = f"""
 import sys
 from ripieno.orchestrator.cli import app
@@ -223,7 +223,7 @@ finally:
     assert done.stderr.splitlines()[-1] == str(needed)
 
 
-def test_decisions_are_made_again_and_shown_without_torch() -> None:
+def test_decisions_are_replayed_and_shown_without_torch() -> None:
     program = (
         "import sys, ripieno.orchestrator.cli.foreground_run, ripieno.orchestrator.replay.decision_history; "
         "sys.exit('torch' in sys.modules)"
@@ -242,7 +242,7 @@ def test_python_m_orchestrator_is_the_same_command(tmp_path: Path) -> None:
     )
 
 
-def test_a_run_to_go_on_with_has_to_be_named(here: Path) -> None:
+def test_resuming_requires_a_run_name(here: Path) -> None:
     code, _, errors = ripieno("run", "train.yaml", "--resume")
     assert code == 2
     assert "--name" in errors

@@ -79,7 +79,7 @@ def test_the_newest_runs_are_listed_and_the_others_counted(home: Path) -> None:
     assert len(ripieno("list", "--json")[1].splitlines()) == MAX_LISTED + 2
 
 
-def test_one_that_is_here_comes_before_those_elsewhere(home: Path) -> None:
+def test_a_local_run_is_preferred_to_those_in_other_state_folders(home: Path) -> None:
     for place in ("project", "here"):
         make(home / place / "runs", f"r-7-{place}", started_s=1.7e9)
     remember_state_folder(home / "project" / "runs")
@@ -95,7 +95,7 @@ def test_a_quiet_run_prints_its_name_alone(home: Path, capsys: pytest.CaptureFix
     assert capsys.readouterr() == ("r-7f3\n", "")
 
 
-def test_who_wants_no_colour_gets_none(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_color_can_be_disabled(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     for wanted in ("", "1"):
         monkeypatch.setenv("NO_COLOR", wanted)

@@ -27,7 +27,7 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
 
 
-def test_submit_says_how_to_start_a_controller_and_queues_nothing(tmp_path: Path) -> None:
+def test_submit_without_a_controller_explains_how_to_start_one_and_queues_nothing(tmp_path: Path) -> None:
     (tmp_path / "train.yaml").write_text(SPEC)
     code, out, error = ripieno("submit", "train.yaml")
     assert (code, out) == (2, "")
@@ -35,7 +35,7 @@ def test_submit_says_how_to_start_a_controller_and_queues_nothing(tmp_path: Path
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_run_is_put_off_paused_and_told_to_go_on(tmp_path: Path) -> None:
+def test_a_run_is_deprioritized_paused_and_resumed(tmp_path: Path) -> None:
     queue = Queue(tmp_path / "runs")
     queue.add(Entry(run="sweep", spec={}, cwd="", folder="", kind="CPU", submitted_s=0.0))
     with serve_rpcs(
@@ -53,7 +53,7 @@ def test_a_run_is_put_off_paused_and_told_to_go_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["cancel", "pause"])
-def test_without_a_controller_nothing_can_be_asked_of_it(tmp_path: Path, command: str) -> None:
+def test_controller_commands_fail_without_a_controller(tmp_path: Path, command: str) -> None:
     code, _, error = ripieno(command, "sweep")
     assert code == 2
     assert "ripieno controller --local" in error
@@ -67,26 +67,26 @@ def test_logs_of_an_unknown_run_need_no_controller(tmp_path: Path) -> None:
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_controller_is_told_what_to_use() -> None:
+def test_controller_options_are_validated() -> None:
     code, _, error = ripieno("controller")
     assert code == 2
     assert "RAY_ADDRESS" in error
     assert "--local" in error
 
 
-def test_a_cluster_that_is_not_there_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_cluster_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     code, _, error = ripieno("controller")
     assert (code, "Ray" in error, "127.0.0.1:1" in error) == (2, True, True)
 
 
-def test_engines_elsewhere_need_a_controller_that_can_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_engines_need_a_reachable_controller_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     code, _, error = ripieno("controller", "--engines-on-ray")
     assert (code, "--listen 0.0.0.0:7300" in error) == (2, True), error
 
 
-def test_what_a_cluster_cannot_grow_to_is_told() -> None:
+def test_invalid_autoscaling_limits_are_rejected() -> None:
     for given, expected in (("H100=8", "'H100'"), ("GPU=8", "--local")):
         code, _, error = ripieno("controller", "--local", "--grows-to", given)
         assert (code, expected in error) == (2, True), error
@@ -95,7 +95,7 @@ def test_what_a_cluster_cannot_grow_to_is_told() -> None:
 @pytest.mark.parametrize(
     "given", ["share ann", "share ann=", "share =2", "share ann=0", "share ann=nan", "quota ann=1.5"]
 )
-def test_a_share_or_quota_that_is_none_is_told(given: str) -> None:
+def test_an_invalid_share_or_quota_is_rejected(given: str) -> None:
     option, text = given.split()
     code, _, error = ripieno("controller", "--local", f"--{option}", text)
     assert (code, f"'{text}'" in error, "NAME=NUMBER" in error) == (2, True, True)
@@ -112,12 +112,12 @@ def test_a_damaged_queue_is_named_and_left_as_it_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["postgres", "nosuch://ann:secret@host/queue"])
-def test_a_database_that_cannot_be_is_told(url: str) -> None:
+def test_an_invalid_database_url_is_rejected(url: str) -> None:
     code, _, error = ripieno("controller", "--local", "--database", url)
     assert (code, "postgresql+psycopg://" in error, "secret" in error) == (2, True, False)
 
 
-def test_decisions_are_made_again_and_compared(tmp_path: Path) -> None:
+def test_scheduling_decisions_are_replayed_and_compared(tmp_path: Path) -> None:
     decisions = DecisionLog(Queue(tmp_path / "runs"))
     jobs = [Job(run, "ann", 0.0, (size,), (), 0.0) for run, size in (("wide", 3), ("small", 1), ("tiny", 1))]
     state = State(0.0, 1, 3, [structs.replace(jobs[0], held={0: 3}), *jobs[1:]])

@@ -25,7 +25,7 @@ from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
         ("search.space", ["--set 'search.space={model.width: {choice: [16, 64, 256]}"]),
     ],
 )
-def test_a_key_is_told_with_what_may_stand_there_and_what_does(key: str, expected: list[str]) -> None:
+def test_explain_shows_a_keys_allowed_values_and_default(key: str, expected: list[str]) -> None:
     text = render_text(render_explanation(tuple(key.split("."))))
     assert [message for message in expected if message not in text] == []
 
@@ -33,7 +33,7 @@ def test_a_key_is_told_with_what_may_stand_there_and_what_does(key: str, expecte
 @pytest.mark.parametrize(
     "key", [*list_child_keys(("train",)), *list_child_keys(("search",)), *list_child_keys(("federate",))]
 )
-def test_its_example_is_one_that_a_spec_may_have(key: str) -> None:
+def test_the_example_of_a_key_is_valid(key: str) -> None:
     """By itself; what it cannot stand beside is another matter."""
     keys = next((verb, key) for verb in ("train", "search", "federate") if key in list_child_keys((verb,)))
     *_, last = [*list_key_facts(keys)]
@@ -53,5 +53,5 @@ def test_one_may_give_the_last_part_only_and_a_wrong_one_gets_the_nearest() -> N
         resolve_key("quorm")
 
 
-def test_there_is_something_to_say_of_every_key() -> None:
+def test_every_key_can_be_explained() -> None:
     assert all(len(render_text(render_explanation(keys))) > 50 for keys in walk_keys(()) if len(keys) < 4)

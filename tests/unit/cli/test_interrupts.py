@@ -67,7 +67,7 @@ def finish(process: subprocess.Popen[str]) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_the_first_signal_lets_the_run_stop_in_order(number: signal.Signals) -> None:
+def test_the_first_signal_stops_the_run_gracefully(number: signal.Signals) -> None:
     with a_run(wait=True) as process:
         process.send_signal(number)
         out, err = finish(process)
@@ -98,14 +98,14 @@ def test_json_has_standard_output_for_itself() -> None:
     assert "from native code" in err
 
 
-def test_in_a_file_the_figures_are_lines_and_the_report_follows() -> None:
+def test_redirected_output_has_metric_lines_followed_by_the_report() -> None:
     with a_run(wait=False) as process:
         out, _ = finish(process)
     assert "1 of 1 epoch · loss" in out
     assert out.index("1 of 1 epoch") < out.index("done  r-1  1 epoch · 25 rounds · 2.0 s")
 
 
-def test_who_asks_to_be_told_of_the_first_signal_is_told_once_even_if_late() -> None:
+def test_a_stop_listener_is_called_once_even_if_registered_late() -> None:
     messages: list[str] = []
     with Interrupts() as stop:
         stop.notify(lambda: messages.append("early"))
@@ -116,7 +116,7 @@ def test_who_asks_to_be_told_of_the_first_signal_is_told_once_even_if_late() -> 
     assert messages == ["early", "late"]
 
 
-def test_afterwards_signals_do_what_they_did_before() -> None:
+def test_signal_handlers_are_restored_afterwards() -> None:
     before = signal.getsignal(signal.SIGINT)
     with Interrupts():
         assert signal.getsignal(signal.SIGINT) is not before

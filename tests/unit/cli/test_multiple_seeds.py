@@ -36,7 +36,7 @@ def test_the_runs_that_are_done_have_a_mean_and_a_deviation(worst: str, tmp_path
     assert value.deviation == pytest.approx({3: 0.1, 2: 0.02**0.5, 1: 0.0}[len(done)])
 
 
-def test_they_are_told_in_a_line_each(tmp_path: Path) -> None:
+def test_each_seed_is_reported_on_one_line(tmp_path: Path) -> None:
     ended = replace(an_outcome(tmp_path / "r"), metrics={"test_loss": 0.25, "test_accuracy": 0.9})
     text = render_text(render_seed_summary(run_with_seeds(SPEC, 2, lambda _: ended)))
     assert [line.split() for line in text.splitlines() if line.strip()] == [

@@ -37,7 +37,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("template", TASKS)
-def test_what_is_new_passes_its_own_test_and_runs(here: Path, template: str) -> None:
+def test_a_new_project_passes_its_own_test_and_runs(here: Path, template: str) -> None:
     folder = here / "mine"
     files = create_project(folder, template)
     assert sorted(files) == sorted(file.name for file in folder.iterdir())
@@ -57,7 +57,7 @@ def test_nothing_is_written_over(here: Path) -> None:
     assert {file: file.read_text() for file in (here / "mine").iterdir()} == before
 
 
-def test_a_task_alone_is_enough_and_the_spec_is_told(here: Path) -> None:
+def test_a_task_file_alone_trains_and_the_spec_is_printed(here: Path) -> None:
     create_project(here / "mine", "merge")
     code, out, _ = ripieno("run", "mine/task.py", "--check", "--set", "train.epochs=2", "--state", "there")
     assert code == 0
@@ -87,7 +87,7 @@ def test_a_task_in_a_package_is_imported_as_one(here: Path) -> None:
         ("class", "invalid syntax"),
     ],
 )
-def test_a_file_with_no_task_or_several_says_what_to_do(code: str, message: str) -> None:
+def test_a_file_with_no_task_or_several_prints_the_fix(code: str, message: str) -> None:
     Path("task.py").write_text(code)
     status, _, errors = ripieno("run", "task.py")
     assert status == 2

@@ -61,7 +61,7 @@ def queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Queue]:
         yield queue
 
 
-def test_a_live_view_shows_what_a_run_waits_for_and_then_what_its_engine_is_at() -> None:
+def test_the_live_view_shows_the_waiting_reason_and_then_the_progress() -> None:
     assert printed(render_live_block("sweep", WAITING, now_s=172.0)) == f"sweep\nwaiting  0:01:12\nwhy      {WHY}"
     starting = structs.replace(RUNNING, frame=None)
     assert printed(render_live_block("sweep", starting, now_s=104.0)) == "sweep\nrunning  engine starting (4.0 s)"
@@ -72,7 +72,7 @@ def test_a_live_view_shows_what_a_run_waits_for_and_then_what_its_engine_is_at()
     assert printed(render_live_block("sweep", evicted, now_s=104.0)).startswith("sweep is preempted: ")
 
 
-def test_a_list_says_how_far_a_run_is_once_it_is_at_work() -> None:
+def test_the_list_shows_progress_once_a_run_has_started() -> None:
     assert "engine starting" in printed(render_queue([structs.replace(RUNNING, unit="epochs", total=5.0)], 104.0))
     running = structs.replace(RUNNING, unit="epochs", total=5.0, done=1.25, workers=1)
     assert "1.25 of 5 epochs, 1 worker" in printed(render_queue([running], 104.0))

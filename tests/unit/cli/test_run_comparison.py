@@ -22,12 +22,12 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("metric", ["accuracy", "test_accuracy", "test_loss"])
-def test_the_best_run_comes_first(state: Path, metric: str) -> None:
+def test_the_best_run_is_listed_first(state: Path, metric: str) -> None:
     assert [run.name for run in rank_runs(list_all_runs(state), metric)] == ["long", "short"]
     assert rank_runs(list_all_runs(state), "f1") == []
 
 
-def test_runs_are_found_by_what_was_asked(state: Path) -> None:
+def test_runs_are_filtered_by_spec_values(state: Path) -> None:
     for wanted, names in (
         ({"train.epochs": 2}, ["long"]),
         ({"train.optimizer.name": "sgd", "status": "done"}, ["long", "short"]),
@@ -36,7 +36,7 @@ def test_runs_are_found_by_what_was_asked(state: Path) -> None:
         assert sorted(run.name for run in filter_runs(list_all_runs(state), wanted)) == names
 
 
-def test_two_runs_differ_in_what_was_asked_and_in_what_came_of_it(state: Path) -> None:
+def test_a_diff_shows_differences_in_spec_and_results(state: Path) -> None:
     found = list(diff_runs(state / "short", state / "long"))
     names = {difference.name for difference in found}
     assert {name for name in names if name.startswith(("train", "task", "seed"))} == {"train.epochs"}

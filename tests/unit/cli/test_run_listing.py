@@ -78,7 +78,7 @@ def test_a_run_is_its_id_or_how_only_it_begins_or_the_last(state: Path, name: st
     assert find_run(state, name) == state / run
 
 
-def test_the_last_of_a_verb_is_no_chain_that_begins_with_it(state: Path) -> None:
+def test_the_last_run_of_a_verb_excludes_chains_that_start_with_it(state: Path) -> None:
     for run, then in {"r-7f3": [], "r-7a1": [{"merge": {}}]}.items():
         RunFolder(state / run).spec.write_text(json.dumps({"train": {"epochs": 1}, "search": None, "then": then}))
     assert find_run(state, "last", "train").name == "r-7f3"
@@ -106,7 +106,7 @@ def test_an_unknown_or_ambiguous_name_lists_the_candidates(state: Path, name: st
 
 
 @pytest.mark.parametrize("name", ["last", "x"])
-def test_where_there_are_no_runs_that_is_said(tmp_path: Path, name: str) -> None:
+def test_an_empty_state_folder_is_reported(tmp_path: Path, name: str) -> None:
     with pytest.raises(NoSuchRun, match=r"no runs in .*`ripieno run SPEC`"):
         find_run(tmp_path / "nowhere", name)
 
@@ -116,7 +116,7 @@ def test_runs_are_listed_newest_first(state: Path) -> None:
     assert list_all_runs(state / "nowhere") == []
 
 
-def test_an_outcome_is_read_back_wherever_its_folder_went(state: Path) -> None:
+def test_an_outcome_is_readable_after_its_folder_moved(state: Path) -> None:
     outcome = an_outcome(state / "r-7f3")
     save_outcome(outcome)
     assert load_outcome(state / "r-7f3") == outcome
@@ -154,7 +154,7 @@ def test_an_outcome_counts_as_it_was_written_and_with_the_end_that_it_is_of(stat
     assert load_outcome(files.path) is None, "it is of an end before this one"
 
 
-def test_a_journal_that_lost_its_end_is_told_by_the_outcome_and_the_others_are_listed(state: Path) -> None:
+def test_a_truncated_journal_is_reported_in_the_outcome_and_other_runs_are_listed(state: Path) -> None:
     files = RunFolder(state / "r-7f3")
     append(files, DONE)
     save_outcome(an_outcome(files.path))
@@ -171,7 +171,7 @@ def test_a_journal_that_lost_its_end_is_told_by_the_outcome_and_the_others_are_l
 
 @pytest.mark.parametrize("what", ["a directory", "a loop of links", "a pipe", "nothing"])
 @pytest.mark.parametrize("file", ["outcome.json", "journal/segment-000001.log.gz", "spec.json", "journal"])
-def test_what_cannot_be_read_hides_no_other_run(state: Path, file: str, what: str) -> None:
+def test_an_unreadable_run_does_not_hide_the_others(state: Path, file: str, what: str) -> None:
     path = state / "r-7f3" / file
     if path.is_dir():
         rmtree(path)

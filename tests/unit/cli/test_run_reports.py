@@ -55,7 +55,7 @@ def printed(report: RenderableType, width: int = 110) -> str:
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
 
 
-def test_a_run_that_is_done_says_what_came_out_and_what_to_do_next(outcome: Outcome) -> None:
+def test_a_finished_run_shows_its_results_and_next_steps(outcome: Outcome) -> None:
     assert printed(render_runs.render_outcome(outcome)) == DONE.strip("\n")
 
 
@@ -69,17 +69,17 @@ def test_no_line_is_wider_than_the_terminal_but_commands_which_are_never_broken(
 @pytest.mark.parametrize(
     ("done", "expected"), [(5.0008, "5 epochs"), (12_345.0, "12,345 epochs"), (0.05, "0.05 epochs")]
 )
-def test_how_far_a_run_came_is_said_as_one_would(outcome: Outcome, done: float, expected: str) -> None:
+def test_progress_is_formatted_readably(outcome: Outcome, done: float, expected: str) -> None:
     assert f" {expected} ·" in printed(render_runs.render_outcome(replace(outcome, done=done, total=done)))
 
 
-def test_an_interrupted_run_says_how_to_go_on(outcome: Outcome) -> None:
+def test_an_interrupted_run_shows_how_to_resume(outcome: Outcome) -> None:
     stopped = replace(outcome, outcome="interrupted", model_file=None, weights_sha256="")
     assert "ripieno resume r-7f3" in printed(render_runs.render_outcome(stopped))
     assert "replay" not in printed(render_runs.render_outcome(stopped))
 
 
-def test_of_a_run_that_failed_the_users_traceback_comes_first(outcome: Outcome) -> None:
+def test_a_failed_run_shows_the_users_traceback_first(outcome: Outcome) -> None:
     failed = replace(
         outcome, outcome="failed", reason="Traceback (most recent call last):\n  boom\nboth workers failed"
     )
@@ -104,7 +104,7 @@ def test_without_tracking_mlflow_is_not_mentioned(outcome: Outcome) -> None:
     )
 
 
-def test_what_went_wrong_and_who_was_late_is_said_with_the_worst_first(outcome: Outcome) -> None:
+def test_failures_and_stragglers_are_listed_worst_first(outcome: Outcome) -> None:
     workers = (
         WorkerStats("worker-3", 400, 300, 1, 0.25, 0.31, 1.24),
         WorkerStats("worker-0", 4100, 0, 0, 0.0051, 0.0072, 0.042),
@@ -118,35 +118,35 @@ def test_what_went_wrong_and_who_was_late_is_said_with_the_worst_first(outcome: 
     assert TROUBLED.strip("\n") in text
 
 
-def test_of_many_workers_only_the_worst_are_listed(outcome: Outcome) -> None:
+def test_only_the_worst_of_many_workers_are_listed(outcome: Outcome) -> None:
     workers = tuple(WorkerStats(f"worker-{number}", 10, 0, 0) for number in range(100))
     lines = printed(render_runs.render_outcome(replace(outcome, workers=workers))).splitlines()
     assert sum(line.startswith("worker-") for line in lines) == MAX_WORKERS_SHOWN
     assert "88 more in workers.arrow" in lines
 
 
-def test_how_fast_it_learnt_is_said_in_figures_that_one_can_read(outcome: Outcome) -> None:
+def test_throughput_is_formatted_readably(outcome: Outcome) -> None:
     speed = {"samples_per_s": 1.26, "tokens_per_s": 1290.2, "mfu": 0.4123}
     assert "1.3 samples/s, 1,290 tokens/s, 41.2% MFU" in printed(
         render_runs.render_outcome(replace(outcome, speed=speed))
     )
 
 
-def test_no_time_saved_is_said_plainly(outcome: Outcome) -> None:
+def test_zero_time_saved_is_stated_plainly(outcome: Outcome) -> None:
     saved = TimeSaved(full_s=11.0, actual_s=10.5, same_data_s=10.0, workers=4, unfinished=0)
     text = printed(render_runs.render_outcome(replace(outcome, time_saved=saved)), 200)
     (row,) = (line for line in text.splitlines() if line.startswith("time saved"))
     assert re.search(r"none: .*10\.5 s.*10\.0 s.* 4 workers$", row)
 
 
-def test_with_workers_that_never_answered_what_was_saved_is_the_least_that_it_can_be(outcome: Outcome) -> None:
+def test_time_saved_is_a_lower_bound_if_some_workers_never_answered(outcome: Outcome) -> None:
     saved = TimeSaved(full_s=20.0, actual_s=5.0, same_data_s=10.0, workers=4, unfinished=1)
     text = printed(render_runs.render_outcome(replace(outcome, time_saved=saved)), 200)
     (row,) = (line for line in text.splitlines() if line.startswith("time saved"))
     assert re.search(r"at least 50% .*5\.0 s.*10\.0 s.*75%.* 4 workers, 1 .*unfinished", row)
 
 
-def test_a_plan_says_what_would_happen_and_that_nothing_did(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_plan_shows_what_would_run_and_that_nothing_ran(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     plan = Plan(
         task="examples.fashion_mnist.task:FashionMnist",
@@ -161,7 +161,7 @@ def test_a_plan_says_what_would_happen_and_that_nothing_did(tmp_path: Path, monk
     assert printed(render_runs.render_plan(plan)) == PLAN.strip("\n")
 
 
-def test_a_replay_says_whether_all_came_out_the_same() -> None:
+def test_a_replay_reports_whether_it_matched() -> None:
     same = Replayed("r-7f3", 100, 20, (), "aa", "aa")
     assert printed(render_runs.render_replay(same)).startswith("r-7f3  identical\n")
     other = replace(same, differing=("wake 7: another worker",), weights_sha256="bb")
@@ -175,7 +175,7 @@ def test_a_replay_says_whether_all_came_out_the_same() -> None:
     ]
 
 
-def test_runs_are_listed_one_a_line_whatever_is_known_of_them(outcome: Outcome) -> None:
+def test_runs_are_listed_one_per_line_even_with_missing_fields(outcome: Outcome) -> None:
     known = Run(outcome.folder, {"task": "examples.fashion_mnist.task:FashionMnist"}, 1.8e9, "done", outcome)
     unknown = Run(Path("runs/r-000"), {}, 1.7e9, "stopped", None)
     header, first, second = printed(render_runs.render_runs([known, unknown])).splitlines()
@@ -219,7 +219,7 @@ HISTORY: list[DecisionRecord | ClosedRound] = [
 ]  # fmt: skip
 
 
-def test_decisions_are_told_when_they_change() -> None:
+def test_decisions_are_shown_when_they_change() -> None:
     assert [format_span(span) for span in group_rounds(HISTORY)] == [
         "            1         4        4        4          4    0.500 s  too early",
         "          2-3         4        4        3          3    0.500 s  0.5 s a round",
@@ -230,7 +230,7 @@ def test_decisions_are_told_when_they_change() -> None:
     ][:1]
 
 
-def test_all_decisions_are_told_on_request() -> None:
+def test_all_decisions_are_shown_on_request() -> None:
     assert [(span.first, span.decided.decision.why) for span in group_rounds(HISTORY, every=True)] == [
         (1, "too early"),
         (2, "0.5 s a round"),

@@ -59,7 +59,7 @@ SLOW_ONE = Latency(Constant(1.0), by_worker={3: Constant(4.0)}, by_kind={"aggreg
         ),
     ],
 )
-def test_what_takes_much_time_is_named_with_a_remedy(
+def test_large_time_costs_are_listed_with_advice(
     train: dict[str, object], latency: Latency, use: TimeCategory, parts: tuple[str, ...]
 ) -> None:
     uses_s, messages, elapsed_s = seen(make_spec(**{**LONG, **train}), latency)

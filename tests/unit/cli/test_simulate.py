@@ -23,7 +23,7 @@ def spec(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return "train.yaml"
 
 
-def test_a_table_and_a_picture_and_no_run(spec: str, tmp_path: Path) -> None:
+def test_simulate_writes_a_table_and_a_plot_but_no_run(spec: str, tmp_path: Path) -> None:
     code, out, _ = ripieno(
         "simulate", spec, "--latency", "pareto:1.5", "--step-seconds", "0.1", "--price", "2", "--out", "there"
     )
@@ -64,7 +64,7 @@ def test_json_has_a_row_for_each_quorum(spec: str) -> None:
         (("--latency", "constant", "--set", "train.batch_size=0"), "train.batch_size"),
     ],
 )
-def test_bad_options_are_told_in_a_sentence(spec: str, options: tuple[str, ...], message: str) -> None:
+def test_invalid_options_give_a_one_line_error(spec: str, options: tuple[str, ...], message: str) -> None:
     code, out, err = ripieno("simulate", spec, *options)
     assert code == 2
     assert message in err

@@ -13,7 +13,7 @@ from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import append
 
 
-def test_certificates_are_made_once_and_added_to(tmp_path: Path) -> None:
+def test_certificates_are_created_once_and_sites_can_be_added(tmp_path: Path) -> None:
     folder = tmp_path / "authority"
     code, out, _ = ripieno("certs", "init", str(folder), "--host", "localhost", "--site", "north", "--site", "south")
     assert code == 0
@@ -28,7 +28,7 @@ def test_certificates_are_made_once_and_added_to(tmp_path: Path) -> None:
     assert valid_until[2] < min(valid_until[:2])
 
 
-def test_what_cannot_be_certified_is_refused_with_exit_code_2(tmp_path: Path) -> None:
+def test_invalid_certificate_requests_exit_with_code_2(tmp_path: Path) -> None:
     code, _, err = ripieno("certs", "init", str(tmp_path / "new"), "--host", "localhost", "--site", "North")
     assert code == 2
     assert ("'North'" in err, "site name" in err) == (True, True)
@@ -46,7 +46,7 @@ def test_a_folder_that_cannot_be_one_is_refused_with_exit_code_2(tmp_path: Path)
     assert file.read_text() == "mine"
 
 
-def test_a_site_that_cannot_join_is_told_why_with_exit_code_2(tmp_path: Path) -> None:
+def test_a_site_that_cannot_join_prints_the_reason_and_exits_with_code_2(tmp_path: Path) -> None:
     folder = tmp_path / "authority"
     ripieno("certs", "init", str(folder), "--host", "localhost", "--site", "north")
     arguments = ["site", "join", "localhost:1", "--data", str(tmp_path), "--certificates"]
@@ -58,7 +58,7 @@ def test_a_site_that_cannot_join_is_told_why_with_exit_code_2(tmp_path: Path) ->
     assert ("localhost:1" in err, "0.1 s" in err) == (True, True)
 
 
-def test_who_is_in_who_is_gone_and_who_has_not_come(tmp_path: Path) -> None:
+def test_site_status_lists_connected_departed_and_missing_sites(tmp_path: Path) -> None:
     spec: dict[str, Json] = {"task": "a:B", "federate": {"clients": "sites"}, "serve": {"sites": ["a", "b", "c"]}}
     files = RunFolder(tmp_path / "r-1")
     files.path.mkdir()

@@ -22,7 +22,7 @@ print("still there", file=sys.stderr)
 
 
 @pytest.mark.parametrize("stream", ["stdout", "stderr"])
-def test_a_reader_that_left_is_no_news(stream: str) -> None:
+def test_a_closed_pipe_is_not_an_error(stream: str) -> None:
     program = PROGRAM.replace("file=sys.stderr", "file=sys.stdout").replace(
         'print("line", number)', f'print("line", number, file=sys.{stream})'
     )
@@ -42,7 +42,7 @@ def test_a_reader_that_left_is_no_news(stream: str) -> None:
     ("encoding", "expected"),
     [("ascii", b"4 ? 5 ?"), ("latin-1", "4 · 5 ?".encode("latin-1")), ("utf-8", "4 · 5 ≥".encode())],
 )
-def test_what_an_encoding_has_not_is_shown_as_something_else(encoding: str, expected: bytes) -> None:
+def test_unencodable_characters_are_replaced(encoding: str, expected: bytes) -> None:
     raw = io.BytesIO()
     stream = wrap_stream(io.TextIOWrapper(raw, encoding=encoding))
     print("4 · 5 ≥", end="", file=stream, flush=True)
@@ -58,7 +58,7 @@ def test_a_command_speaks_ascii_where_nothing_else_is_allowed() -> None:
         assert ended.stdout.isascii()
 
 
-def test_who_closes_a_stream_closes_it_for_nobody_else() -> None:
+def test_closing_a_stream_does_not_affect_other_users() -> None:
     raw = io.BytesIO()
     stream = wrap_stream(io.TextIOWrapper(raw, encoding="utf-8"))
     stream.close()

@@ -44,12 +44,12 @@ def test_each_end_has_a_folder_and_all_files_are_for_their_owner_alone(authority
         assert path.stat().st_uid == os.geteuid()
 
 
-def test_the_authoritys_key_is_handed_to_nobody(authority: Path) -> None:
+def test_the_ca_key_is_not_distributed(authority: Path) -> None:
     key = (authority / "ca-key.pem").read_bytes()
     assert [name for name, data in files(authority).items() if key in data] == ["ca-key.pem"]
 
 
-def test_further_sites_are_added_and_nothing_is_written_over(authority: Path) -> None:
+def test_sites_are_added_without_overwriting_files(authority: Path) -> None:
     before = files(authority)
     result = init_certificates(authority, [], ["south", "west"])
     assert [path.name for path in result.new] == ["site-west"]
@@ -59,7 +59,7 @@ def test_further_sites_are_added_and_nothing_is_written_over(authority: Path) ->
     assert load_site(authority / "site-west").name == "west"
 
 
-def test_what_was_made_can_be_loaded_from_wherever_it_was_carried(authority: Path, tmp_path: Path) -> None:
+def test_certificates_load_after_their_folder_is_moved(authority: Path, tmp_path: Path) -> None:
     carried = Path(shutil.copytree(authority / "site-north", tmp_path / "elsewhere"))
     assert load_site(carried).name == "north"
     assert load_server(authority / "server", "127.0.0.1").name == "127.0.0.1"
@@ -74,7 +74,7 @@ def test_a_server_has_its_names_and_its_addresses_as_such(authority: Path) -> No
     assert [str(address) for address in names.get_values_for_type(x509.IPAddress)] == ["127.0.0.1"]
 
 
-def test_an_expired_certificate_is_told_with_its_day_and_what_to_do(tmp_path: Path) -> None:
+def test_an_expired_certificate_is_reported_with_its_date_and_the_fix(tmp_path: Path) -> None:
     init_certificates(tmp_path / "a", ["localhost"], ["north"], days=-3)
     loads: list[Callable[[], object]] = [
         lambda: load_site(tmp_path / "a" / "site-north"),
@@ -85,7 +85,7 @@ def test_an_expired_certificate_is_told_with_its_day_and_what_to_do(tmp_path: Pa
             load()
 
 
-def test_whatever_does_not_go_together_is_told(authority: Path, tmp_path: Path) -> None:
+def test_mismatched_certificate_files_are_reported(authority: Path, tmp_path: Path) -> None:
     site = authority / "site-north"
     other = tmp_path / "other"
     init_certificates(other, ["localhost"], ["north"])
@@ -125,7 +125,7 @@ def _corrupt(folder: Path, site: Path, file: str) -> None:
         ([], ["north"], "server: .* host"),
     ],
 )
-def test_names_that_cannot_be_are_refused_before_anything_is_made(
+def test_invalid_names_are_rejected_before_any_file_is_written(
     tmp_path: Path, hosts: list[str], sites: list[str], reason: str
 ) -> None:
     with pytest.raises(CertificateInvalid, match=reason):
@@ -133,14 +133,14 @@ def test_names_that_cannot_be_are_refused_before_anything_is_made(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_server_that_is_there_is_not_made_out_to_other_hosts(authority: Path) -> None:
+def test_an_existing_server_certificate_is_not_reissued_for_other_hosts(authority: Path) -> None:
     before = files(authority)
     with pytest.raises(CertificateInvalid, match=r"engine.example.*10.0.0.1.*remove .*server"):
         init_certificates(authority, ["127.0.0.1", "10.0.0.1"], ["west"])
     assert files(authority) == before
 
 
-def test_an_authority_without_its_key_adds_nobody(authority: Path) -> None:
+def test_a_ca_without_its_key_cannot_add_sites(authority: Path) -> None:
     (authority / "ca-key.pem").unlink()
     with pytest.raises(CertificateInvalid, match=r"ca-key.pem: .*No such file"):
         init_certificates(authority, [], ["west"])
@@ -154,11 +154,11 @@ def test_a_sites_name_survives_its_certificate_and_names_one_folder(name: str) -
 
 
 @given(st.text(max_size=80))
-def test_what_is_no_name_says_what_is_allowed(text: str) -> None:
+def test_an_invalid_name_lists_the_allowed_characters(text: str) -> None:
     assert (check_site_name(text) == "") == bool(NAME.fullmatch(text))
 
 
 @given(st.one_of(st.ip_addresses().map(str), st.just("localhost"), st.just("a.b-c.example")))
-def test_addresses_and_names_can_be_hosts_and_none_with_a_port(host: str) -> None:
+def test_hosts_may_be_addresses_or_names_without_a_port(host: str) -> None:
     assert check_host(host) == ""
     assert check_host(f"[{host}]:7000") != ""

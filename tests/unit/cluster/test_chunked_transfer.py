@@ -32,7 +32,7 @@ def joined(joiner: ChunkAssembler, chunks: list[Chunk]) -> list[tuple[str, bytes
 
 
 @given(st.integers(0, 2 * CHUNK_BYTES + 2))
-def test_whatever_its_size_a_value_comes_back_once_and_whole(size_bytes: int) -> None:
+def test_a_value_of_any_size_is_reassembled_exactly_once(size_bytes: int) -> None:
     value = VALUE[:size_bytes]
     assert joined(ChunkAssembler(allocate), list(split("1.out", memoryview(value)))) == [("1.out", value)]
 
@@ -70,7 +70,7 @@ def test_a_value_that_begins_again_is_taken_from_its_beginning() -> None:
     assert joined(ChunkAssembler(allocate), [*chunks[:2], *chunks]) == [("1.out", VALUE)]
 
 
-def test_a_value_cannot_grow_beyond_what_its_first_chunk_announced() -> None:
+def test_a_value_cannot_exceed_the_size_announced_by_its_first_chunk() -> None:
     first, second, *_ = split("1.out", memoryview(VALUE))
     second.size_bytes += CHUNK_BYTES
     joiner = ChunkAssembler(allocate)
@@ -79,7 +79,7 @@ def test_a_value_cannot_grow_beyond_what_its_first_chunk_announced() -> None:
         joiner.add(second)
 
 
-def test_a_value_resumes_at_the_joiners_offset_and_a_small_one_may_come_between() -> None:
+def test_a_transfer_resumes_at_the_assemblers_offset_and_small_values_may_interleave() -> None:
     joiner = ChunkAssembler(allocate)
     assert joiner.add(next(split("1.out", memoryview(VALUE)))) is None
     assert joined(joiner, list(split("2.out", memoryview(b"small")))) == [("2.out", b"small")]

@@ -79,7 +79,7 @@ def staying(fork_server: ForkServer, tmp_path: Path) -> Callable[..., Child]:
     return fork
 
 
-def test_a_child_has_the_imports_of_the_zygote_and_all_else_of_whoever_asked(
+def test_a_child_has_the_servers_imports_and_the_requesters_environment(
     fork_server: ForkServer, tmp_path: Path
 ) -> None:
     before = os.umask(0)
@@ -111,12 +111,12 @@ def test_a_child_has_the_imports_of_the_zygote_and_all_else_of_whoever_asked(
         ("nowhere", "", "ended with AttributeError"),
     ],
 )
-def test_how_a_child_ended_is_told(fork_server: ForkServer, entry: str, argument: str, why: str) -> None:
+def test_a_childs_exit_status_is_reported(fork_server: ForkServer, entry: str, argument: str, why: str) -> None:
     with fork_server.fork(f"{HERE}:{entry}", argument, path=sys.path) as child, pytest.raises(ChildEnded, match=why):
         child.wait(60)
 
 
-def test_a_killed_child_is_told_and_takes_along_what_it_started(staying: Callable[..., Child]) -> None:
+def test_killing_a_child_is_reported_and_kills_its_descendants(staying: Callable[..., Child]) -> None:
     with staying() as child:
         (beside,) = psutil.Process(child.pid).children()
         child.kill()
@@ -125,7 +125,7 @@ def test_a_killed_child_is_told_and_takes_along_what_it_started(staying: Callabl
         wait_until(lambda: not lives(beside.pid))
 
 
-def test_a_child_that_hangs_ends_with_whoever_asked_for_it(staying: Callable[..., Child]) -> None:
+def test_a_hanging_child_exits_with_its_requester(staying: Callable[..., Child]) -> None:
     child = staying()
     pid = child.pid
     os.kill(pid, signal.SIGSTOP)
@@ -133,7 +133,7 @@ def test_a_child_that_hangs_ends_with_whoever_asked_for_it(staying: Callable[...
     wait_until(lambda: not lives(pid))
 
 
-def test_a_child_that_outlives_who_asked_goes_on(fork_server: ForkServer, staying: Callable[..., Child]) -> None:
+def test_a_detached_child_outlives_its_requester(fork_server: ForkServer, staying: Callable[..., Child]) -> None:
     child = staying(outlives=True)
     pid = child.pid
     child.close()
@@ -155,7 +155,7 @@ def test_children_end_with_a_killed_zygote_and_the_next_one_is_another(tmp_path:
             again.wait(60)
 
 
-def test_a_zygote_ends_when_nobody_needs_it_and_leaves_nothing() -> None:
+def test_an_unused_fork_server_exits_and_cleans_up() -> None:
     fork_server = ForkServer.new()
     with fork_server.held(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
         assert home(fork_server).stat().st_mode & 0o777 == 0o700
@@ -173,7 +173,7 @@ def test_a_folder_that_others_may_enter_is_not_trusted() -> None:
         home(fork_server).rmdir()
 
 
-def test_what_its_first_user_prints_ends_with_that_one() -> None:
+def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
     """Whoever reads it through a pipe would wait for the fork_server, too, which others still need."""
     fork_server = ForkServer.new()
     first = (

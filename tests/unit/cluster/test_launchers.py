@@ -17,7 +17,7 @@ from ripieno.cluster.launchers.launcher_interface import HEALTHY_S, RESTARTS, Re
 
 
 @given(st.lists(st.builds(ResourceRequest, st.integers(1, 4), st.integers(0, 2)), min_size=1, max_size=6))
-def test_what_was_taken_apart_fits_together_again_with_room_for_each(needs: list[ResourceRequest]) -> None:
+def test_requests_split_from_nodes_fit_those_nodes(needs: list[ResourceRequest]) -> None:
     require_capacity(needs, needs, "the cluster")
 
 
@@ -25,13 +25,13 @@ def test_what_was_taken_apart_fits_together_again_with_room_for_each(needs: list
 @example([Decimal("0.5"), Decimal("0.1")])
 @example([Decimal("0.5"), *[Decimal("0.3")] * 5])
 @example([Decimal("0.9")] * 7)
-def test_fractions_that_fill_a_node_to_the_last_digit_fit_there(cores: list[Decimal]) -> None:
+def test_fractions_that_exactly_fill_a_node_fit(cores: list[Decimal]) -> None:
     needs = [ResourceRequest(float(each)) for each in cores]
     require_capacity(needs, [ResourceRequest(float(sum(cores)))], "the cluster")
 
 
 @pytest.mark.parametrize(("share", "gpus", "most"), [(0.6, 2, 2), (0.1, 1, 10), (0.3, 3, 9), (0.5, 2, 4), (2, 5, 2)])
-def test_a_fraction_of_a_gpu_lies_on_one_device(share: float, gpus: int, most: int) -> None:
+def test_a_fractional_gpu_must_fit_on_one_device(share: float, gpus: int, most: int) -> None:
     nodes = [ResourceRequest(64, gpus)]
     require_capacity([ResourceRequest(0.5), *[ResourceRequest(1, share)] * most], nodes, "the cluster")
     with pytest.raises(CannotFit):
@@ -41,11 +41,11 @@ def test_a_fraction_of_a_gpu_lies_on_one_device(share: float, gpus: int, most: i
 @given(st.lists(st.floats(0.0001, 4), min_size=1, max_size=30))
 @example([0.5, 0.1])
 @example([0.66666667] * 3)
-def test_this_machine_has_room_for_whatever_share_of_a_core_each_takes(cores: list[float]) -> None:
+def test_the_local_machine_accepts_any_cpu_request(cores: list[float]) -> None:
     check_fits(None, [ResourceRequest(each) for each in cores])
 
 
-def test_of_this_machine_only_gpus_can_be_too_few(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_gpus_limit_the_local_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ripieno.cluster.launchers.capacity_check.count_local_gpus", lambda: 1)
     with pytest.raises(CannotFit, match=r"2 GPUs.*this machine has 1 GPU"):
         check_fits(None, [ResourceRequest(1, 1)] * 2)
@@ -96,7 +96,7 @@ def test_of_this_machine_only_gpus_can_be_too_few(monkeypatch: pytest.MonkeyPatc
         "too few with that label",
     ],
 )
-def test_what_can_never_fit_is_refused_with_the_numbers(
+def test_an_unsatisfiable_request_is_rejected_with_the_amounts(
     needs: list[ResourceRequest], nodes: list[ResourceRequest], expected: str
 ) -> None:
     with pytest.raises(CannotFit) as refused:
@@ -113,7 +113,7 @@ def test_cpus_of_this_machine_are_only_counted() -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "nowhere.invalid:6379", "ray://127.0.0.1:10001", "6379", "host:x"])
-def test_no_cluster_is_told_at_once(address: str) -> None:
+def test_a_missing_cluster_is_reported_immediately(address: str) -> None:
     with pytest.raises(NoCluster, match="no Ray cluster at"):
         check_fits(address, [ResourceRequest()])
 

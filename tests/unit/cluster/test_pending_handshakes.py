@@ -15,7 +15,7 @@ from ripieno.cluster.sessions.tls_proxy import (
 
 
 @given(st.lists(st.integers(0, 99), max_size=300))
-def test_whoever_comes_is_let_in_and_there_are_never_more_than_so_many(origins: list[int]) -> None:
+def test_every_connection_is_admitted_and_the_total_is_bounded(origins: list[int]) -> None:
     handshakes, pending = PendingHandshakes(), dict[int, int]()
     for who, origin in enumerate(origins):
         evicted = handshakes.register(who, str(origin))
@@ -28,13 +28,13 @@ def test_whoever_comes_is_let_in_and_there_are_never_more_than_so_many(origins: 
         assert list(pending.values()).count(origin) <= MAX_PER_ORIGIN
 
 
-def test_of_one_origin_the_oldest_makes_room_whatever_the_others_do() -> None:
+def test_the_oldest_handshake_of_the_same_origin_is_evicted() -> None:
     handshakes = PendingHandshakes()
     assert handshakes.register("elsewhere", "b") is None
     assert [handshakes.register(who, "a") for who in range(MAX_PER_ORIGIN + 2)] == [None] * MAX_PER_ORIGIN + [0, 1]
 
 
-def test_where_a_site_came_from_nobody_makes_room_for_strangers() -> None:
+def test_handshakes_from_a_known_sites_origin_are_not_evicted_for_unknown_ones() -> None:
     handshakes = PendingHandshakes()
     handshakes.record_site_origin("north", "site")
     handshakes.register("north again", "site")
@@ -43,7 +43,7 @@ def test_where_a_site_came_from_nobody_makes_room_for_strangers() -> None:
     assert (handshakes.patience_s("site"), handshakes.patience_s("0")) == (PATIENT_S, IMPATIENT_S)
 
 
-def test_one_that_left_leaves_its_room() -> None:
+def test_a_closed_handshake_frees_its_slot() -> None:
     handshakes = PendingHandshakes()
     for who in range(3 * MAX_PER_ORIGIN):
         assert handshakes.register(who, "a") is None

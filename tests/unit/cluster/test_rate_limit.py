@@ -7,9 +7,7 @@ from ripieno.cluster.sessions.rate_limit import BURST, REFILL_S, StreamRateLimit
 
 
 @given(st.lists(st.floats(0, 20), max_size=600), st.floats(0, 1e6))
-def test_however_a_site_comes_it_begins_so_many_streams_at_once_and_then_one_now_and_then(
-    pauses_s: list[float], now_s: float
-) -> None:
+def test_streams_are_limited_to_a_burst_and_then_a_steady_rate(pauses_s: list[float], now_s: float) -> None:
     pace, begun_s = StreamRateLimit(), []
     for pause_s in pauses_s:
         now_s += pause_s

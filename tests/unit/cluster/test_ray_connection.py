@@ -17,7 +17,7 @@ def test_a_machine_that_was_too_busy_is_tried_again(monkeypatch: pytest.MonkeyPa
         assert started.call_count == 2
 
 
-def test_it_is_told_in_a_sentence_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_start_gives_a_one_line_error_and_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray gives up by a bare Exception where its own processes take longer than 30 s."""
 
     def gives_up(*_: object, **__: object) -> None:

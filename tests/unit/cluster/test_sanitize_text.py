@@ -9,7 +9,7 @@ anything = st.text(st.characters(exclude_categories=[]))
 
 
 @given(anything, st.integers(0, 50))
-def test_what_is_kept_has_an_encoding_an_end_and_nothing_that_a_terminal_obeys(text: str, most: int) -> None:
+def test_sanitized_text_is_encodable_bounded_and_free_of_terminal_controls(text: str, most: int) -> None:
     kept = sanitize_text(text, most)
     kept.encode()
     assert len(kept) <= 10 * most + 40
@@ -17,10 +17,10 @@ def test_what_is_kept_has_an_encoding_an_end_and_nothing_that_a_terminal_obeys(t
 
 
 @given(st.text(st.characters(exclude_categories=["C"]), max_size=50))
-def test_what_is_fit_stays_as_it_is(text: str) -> None:
+def test_safe_text_is_unchanged(text: str) -> None:
     assert sanitize_text(text, 50) == text
 
 
-def test_what_was_cut_or_escaped_can_be_seen() -> None:
+def test_truncation_and_escapes_are_visible() -> None:
     assert sanitize_text("abcdef", 3) == "abc… (6 characters)"
     assert sanitize_text("a\ud800\x1b[2J") == "a\\ud800\\x1b[2J"

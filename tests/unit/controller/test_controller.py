@@ -64,7 +64,7 @@ def entry(run: str, size: int = 1, kind: str = "CPU", most: int = 1) -> Entry:
     return Entry(run=run, spec={"task": run}, cwd="", folder="", kind=kind, each=size, most=most, submitted_s=0.0)
 
 
-def test_an_elastic_run_has_what_nobody_else_needs(queue: Queue) -> None:
+def test_an_elastic_run_uses_idle_capacity(queue: Queue) -> None:
     cluster = Cluster(queue)
     workers = cluster.engines.workers
     queue.add(entry("elastic", most=9))
@@ -106,7 +106,7 @@ def test_a_run_has_no_workers_that_would_not_help_it(queue: Queue, doubled_speed
     assert cluster.engines.workers == {"elastic": workers}
 
 
-def test_what_an_engine_said_before_an_order_is_no_answer_to_it() -> None:
+def test_a_heartbeat_sent_before_a_resize_does_not_acknowledge_it() -> None:
     heartbeats = Heartbeats(lambda: 0.0)
     two = pb.Progress(run="elastic", workers=2)
     heartbeats.order("elastic", 6)
@@ -119,7 +119,7 @@ def test_what_an_engine_said_before_an_order_is_no_answer_to_it() -> None:
     assert heartbeats.reconcile_requested.is_set(), "others wait for what it has given back"
 
 
-def test_runs_start_in_order_and_who_waits_knows_why(queue: Queue) -> None:
+def test_runs_start_in_order_and_waiting_runs_have_a_reason(queue: Queue) -> None:
     cluster = Cluster(queue, policy="fifo")
     engines = cluster.engines
     for run, size in (("first", 3), ("second", 2), ("third", 1)):
@@ -134,7 +134,7 @@ def test_runs_start_in_order_and_who_waits_knows_why(queue: Queue) -> None:
     assert engines.started[2:] == ["second", "third"]
 
 
-def test_why_they_wait_is_written_at_once_for_all(queue: Queue) -> None:
+def test_waiting_reasons_are_written_together(queue: Queue) -> None:
     for number in range(20):
         queue.add(entry(str(number), 4))
     transactions = list[object]()
@@ -144,7 +144,7 @@ def test_why_they_wait_is_written_at_once_for_all(queue: Queue) -> None:
     assert re.search("4 of 4 CPUs.* 0 .*free.* 18 runs", queue.get("19").why)
 
 
-def test_who_waits_for_one_type_holds_up_nobody_who_can_use_another(queue: Queue) -> None:
+def test_a_run_waiting_for_one_gpu_type_does_not_block_other_types(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 1, "GPU H100": 2, "GPU A100": 4}, policy="fifo")
     engines = cluster.engines
     for run, size, kind in (
@@ -167,7 +167,7 @@ def test_who_waits_for_one_type_holds_up_nobody_who_can_use_another(queue: Queue
     assert (engines.started[4:], queue.get("waits").part) == (["waits"], "GPU H100")
 
 
-def test_others_make_room_for_the_cpus_of_a_run_on_gpus_unless_they_are_not_to_be_stopped(queue: Queue) -> None:
+def test_preemptible_runs_yield_cpus_to_a_gpu_run(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 6, "GPU H100": 2})
     engines = cluster.engines
     queue.add(entry("elastic", most=9))
@@ -185,7 +185,7 @@ def test_others_make_room_for_the_cpus_of_a_run_on_gpus_unless_they_are_not_to_b
     assert engines.stop_requested == {"elastic"}
 
 
-def test_elastic_runs_make_room_for_who_finds_no_node_for_a_worker_of_several_gpus(queue: Queue) -> None:
+def test_elastic_runs_shrink_to_free_a_node_for_a_multi_gpu_worker(queue: Queue) -> None:
     cluster = Cluster(queue, {"GPU": 8})
     engines = cluster.engines
     queue.add(entry("elastic", kind="GPU", most=8))
@@ -214,7 +214,7 @@ def test_a_quota_is_for_all_parts_of_a_cluster_together(queue: Queue) -> None:
         assert len(cluster.engines.started) == 3
 
 
-def test_a_run_that_needs_what_nobody_has_is_refused(queue: Queue) -> None:
+def test_a_run_that_needs_a_nonexistent_resource_is_rejected(queue: Queue) -> None:
     capacity = {"CPU": 2, "GPU": 0}
     cluster = Cluster(queue, capacity)
     queue.add(entry("on a GPU", 1, "GPU"))
@@ -230,7 +230,7 @@ def test_a_run_that_needs_what_nobody_has_is_refused(queue: Queue) -> None:
     assert re.search("needs GPUs.* none", refused.why)
 
 
-def test_what_has_too_little_room_when_nodes_go_is_stopped_and_goes_on_when_others_come(queue: Queue) -> None:
+def test_a_run_is_stopped_when_capacity_shrinks_and_resumed_when_it_returns(queue: Queue) -> None:
     capacity = {"CPU": 4}
     cluster = Cluster(queue, capacity)
     engines = cluster.engines
@@ -249,7 +249,7 @@ def test_what_has_too_little_room_when_nodes_go_is_stopped_and_goes_on_when_othe
     assert {*engines.running} == {"small", "wide"}
 
 
-def test_whose_engine_died_with_its_nodes_holds_up_nobody(queue: Queue) -> None:
+def test_a_run_whose_engine_died_with_its_nodes_does_not_block_others(queue: Queue) -> None:
     capacity = {"CPU": 4}
     cluster = Cluster(queue, capacity)
     queue.add(entry("wide", 4))
@@ -261,7 +261,7 @@ def test_whose_engine_died_with_its_nodes_holds_up_nobody(queue: Queue) -> None:
     assert {*cluster.engines.running} == {"small"}
 
 
-def test_a_cluster_is_asked_to_grow_for_who_waits_as_far_as_it_can_and_for_nobody_else(queue: Queue) -> None:
+def test_autoscaling_is_requested_only_for_waiting_runs_and_within_its_limits(queue: Queue) -> None:
     capacity, requests = {"CPU": 2, "GPU H100": 0}, list[Sequence[ResourceRequest]]()
 
     def request_capacity(needs: Sequence[ResourceRequest]) -> bool:
@@ -294,7 +294,7 @@ def test_a_cluster_is_asked_to_grow_for_who_waits_as_far_as_it_can_and_for_nobod
     assert requests[2:] == [[ResourceRequest(2), ResourceRequest(2)], [ResourceRequest(2)], []]
 
 
-def test_a_cluster_is_asked_for_nodes_that_hold_the_part_of_a_worker_on_each_of_its_hosts(queue: Queue) -> None:
+def test_autoscaling_requests_a_node_for_each_host_of_a_worker(queue: Queue) -> None:
     requests = list[Sequence[ResourceRequest]]()
     cluster = Cluster(queue, {"GPU": 0}, growth=Autoscaling({"GPU": 16}, lambda needs: not requests.append(needs)))
     queue.add(structs.replace(entry("run", 16, "GPU"), hosts=2))
@@ -302,7 +302,7 @@ def test_a_cluster_is_asked_for_nodes_that_hold_the_part_of_a_worker_on_each_of_
     assert requests == [[ResourceRequest(0.0, 8.0)] * 2]
 
 
-def test_a_run_of_higher_priority_gets_the_room_of_lower_ones_which_go_on_afterwards(queue: Queue) -> None:
+def test_a_higher_priority_preempts_lower_ones_which_resume_afterwards(queue: Queue) -> None:
     cluster = Cluster(queue)
     engines = cluster.engines
     for run, priority in (("low", 0), ("lowest", -1), ("first", 0)):
@@ -347,7 +347,7 @@ def test_a_run_that_takes_long_to_begin_is_not_stopped_before_it_has_got_anywher
     assert engines.stop_requested == {"large"}
 
 
-def test_a_paused_run_holds_up_nobody_and_goes_on_when_it_is_wanted(queue: Queue) -> None:
+def test_a_paused_run_blocks_no_others_and_resumes_on_request(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 1})
     engines = cluster.engines
     for run in ("running", "next"):
@@ -366,7 +366,7 @@ def test_a_paused_run_holds_up_nobody_and_goes_on_when_it_is_wanted(queue: Queue
     assert engines.started == ["running", "next", "running"]
 
 
-def test_users_take_turns_by_their_weights_however_many_runs_one_of_them_has(queue: Queue) -> None:
+def test_users_alternate_by_weight_regardless_of_their_number_of_runs(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 5}, Limits({"ann": 3.0}))
     for user, runs in (("ann", 9), ("ben", 3), ("eve", 3)):
         for number in range(runs):
@@ -376,7 +376,7 @@ def test_users_take_turns_by_their_weights_however_many_runs_one_of_them_has(que
     assert re.search("1 of 5 CPUs.* 0 .*free.* 2 runs", queue.get("eve-1").why)
 
 
-def test_nobody_has_more_than_their_quota_though_all_else_is_free(queue: Queue) -> None:
+def test_quotas_hold_even_on_an_idle_cluster(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 9}, Limits(quotas={"ann": 4}))
     for run, size, most in (("elastic", 1, 9), ("small", 2, 1), ("large", 2, 1)):
         queue.add(structs.replace(entry(run, size, most=most), account="ann"))
@@ -386,7 +386,7 @@ def test_nobody_has_more_than_their_quota_though_all_else_is_free(queue: Queue) 
     assert re.search("2 CPUs.*quota.*ann.* 4 ", queue.get("large").why)
 
 
-def test_who_has_had_their_hours_starts_nothing_more_until_they_are_a_month_ago(queue: Queue) -> None:
+def test_a_user_over_the_hours_limit_starts_no_runs_until_the_usage_expires(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 2}, Limits(hours={"ann": 3}))
     for run, size in (("first", 2), ("second", 1)):
         queue.add(structs.replace(entry(run, size), account="ann"))
@@ -401,7 +401,7 @@ def test_who_has_had_their_hours_starts_nothing_more_until_they_are_a_month_ago(
     assert cluster.engines.started == ["first", "of-others", "second"]
 
 
-def test_a_run_may_say_how_long_it_waits_for_its_start(queue: Queue) -> None:
+def test_a_run_may_limit_its_waiting_time(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 1})
     impatient = {"schedule": {"max_wait_h": 1}}
     queue.add(entry("long"))

@@ -57,7 +57,7 @@ def test_a_run_that_a_queued_run_refers_to_is_kept(controlled, tmp_path, spec):
     )
 
 
-def test_a_chain_goes_with_its_stages_and_code_goes_with_its_last_run(controlled):
+def test_deleting_a_chain_deletes_its_stages_and_code_is_deleted_with_its_last_run(controlled):
     queue, package = controlled.queue, controlled.queue.folder / "packages" / ("0" * 64)
     package.mkdir(parents=True)
     finish(queue, "chain", {"then": [{}]}, cwd=str(package))
@@ -79,7 +79,7 @@ def test_a_chain_goes_with_its_stages_and_code_goes_with_its_last_run(controlled
     assert (controlled.client.delete("access"), package.exists(), controlled.client.runs(9)) == ({}, False, [])
 
 
-def test_a_run_that_is_only_named_like_a_stage_does_not_go_with_the_chain(queue):
+def test_a_run_named_like_a_stage_is_not_deleted_with_the_chain(queue):
     others = [finish(queue, "chain.1-search", user="ben"), store(queue.state, "chain.2-baseline")]
     finish(queue, "chain", {"train": {}, "then": [{"train": {}}]})
     assert (delete_runs(queue, ["chain"]), [folder.exists() for folder in others]) == ({}, [True, True])

@@ -24,7 +24,7 @@ from ripieno.orchestrator.workers.resources import NODES_VARIABLE
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 
-def test_an_engine_that_dies_before_it_goes_on_has_not_ended_as_the_one_before_it(tmp_path: Path) -> None:
+def test_an_engine_that_dies_before_resuming_does_not_inherit_the_previous_outcome(tmp_path: Path) -> None:
     stop = StopAfter(3)
     start(digits_spec(tmp_path), open_pool=open_inline_pool, name="run", stop=stop, observers=[stop])
     entry = Entry(run="run", spec={"state": str(tmp_path)}, cwd="", folder="", kind="CPU", submitted_s=0.0)

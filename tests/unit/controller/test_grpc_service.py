@@ -71,7 +71,7 @@ def controlled(tmp_path: Path) -> Iterator[Controlled]:
     controlled.goes()
 
 
-def test_a_run_is_submitted_told_changed_and_read(controlled: Controlled) -> None:
+def test_a_run_is_submitted_described_changed_and_read(controlled: Controlled) -> None:
     client = controlled.client
     assert client.submit(DIGITS, name="a", overrides=["schedule.priority=2"]) == "a"
     assert client.submit(DIGITS, name="a", overrides=["schedule.priority=2"]) == "a", "the same again is no news"
@@ -98,7 +98,7 @@ def test_a_run_is_submitted_told_changed_and_read(controlled: Controlled) -> Non
         client.run("a")
 
 
-def test_what_cannot_be_is_refused_in_a_sentence_and_nothing_is_queued(
+def test_an_invalid_submission_is_rejected_and_not_queued(
     controlled: Controlled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = controlled.client
@@ -121,7 +121,7 @@ def test_what_cannot_be_is_refused_in_a_sentence_and_nothing_is_queued(
     assert not client.runs()
 
 
-def test_the_doctor_says_to_whom_a_controller_is_open(controlled: Controlled, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_who_can_access_a_controller(controlled: Controlled, monkeypatch: pytest.MonkeyPatch) -> None:
     file = controlled.queue.folder / FILE
     monkeypatch.setenv(VARIABLE, str(file))
 
@@ -135,7 +135,7 @@ def test_the_doctor_says_to_whom_a_controller_is_open(controlled: Controlled, mo
     assert "ripieno controller --local" in finding().advice
 
 
-def test_what_was_refused_is_in_the_audit_log_whoever_asked(controlled: Controlled, tmp_path: Path) -> None:
+def test_rejected_requests_are_in_the_audit_log(controlled: Controlled, tmp_path: Path) -> None:
     controlled.client.admit("eve", "view").write(tmp_path / "eve")
     structs.replace(Access.read(tmp_path / "eve"), token="guessed").write(tmp_path / "somebody")
     for who, refused in (("eve", "eve .*view.*submit"), ("somebody", "token")):
@@ -178,7 +178,7 @@ def test_what_was_refused_is_in_the_audit_log_whoever_asked(controlled: Controll
         ),
     ],
 )
-def test_a_run_that_could_never_start_is_refused_with_what_would(rules: AdmissionRules, refused: str) -> None:
+def test_a_run_that_could_never_start_is_rejected_with_what_would_fit(rules: AdmissionRules, refused: str) -> None:
     resources = RunResources("CPU", 0.5, 1.0, least=4, most=8)
     with pytest.raises(Refused, match=refused) if refused else nullcontext():
         rules.admit_run("tests.support.digits_task:Digits", resources, "ann")
@@ -192,13 +192,13 @@ def test_a_run_that_could_never_start_is_refused_with_what_would(rules: Admissio
         ("GPU zone=a", "zone=a.* none.* H100 GPUs and A100 GPUs"),
     ],
 )
-def test_who_wants_a_type_or_a_label_that_there_is_too_little_of_hears_what_there_is(kind: str, refused: str) -> None:
+def test_a_request_for_a_scarce_type_or_label_is_answered_with_the_capacity(kind: str, refused: str) -> None:
     rules = AdmissionRules({"CPU": 9, "GPU": 0, "GPU H100": 4, "GPU A100": 2})
     with pytest.raises(Refused, match=refused):
         rules.admit_run("task:Task", RunResources(kind, 0.0, 1.0, least=6, most=6), "ann")
 
 
-def test_no_worker_gets_what_no_node_has() -> None:
+def test_a_worker_larger_than_any_node_is_rejected() -> None:
     rules = AdmissionRules({"CPU": 9, "GPU": 8}, largest_node={"CPU": 9, "GPU": 4})
     with pytest.raises(Refused, match="8 GPUs on one node"):
         rules.admit_run("task:Task", RunResources("GPU", 0.0, 8.0, least=1, most=1), "ann")
@@ -213,7 +213,7 @@ def test_a_run_on_gpus_needs_cpus_too() -> None:
         )
 
 
-def test_people_may_do_what_their_role_says_with_their_own_runs_until_they_are_dismissed(
+def test_users_act_on_their_own_runs_within_their_role_until_they_are_dismissed(
     controlled: Controlled, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "here").mkdir()
@@ -253,7 +253,7 @@ def test_people_may_do_what_their_role_says_with_their_own_runs_until_they_are_d
     assert (tmp_path / "ben").stat().st_mode & 0o077 == 0
 
 
-def test_what_lies_beside_a_spec_goes_along_to_a_controller_elsewhere(
+def test_files_beside_a_spec_are_uploaded_to_a_remote_controller(
     controlled: Controlled, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ripieno.orchestrator.client.client.UPLOAD_CHUNK_BYTES", 100)
@@ -288,7 +288,7 @@ def test_a_package_at_which_a_controller_died_arrives_all_the_same(tmp_path: Pat
     assert packages.find(name) == tmp_path / name
 
 
-def test_a_package_that_is_none_leaves_nothing(tmp_path: Path) -> None:
+def test_an_invalid_package_leaves_no_files(tmp_path: Path) -> None:
     packages = Packages(tmp_path / "packages")
     for name, data in (
         (sha256(b"other").hexdigest(), b"bytes"),
@@ -301,7 +301,7 @@ def test_a_package_that_is_none_leaves_nothing(tmp_path: Path) -> None:
     assert [packages.find(name) for name in ("", ".", "..", str(tmp_path))] == [None] * 4, "no folder but its own"
 
 
-def test_an_engine_does_as_it_is_told_whatever_becomes_of_its_controller(
+def test_an_engine_follows_orders_despite_controller_failures(
     controlled: Controlled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(ENGINE_VARIABLE, str(controlled.queue.folder / FILE))
@@ -341,7 +341,9 @@ def test_an_engine_does_as_it_is_told_whatever_becomes_of_its_controller(
         assert [(sample.labels, sample.value) for sample in gauges[f"ripieno_run_{name}"]] == [({"run": "a"}, value)]
 
 
-def test_of_a_chain_one_hears_what_its_stage_is_at(controlled: Controlled, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chain_reports_the_progress_of_its_current_stage(
+    controlled: Controlled, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv(ENGINE_VARIABLE, str(controlled.queue.folder / FILE))
     controlled.client.submit(DIGITS, name="a")
     spec = Spec.model_validate(DIGITS)

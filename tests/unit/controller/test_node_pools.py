@@ -32,7 +32,7 @@ nodes = st.builds(
 
 
 @given(st.lists(nodes))
-def test_each_node_lies_in_one_part_and_is_found_by_that_ones_labels_alone(here: list[ResourceRequest]) -> None:
+def test_each_node_is_in_one_pool_that_its_labels_select(here: list[ResourceRequest]) -> None:
     capacity = count_pools(here)
     found = {
         part: [node for node in here if matches_labels(node.labels, make_label_selector(part, capacity))]
@@ -51,7 +51,7 @@ def test_each_node_lies_in_one_part_and_is_found_by_that_ones_labels_alone(here:
 
 
 @given(st.lists(nodes), st.sampled_from(["CPU", "GPU"]), labels, types)
-def test_a_part_fits_whoever_wants_nothing_that_its_nodes_lack(
+def test_a_pool_matches_requests_that_its_nodes_satisfy(
     here: list[ResourceRequest], kind: str, own: Mapping[str, str], type_: Mapping[str, str]
 ) -> None:
     wanted = {**own, **(type_ if kind == "GPU" else {})}
@@ -60,7 +60,7 @@ def test_a_part_fits_whoever_wants_nothing_that_its_nodes_lack(
     assert matching == sum(getattr(node, kind.lower()) for node in here if matches_labels(node.labels, wanted))
 
 
-def test_parts_are_told_in_words() -> None:
+def test_pools_have_readable_names() -> None:
     assert describe_pool("CPU") == "CPUs"
     assert describe_pool("GPU H100 team=a zone=b") == "H100 GPUs with team=a and zone=b"
 

@@ -16,7 +16,7 @@ from tests.support.virtual_engines import VirtualEngines
 from tests.unit.controller.test_controller import CAPACITY, Cluster, entry
 
 
-def test_a_cancelled_run_is_told_once_and_has_its_room_until_it_ends(queue: Queue) -> None:
+def test_a_cancelled_run_is_signaled_once_and_keeps_its_resources_until_it_ends(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 1})
     engines = cluster.engines
     for run in ("running", "waiting", "next"):
@@ -36,7 +36,7 @@ def test_a_cancelled_run_is_told_once_and_has_its_room_until_it_ends(queue: Queu
     ]
 
 
-def test_an_engine_that_no_signal_reaches_hears_by_its_beat_that_it_is_to_stop(queue: Queue) -> None:
+def test_an_engine_that_signals_cannot_reach_is_stopped_by_heartbeat(queue: Queue) -> None:
     engines, heartbeats = VirtualEngines(), Heartbeats()
     queue.add(entry("elsewhere"))
     Controller(queue, engines, heartbeats, CAPACITY, POLICIES["fifo"]()).reconcile(0.0)
@@ -52,7 +52,7 @@ def test_an_engine_that_no_signal_reaches_hears_by_its_beat_that_it_is_to_stop(q
     assert (queue.get("elsewhere").status, heartbeats.stopped("elsewhere")) == ("running", False)
 
 
-def test_an_engine_that_dies_again_and_again_is_given_up_with_what_it_said(queue: Queue) -> None:
+def test_an_engine_that_keeps_dying_is_given_up_with_its_last_error(queue: Queue) -> None:
     cluster = Cluster(queue)
     engines = cluster.engines
     queue.add(entry("broken", 4))
@@ -68,7 +68,7 @@ def test_an_engine_that_dies_again_and_again_is_given_up_with_what_it_said(queue
     assert re.search("3 times.*so it is with broken$", over.why)
 
 
-def test_whose_engine_goes_with_its_cluster_goes_on_when_that_is_back_however_late(queue: Queue) -> None:
+def test_a_run_whose_engine_is_lost_with_the_cluster_resumes_when_it_returns(queue: Queue) -> None:
     cluster = Cluster(queue)
     engines = cluster.engines
     queue.add(entry("run"))
@@ -95,7 +95,7 @@ def test_a_long_run_may_die_now_and_then(queue: Queue) -> None:
         assert queue.get("long").status == "waiting"
 
 
-def test_a_run_submitted_again_is_one_and_goes_on_unless_it_is_done(queue: Queue) -> None:
+def test_resubmitting_a_run_resumes_it_unless_it_is_done(queue: Queue) -> None:
     cluster = Cluster(queue)
     engines = cluster.engines
     for outcome in ("failed", "done"):
@@ -111,7 +111,7 @@ def test_a_run_submitted_again_is_one_and_goes_on_unless_it_is_done(queue: Queue
         queue.add(structs.replace(entry("run"), spec={}))
 
 
-def test_an_engine_that_may_not_die_is_given_up_at_once_and_goes_on_when_it_is_told_to(queue: Queue) -> None:
+def test_a_run_without_retries_fails_at_once_and_resumes_on_request(queue: Queue) -> None:
     cluster = Cluster(queue)
     queue.add(structs.replace(entry("run"), retries=0))
     cluster.look(1.0)

@@ -29,7 +29,7 @@ def entry(run: str, status: Status, workers: int, most: int) -> Entry:
     )
 
 
-def test_an_elastic_run_says_what_its_next_worker_is_worth_and_a_rigid_one_nothing() -> None:
+def test_only_elastic_runs_report_the_gain_of_another_worker() -> None:
     now = iter(range(0, 1000, 10))
     heartbeats = Heartbeats(lambda: float(next(now)))
     tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))

@@ -55,7 +55,7 @@ def server(queue, monkeypatch):
         server.shutdown()
 
 
-def test_each_webhook_hears_once_about_its_runs(queue, server):
+def test_each_webhook_is_called_once_per_run(queue, server):
     for now_s in (3.0, 1e6):
         deliver_notifications(queue, now_s)
     assert [(path, body["run"], body["status"], body["project"]) for path, body in server.received] == [
@@ -82,7 +82,7 @@ def test_redirects_are_not_followed_and_retries_end(queue, server):
     assert [path for path, _ in server.received] == ["/chat", "/ops"] * (1 + len(RETRY_DELAYS_S))
 
 
-def test_a_removed_webhook_hears_nothing(queue, server):
+def test_a_removed_webhook_is_not_called(queue, server):
     save_setting(queue, parse_policy("{}"))
     deliver_notifications(queue, 3.0)
     assert server.received == []

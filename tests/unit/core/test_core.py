@@ -112,7 +112,7 @@ def given(actions: Actions) -> list[tuple[int, str, int]]:
     return [(item.work.id, item.worker, item.attempt) for item in actions.submit]
 
 
-def test_pinned_work_goes_to_its_worker_and_the_rest_in_order_of_ask() -> None:
+def test_pinned_work_goes_to_its_worker_and_the_rest_is_assigned_in_request_order() -> None:
     stage = Stage(Script(gradient(0, "c"), gradient(1), gradient(2, "a"), gradient(3)), WaitFor(4))
     assert sorted(given(stage.first)) == [(0, "c", 1), (1, "b", 1), (2, "a", 1), (3, "d", 1)]
 
@@ -123,7 +123,7 @@ def test_work_waits_for_a_free_slot() -> None:
     assert given(stage.wake(answer(1, "b"))) == [(2, "b", 1)]
 
 
-def test_results_are_told_together_when_the_quorum_is_there_in_order_of_arrival() -> None:
+def test_results_are_delivered_together_in_arrival_order_once_the_quorum_is_reached() -> None:
     stage = Stage(Script(*(gradient(number, worker) for number, worker in enumerate("abcd"))), WaitFor(3))
     stage.wake(answer(3, "d"))
     stage.wake(answer(0, "a"))
@@ -136,7 +136,7 @@ def test_results_are_told_together_when_the_quorum_is_there_in_order_of_arrival(
 
 
 @pytest.mark.parametrize(("late", "told"), [(Late.DROP, [0]), (Late.KEEP, [0, 1])])
-def test_a_late_result_is_told_only_if_it_is_to_be_kept_but_always_timed(late: Late, told: list[int]) -> None:
+def test_a_late_result_is_always_timed_but_delivered_only_if_kept(late: Late, told: list[int]) -> None:
     stage = Stage(Script(gradient(0, "a"), gradient(1, "b", late=late)), WaitFor(1), workers="ab")
     stage.wake(answer(0, "a"))
     stage.strategy.to_ask = [gradient(2, "a", round_=1)]
@@ -149,7 +149,7 @@ def test_a_late_result_is_told_only_if_it_is_to_be_kept_but_always_timed(late: L
     assert evidence.arrivals[0].offsets_s == [1.0, 2.0]
 
 
-def test_late_work_to_be_interrupted_is_cancelled_and_told_to_nobody() -> None:
+def test_late_interruptible_work_is_cancelled_and_not_delivered() -> None:
     stage = Stage(Script(gradient(0, "a"), gradient(1, "b", late=Late.INTERRUPT)), WaitFor(1), workers="ab")
     assert stage.wake(answer(0, "a")).cancel == [1]
     stage.strategy.to_ask = [gradient(2, "a", round_=1)]
@@ -169,7 +169,7 @@ def test_repeats_and_replies_of_superseded_attempts_change_nothing() -> None:
     assert stage.core.state.repeats == 3
 
 
-def test_lost_work_is_tried_three_times_elsewhere_then_told_as_failed() -> None:
+def test_lost_work_is_retried_three_times_elsewhere_and_then_fails() -> None:
     stage = Stage(Script(gradient(0)), WaitFor(1), workers="ab")
     assert given(stage.wake(answer(0, "a", failure=failing(Cause.LOST_WORKER)))) == [(0, "b", 2)]
     assert given(stage.wake(answer(0, "b", attempt=2, failure=failing(Cause.LOST_WORKER)))) == [(0, "a", 3)]
@@ -187,7 +187,7 @@ def test_preempted_work_is_tried_without_limit() -> None:
 
 
 @pytest.mark.parametrize("cause", [Cause.LOST_WORKER, Cause.PREEMPTED, Cause.USER_ERROR])
-def test_pinned_work_cannot_go_elsewhere_and_is_told_as_failed_at_once(cause: Cause) -> None:
+def test_lost_pinned_work_fails_immediately(cause: Cause) -> None:
     stage = Stage(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(2), workers="ab")
     stage.wake(answer(0, "a", failure=failing(cause)))
     assert [told.result.failure for told in stage.strategy.told] == [failing(cause)]
@@ -216,7 +216,7 @@ def test_nan_from_one_worker_is_rejected_and_from_every_worker_ends_the_run() ->
         stage.wake(answer(1, "b", failure=failing(Cause.NON_FINITE)))
 
 
-def test_a_round_closes_below_what_it_waits_for_when_nobody_can_still_be_asked() -> None:
+def test_a_round_closes_below_its_quorum_when_no_worker_is_eligible() -> None:
     stage = Stage(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(2), workers="ab")
     stage.wake(answer(0, "a"))
     stage.strategy.finished = True
@@ -258,7 +258,7 @@ def test_the_first_round_waits_for_all_that_are_expected_but_not_for_ever() -> N
     assert given(core.handle(EventBatch(30.0, ()))) == [(0, "a", 1)]
 
 
-def test_once_all_have_been_there_a_loss_holds_nothing_up() -> None:
+def test_once_all_workers_have_joined_a_loss_does_not_block_the_round() -> None:
     strategy = Script(gradient(0, "a"), gradient(1, "b"))
     core = CheckedCore(strategy, WaitFor(1), patience_s=100, workers=2)
     core.handle(EventBatch(0.0, (Joined("a"), Joined("b"), Joined("agg", role=AGGREGATOR))))
@@ -269,7 +269,7 @@ def test_once_all_have_been_there_a_loss_holds_nothing_up() -> None:
     assert [told.work.id for told in strategy.told] == [1, 0]
 
 
-def test_the_round_goes_on_when_the_missing_worker_is_back() -> None:
+def test_the_round_continues_when_the_missing_worker_returns() -> None:
     stage = Stage(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(1), workers="ab", min_workers=2)
     stage.wake(answer(1, "b", failure=failing(Cause.LOST_WORKER)), Left("b", Cause.LOST_WORKER))
     stage.wake(answer(0, "a"))
@@ -279,7 +279,7 @@ def test_the_round_goes_on_when_the_missing_worker_is_back() -> None:
     assert [told.work.id for told in stage.strategy.told if not told.result.failure] == [0]
 
 
-def test_required_work_is_told_at_once_and_its_round_closes_after_it() -> None:
+def test_required_work_is_delivered_immediately_and_its_round_closes_after_it() -> None:
     stage = Stage(Script(gradient(0, "a")), WaitFor(1), workers="a")
     stage.strategy.to_ask = [
         Work(1, 0, "aggregate", {}, {}, Place(role=AGGREGATOR), Counts.REQUIRED),
@@ -300,14 +300,14 @@ def test_required_work_that_fails_for_good_ends_the_run() -> None:
         stage.wake(answer(0, "agg", attempt=2, failure=failing(Cause.BAD_REPLY)))
 
 
-def test_a_strategy_that_asks_for_nothing_ends_with_the_story_and_does_not_hang() -> None:
+def test_a_strategy_that_requests_nothing_fails_with_a_diagnosis_instead_of_hanging() -> None:
     stage = Stage(Script(gradient(0, "a")), WaitFor(1), workers="a")
     with pytest.raises(RunFailed, match=r"stalled") as caught:
         stage.wake(answer(0, "a"))
     assert "decided 0 1 1 as told" in str(caught.value)
 
 
-def test_a_busy_worker_counts_as_present_for_it_will_be_asked_yet() -> None:
+def test_a_busy_eligible_worker_counts_as_present() -> None:
     stage = Stage(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(1), workers="ab")
     stage.strategy.to_ask = [gradient(2, "a", round_=1)]
     stage.wake()
@@ -328,7 +328,7 @@ def test_a_state_of_every_kind_survives_json() -> None:
     assert find_live_refs(other) == find_live_refs(stage.core)
 
 
-def test_a_busy_worker_that_may_not_be_asked_does_not_count_as_present() -> None:
+def test_a_busy_ineligible_worker_does_not_count_as_present() -> None:
     """As where the clients of a round are all asked at once: nobody else will answer, however busy."""
     stage = Stage(Script(gradient(0), gradient(1), gradient(2, round_=1), gradient(3, round_=1)), WaitFor(9))
     stage.wake(answer(0, "a"))
@@ -337,7 +337,7 @@ def test_a_busy_worker_that_may_not_be_asked_does_not_count_as_present() -> None
     assert stage.told() == [0, 1]
 
 
-def test_of_a_wake_only_outputs_of_lasting_work_that_is_out_are_lasting() -> None:
+def test_only_outputs_of_outstanding_lasting_work_in_a_batch_are_lasting() -> None:
     stage = Stage(Script(gradient(0)._replace(lasting=True), gradient(1), gradient(2)), WaitFor(9))
     repeated = answer(0, "a", attempt=2)
     wake = EventBatch(1.0, (answer(0, "a"), answer(1, "b"), repeated, answer(7, "a")))
@@ -346,7 +346,7 @@ def test_of_a_wake_only_outputs_of_lasting_work_that_is_out_are_lasting() -> Non
     assert find_irreplaceable_refs(stage.core, wake) == []
 
 
-def test_late_work_that_nobody_has_begun_is_never_given_out() -> None:
+def test_late_work_that_has_not_started_is_never_assigned() -> None:
     """Four clients of two workers, of which the first two results are enough."""
     stage = Stage(Script(*(gradient(number) for number in range(4))), WaitFor(2), workers="ab")
     assert [number for number, *_ in given(stage.first)] == [0, 1]
@@ -356,7 +356,7 @@ def test_late_work_that_nobody_has_begun_is_never_given_out() -> None:
 
 
 @pytest.mark.parametrize("rings", [False, True])
-def test_a_pool_that_is_resumed_hears_again_what_was_cancelled(rings: bool) -> None:
+def test_a_resumed_pool_receives_the_cancellations_again(rings: bool) -> None:
     """Late work that is interrupted, and work that was asked for what it has."""
     late = Late.DROP if rings else Late.INTERRUPT
     stage = Stage(Script(*(gradient(number, worker, late=late) for number, worker in enumerate("abc"))), WaitFor(2))

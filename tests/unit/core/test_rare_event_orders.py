@@ -52,7 +52,7 @@ def ids(completed: Sequence[WorkResult]) -> list[int]:
     return [item.work.id for item in completed]
 
 
-def test_what_waits_for_an_aggregator_outlives_the_quorum_of_its_round() -> None:
+def test_work_queued_for_the_aggregator_outlives_its_rounds_quorum() -> None:
     for counts in (Counts.ASIDE, Counts.REQUIRED):
         works = [gradient(0, "a"), gradient(1, "b"), beside(2, counts), beside(3, counts)]
         stage = Stage(Script(*works), WaitFor(1), workers="ab")
@@ -74,7 +74,7 @@ def test_only_late_quorum_work_is_interrupted() -> None:
     assert list_cancelled_work(stage.core) == []
 
 
-def test_interrupted_work_tells_the_quorum_that_it_would_have_taken_longer() -> None:
+def test_interrupted_work_gives_the_quorum_a_censored_time() -> None:
     works = [gradient(0, "a"), gradient(1, "b", late=Late.INTERRUPT)]
     stage = Stage(Script(*works), WaitFor(1), workers="ab")
     stage.wake(answer(0, "a"))
@@ -96,7 +96,7 @@ def test_a_straggler_that_died_is_not_present() -> None:
     assert (evidence.eligible, evidence.present, evidence.arrived) == (3, 2, 1)
 
 
-def test_a_worker_that_is_back_in_the_same_wake_may_be_asked_again_and_is_present() -> None:
+def test_a_worker_that_rejoins_in_the_same_batch_is_present_and_eligible() -> None:
     stage = Stage(Script(*(gradient(number, worker) for number, worker in enumerate("abc"))), WaitFor(3), workers="abc")
     stage.wake(answer(0, "a"))
     stage.strategy.to_ask = [gradient(3, "b")]
@@ -113,14 +113,14 @@ def test_a_run_that_is_finished_does_not_fail_for_want_of_workers() -> None:
     assert ids(stage.wake(answer(0, "agg")).told) == [0]
 
 
-def test_attempts_are_counted_by_cause_whatever_the_messages_say() -> None:
+def test_attempts_are_counted_by_cause_regardless_of_message() -> None:
     stage = Stage(Script(gradient(0)), WaitFor(1), workers="ab")
     failure = failing(Cause.LOST_WORKER, message=Cause.LOST_WORKER)
     assert given(stage.wake(answer(0, "a", failure=failure))) == [(0, "b", 2)]
     assert given(stage.wake(answer(0, "b", attempt=2, failure=failure))) == [(0, "a", 3)]
 
 
-def test_a_run_that_stalls_because_of_failures_names_them_though_their_workers_were_replaced() -> None:
+def test_a_run_stalled_by_failures_names_them_although_their_workers_were_replaced() -> None:
     stage = Stage(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(2), workers="ab")
     stage.wake(answer(0, "a", failure=failing(Cause.NON_FINITE)))
     stage.wake(Left("a", Cause.LOST_WORKER), Joined("a"))
@@ -154,7 +154,7 @@ def test_late_work_does_not_count_for_a_new_round_of_the_same_number() -> None:
     assert stage.told() == [0, 1, 2, 3]
 
 
-def test_an_endless_round_closes_and_begins_anew_with_each_ask() -> None:
+def test_an_endless_round_closes_and_reopens_with_each_request() -> None:
     stage = Stage(Script(*(gradient(number, late=Late.KEEP) for number in range(3))), WaitFor(1), workers="abc")
     for number in range(5):
         stage.strategy.to_ask = [gradient(number + 3, late=Late.KEEP)]
@@ -302,7 +302,7 @@ class Mob:
 
 @pytest.mark.parametrize("endless", [False, True], ids=["rounds", "one endless round"])
 @pytest.mark.parametrize("seed", range(25))
-def test_whatever_comes_all_that_is_kept_is_told_once_and_a_snapshot_is_the_whole_state(
+def test_under_random_events_kept_results_are_delivered_once_and_snapshots_are_complete(
     seed: int, endless: bool
 ) -> None:
     def new() -> Core:

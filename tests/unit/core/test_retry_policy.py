@@ -18,7 +18,7 @@ def work(counts: Counts = Counts.QUORUM, worker: str = "") -> Work:
 
 
 @pytest.mark.parametrize("cause", LIMITED)
-def test_work_is_tried_as_often_as_its_rule_says_and_then_given_up_or_the_run_ends(cause: Cause) -> None:
+def test_work_is_retried_per_its_rule_and_then_dropped_or_the_run_fails(cause: Cause) -> None:
     failure = Failure(cause, "no")
     for counts, last in ((Counts.QUORUM, None), (Counts.REQUIRED, f"any 0 failed permanently: {cause}: no")):
         attempt = Attempt(work(counts), worker="a")

@@ -38,7 +38,7 @@ class Preparing:
         return self.core.handle(EventBatch(now_s, events))
 
 
-def test_who_joins_is_asked_to_get_ready_first_whatever_its_role() -> None:
+def test_a_joining_worker_of_any_role_warms_up_first() -> None:
     stage = Preparing(Script(), WaitFor(1))
     actions = stage.at(0.0, Joined("a"), Joined("agg", role=AGGREGATOR))
     assert [(item.work.id, item.work.kind, item.worker) for item in actions.submit] == [
@@ -49,7 +49,7 @@ def test_who_joins_is_asked_to_get_ready_first_whatever_its_role() -> None:
     assert {item.work.counts for item in actions.submit} == {Counts.ASIDE}
 
 
-def test_who_joins_and_leaves_in_one_wake_is_asked_for_nothing() -> None:
+def test_a_worker_that_joins_and_leaves_in_one_batch_gets_no_work() -> None:
     stage = Preparing(Script(gradient(0, "b")), WaitFor(1))
     actions = stage.at(0.0, Joined("a"), Joined("b"), Left("a", Cause.PREEMPTED), Joined("a"))
     assert [(item.work.id, item.worker) for item in actions.submit] == [(-2, "b"), (-3, "a")]
@@ -96,7 +96,7 @@ def test_getting_ready_is_not_held_against_patience_but_missing_workers_are() ->
         stage.at(511.0)
 
 
-def test_who_cannot_get_ready_is_asked_all_the_same_unless_nobody_can() -> None:
+def test_a_worker_whose_warm_up_fails_still_gets_work_unless_all_fail() -> None:
     failure = failing(Cause.USER_ERROR, "KeyError: 1")
     stage = Preparing(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(1))
     stage.at(0.0, Joined("a"), Joined("b"))
@@ -110,7 +110,7 @@ def test_who_cannot_get_ready_is_asked_all_the_same_unless_nobody_can() -> None:
     assert told.value.traceback == "Traceback: user code"
 
 
-def test_a_run_that_lost_everybody_begins_again_with_all_that_are_expected() -> None:
+def test_a_run_that_lost_all_workers_waits_for_all_expected_ones_again() -> None:
     stage = Preparing(Script(gradient(0, "a")), WaitFor(1))
     stage.at(0.0, Joined("a"), Joined("b"))
     stage.at(1.0, answer(-1, "a"), answer(-2, "b"))
@@ -120,7 +120,7 @@ def test_a_run_that_lost_everybody_begins_again_with_all_that_are_expected() -> 
     assert stage.core.deadline_s == 33.0
 
 
-def test_when_the_results_came_of_a_round_that_lost_everybody_is_no_arrival() -> None:
+def test_results_of_a_round_that_lost_all_workers_are_not_timed_as_arrivals() -> None:
     strategy, quorum = Script(gradient(0, "a"), gradient(1, "b")), WaitFor(2)
     stage = Preparing(strategy, quorum)
     stage.at(0.0, Joined("a"), Joined("b"))
@@ -158,7 +158,7 @@ def told(work_id: int, worker: str, fingerprint: float) -> Result:
     return answer(work_id, worker, 1.0)._replace(metrics={"likeness.train": fingerprint, "train_samples": 10.0})
 
 
-def test_a_worker_that_finds_other_samples_ends_the_run_before_they_count() -> None:
+def test_a_worker_with_different_samples_fails_the_run_before_they_count() -> None:
     stage = Preparing(Script(gradient(0, "a")), WaitFor(2))
     stage.at(0.0, Joined("a"), Joined("b"))
     stage.at(1.0, told(-1, "a", 7.25))
@@ -166,7 +166,7 @@ def test_a_worker_that_finds_other_samples_ends_the_run_before_they_count() -> N
         stage.at(1.0, told(-2, "b", 7.5))
 
 
-def test_what_machines_round_otherwise_and_what_another_process_found_there_before_is_no_difference() -> None:
+def test_rounding_differences_and_an_earlier_processs_fingerprint_are_not_mismatches() -> None:
     stage = Preparing(Script(gradient(0, "c")), WaitFor(2), workers=3)
     stage.at(0.0, Joined("a"), Joined("b"))
     stage.at(1.0, told(-1, "a", 7.25), told(-2, "b", 7.250001))
@@ -177,7 +177,7 @@ def test_what_machines_round_otherwise_and_what_another_process_found_there_befo
     stage.at(5.0, told(-4, "b", 8.0))
 
 
-def test_so_does_one_that_judges_by_other_samples() -> None:
+def test_a_worker_with_different_evaluation_samples_fails_the_run() -> None:
     """Which it reads only then."""
     works = [
         gradient(number, worker)._replace(kind="evaluate", counts=Counts.ASIDE) for number, worker in enumerate("ab")

@@ -56,7 +56,7 @@ def test_the_controller_exports_these_metrics() -> None:
 
 
 @pytest.mark.parametrize("expression", [*(rule["expr"] for rule in alerts()), *panels()])
-def test_an_expression_names_metrics_and_labels_that_there_are(expression: str) -> None:
+def test_expressions_use_only_existing_metrics_and_labels(expression: str) -> None:
     named = set(re.findall(r"\bripieno_\w+", expression))
     assert named
     assert named <= set(METRICS)

@@ -92,7 +92,7 @@ def test_ripieno_takes_the_options_that_it_is_given() -> None:
         get_command(app).commands[name].make_context(name, words)  # type: ignore[attr-defined]
 
 
-def test_images_are_of_this_version_and_ray_is_the_one_in_them() -> None:
+def test_images_have_this_version_and_the_pinned_ray() -> None:
     ours = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     chart = yaml.safe_load((DEPLOY / "helm" / "ripieno" / "Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == ours

@@ -113,7 +113,7 @@ def test_every_document_of_the_chart_is_valid(values: Document) -> None:
 
 
 @pytest.mark.parametrize("values", [{}, LARGE, EXTERNAL_RAY], ids=["defaults", "large", "another Ray cluster"])
-def test_every_volume_and_claim_of_a_pod_is_there_and_nobody_is_root(values: Document) -> None:
+def test_every_volume_and_claim_of_a_pod_exists_and_no_container_is_root(values: Document) -> None:
     documents = rendered(values)
     claims = {document["metadata"]["name"] for document in documents if document["kind"] == "PersistentVolumeClaim"}
     for pod in pods(documents):
@@ -126,7 +126,7 @@ def test_every_volume_and_claim_of_a_pod_is_there_and_nobody_is_root(values: Doc
         assert set(asked) - {None} <= claims
 
 
-def test_a_ray_cluster_elsewhere_is_used_and_none_is_made() -> None:
+def test_an_external_ray_cluster_is_used_and_none_is_created() -> None:
     documents = rendered(EXTERNAL_RAY)
     assert "RayCluster" not in {document["kind"] for document in documents}
     controller = find_pods(EXTERNAL_RAY)["controller"]["containers"][0]
@@ -190,7 +190,7 @@ def test_no_sqlite_file_is_on_the_shared_volume_by_default():
 
 
 @pytest.mark.slow
-def test_the_head_has_no_room_for_an_engine():
+def test_the_head_has_no_capacity_for_an_engine():
     from ray._private.resource_and_label_spec import ResourceAndLabelSpec  # noqa: TID251 - the oracle
 
     (cluster,) = (document for document in rendered({}) if document["kind"] == "RayCluster")

@@ -115,7 +115,7 @@ def test_a_slurm_job_ends_as_its_run_and_leaves_nothing(start: Start, tmp_path: 
     assert not Path(f"/tmp/ripieno-{os.getpid()}").exists()
 
 
-def test_a_slurm_job_that_is_told_to_end_lets_its_run_end_first(start: Start, tmp_path: Path) -> None:
+def test_a_signaled_slurm_job_stops_its_run_first(start: Start, tmp_path: Path) -> None:
     job = start("slurm.sh", "a.yaml", environment=slurm(os.getpid(), 1), ray=RAY, srun=SRUN, ripieno=RUNS_UNTIL_TOLD)
     calls(tmp_path, "ripieno")
     job.terminate()

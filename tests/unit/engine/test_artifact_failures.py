@@ -8,7 +8,7 @@ from ripieno.orchestrator.cli.log_config import log_to_stderr
 from ripieno.orchestrator.running.final_status import RunEnd
 
 
-def test_the_log_has_where_it_went_wrong_and_nothing_of_what_the_run_knows(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_log_has_the_traceback_without_the_runs_local_variables(capsys: pytest.CaptureFixture[str]) -> None:
     def draw(storage: str) -> None:
         raise ValueError("no room")
 

@@ -68,7 +68,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("case", ["fresh, two of four", "kept", *soak_only("fresh", "young, as many as pay")])
-def test_a_stormy_search_ends_with_a_model_and_gives_the_bits_of_its_replay(tmp_path: Path, case: str) -> None:
+def test_a_search_with_faults_yields_a_model_and_equals_its_replay(tmp_path: Path, case: str) -> None:
     outcome = start(searched(tmp_path, **CASES[case]), open_pool=make_virtual_opener(FAULTS))
     assert outcome.metrics["test_accuracy"] > 0.5
     assert replay(outcome.folder).same
@@ -86,7 +86,7 @@ def test_validation_samples_are_added_until_they_yield_the_metric(tmp_path: Path
     assert replay(outcome.folder).same
 
 
-def test_a_search_in_this_process_leaves_tables_pictures_and_models(tmp_path: Path) -> None:
+def test_an_in_process_search_writes_tables_plots_and_models(tmp_path: Path) -> None:
     outcome = start(searched(tmp_path, cost={"flops": 5000}), open_pool=open_inline_pool)
     table = pa.ipc.open_file(pa.memory_map(str(outcome.folder / "results" / "trials.arrow"))).read_all()
     assert table.num_rows == 4

@@ -59,7 +59,7 @@ class Stages(StopAfter):
         return start(spec, open_pool=open_inline_pool, name=run, parent=parent, observers=[self], stop=self)
 
 
-def test_each_stage_starts_from_what_the_one_before_it_left(tmp_path: Path) -> None:
+def test_each_stage_starts_from_the_previous_stages_model(tmp_path: Path) -> None:
     whole = run_chain(chain_spec(tmp_path), do=Stages(10**9).do, name="c")
     assert (whole.outcome, whole.done) == ("done", 3.0)
     search, merge, federate = (load_outcome(tmp_path / name) for name in list_stage_names(chain_spec(tmp_path), "c"))
@@ -88,7 +88,7 @@ def test_a_stage_may_have_a_task_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("batches", [12, *soak_only(3, 20)])
-def test_a_chain_that_was_stopped_goes_on_and_every_stage_equals_its_replay(tmp_path: Path, batches: int) -> None:
+def test_a_stopped_chain_resumes_and_every_stage_equals_its_replay(tmp_path: Path, batches: int) -> None:
     stopped = run_chain(chain_spec(tmp_path), do=Stages(batches).do, name="c")
     assert stopped.outcome == "interrupted"
     done = resume_chain(tmp_path / "c", do=Stages(10**9).do)

@@ -21,7 +21,7 @@ def files(run: Path) -> list[str]:
     return sorted(file.name for file in (run / "checkpoints").iterdir())
 
 
-def test_the_newest_and_the_best_lie_on_disk_and_can_be_opened(tmp_path: Path) -> None:
+def test_the_newest_and_best_checkpoints_are_saved_and_loadable(tmp_path: Path) -> None:
     outcome = start(digits_spec(tmp_path, **EVERY), open_pool=open_inline_pool)
     assert files(outcome.folder) == ["best.safetensors", "step-00000009.safetensors", "step-00000012.safetensors"]
     for name in files(outcome.folder):
@@ -45,7 +45,7 @@ def test_a_resumed_run_keeps_what_the_uninterrupted_one_would(tmp_path: Path) ->
         assert fingerprint(both[0]) == fingerprint(both[1])
 
 
-def test_a_disk_that_takes_no_checkpoint_stops_nobody(tmp_path: Path) -> None:
+def test_a_failed_checkpoint_write_does_not_stop_the_run(tmp_path: Path) -> None:
     (tmp_path / "r").mkdir()
     spec = digits_spec(tmp_path / "state", **EVERY)
 

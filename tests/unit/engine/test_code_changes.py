@@ -50,7 +50,7 @@ def old_code(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
-def test_every_record_says_which_ripieno_wrote_it(tmp_path: Path) -> None:
+def test_every_record_names_the_ripieno_version_that_wrote_it(tmp_path: Path) -> None:
     run = stopped(tmp_path)
     resume(run.folder, open_pool=open_inline_pool)
     records = list(JournalReader(run.folder / "journal").records())
@@ -78,7 +78,7 @@ def test_a_resume_that_would_decide_otherwise_is_refused_with_both_versions_and_
 
 
 @pytest.mark.parametrize("snapshot", [True, False], ids=["stopped", "killed before its first snapshot"])
-def test_what_was_decided_since_the_last_snapshot_is_compared_too(
+def test_decisions_since_the_last_snapshot_are_compared_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, snapshot: bool
 ) -> None:
     run = stopped(tmp_path)
@@ -93,7 +93,7 @@ def test_what_was_decided_since_the_last_snapshot_is_compared_too(
             resume(run.folder, open_pool=open_inline_pool)
 
 
-def test_work_that_would_have_been_asked_otherwise_is_a_decision_too(
+def test_a_changed_work_request_counts_as_a_changed_decision(
     tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = stopped(tmp_path)
@@ -108,7 +108,7 @@ def test_work_that_would_have_been_asked_otherwise_is_a_decision_too(
         resume(run.folder, open_pool=open_inline_pool)
 
 
-def test_code_that_only_says_it_better_goes_on(
+def test_a_run_resumes_if_only_explanations_changed(
     tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = stopped(tmp_path)
@@ -159,7 +159,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         sys.modules.pop(name, None)
 
 
-def test_a_task_that_changed_meanwhile_is_told_with_its_files(project: Path) -> None:
+def test_a_changed_task_is_reported_with_its_files(project: Path) -> None:
     stop = StopAfter(20)
     spec = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"})
     run = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
@@ -187,9 +187,7 @@ class Digits(Base):
     [(range(1000), []), (range(1100), ["train"]), (range(1000)[::-1], ["train"]), (range(1, 1001), ["train"])],
     ids=["the same", "more", "in another order", "others"],
 )
-def test_data_that_changed_meanwhile_are_told_by_replay_and_resume(
-    project: Path, rows: range, splits: list[str]
-) -> None:
+def test_changed_data_are_reported_by_replay_and_resume(project: Path, rows: range, splits: list[str]) -> None:
     (project / "own_task.py").write_text(FROM_A_FILE)
     (project / "rows").write_text(" ".join(map(str, range(1000))))
     spec, stop = Spec.model_validate(digits_spec(project).model_dump() | {"task": "own_task:Digits"}), StopAfter(20)

@@ -46,9 +46,7 @@ def open_remote(started: Started, spec: Spec, values: SharedFolder) -> Pool:
 
 @pytest.mark.parametrize("open_pool", [open_inline_pool, open_remote])
 @pytest.mark.parametrize("compression", ["int4", *soak_only("int8", "top_k", "subspace")])
-def test_a_run_that_was_stopped_goes_on_and_ends_as_its_replay(
-    tmp_path: Path, compression: str, open_pool: Any
-) -> None:
+def test_a_stopped_run_resumes_and_equals_its_replay(tmp_path: Path, compression: str, open_pool: Any) -> None:
     """Also from an earlier snapshot than the newest."""
     stop = StopAfter(60)
     spec = digits_spec(tmp_path, compression=compression, epochs=4).model_copy(update={"times": Times(snapshot_s=1e-9)})

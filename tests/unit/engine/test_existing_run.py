@@ -24,7 +24,7 @@ def interrupted(spec: Spec, name: str) -> Path:
     return outcome.folder
 
 
-def test_the_same_spec_finds_its_run_and_goes_on_to_the_weights_of_a_run_that_nobody_stopped(tmp_path: Path) -> None:
+def test_the_same_spec_resumes_its_run_to_the_uninterrupted_weights(tmp_path: Path) -> None:
     spec = digits_spec(tmp_path, epochs=0.5)
     folder = interrupted(spec, "again")
     resources = {"resources": {"per_worker": {"cpu": 2}}}
@@ -41,7 +41,7 @@ def test_a_name_that_no_run_has_is_still_to_be_started(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_another_spec_is_told_from_the_one_that_the_run_began_with_key_by_key(tmp_path: Path) -> None:
+def test_a_different_spec_is_reported_key_by_key(tmp_path: Path) -> None:
     interrupted(digits_spec(tmp_path), "again")
     other = digits_spec(tmp_path, batch_size=25).model_copy(update={"seed": 7})
     with pytest.raises(SpecMismatch, match=r"seed, train\.batch_size ") as refused:
@@ -56,7 +56,7 @@ def test_the_same_state_folder_by_another_path_is_the_same_run(tmp_path: Path, m
 
 
 @pytest.mark.parametrize("journal", [False, True])
-def test_a_run_that_was_killed_before_its_first_record_is_begun_anew(tmp_path: Path, journal: bool) -> None:
+def test_a_run_killed_before_its_first_record_is_restarted(tmp_path: Path, journal: bool) -> None:
     spec = digits_spec(tmp_path, epochs=0.1)
     files = create_run_folder(spec, "again")
     if journal:
@@ -65,7 +65,7 @@ def test_a_run_that_was_killed_before_its_first_record_is_begun_anew(tmp_path: P
 
 
 @pytest.mark.parametrize("file", ["spec.json", "notes.txt"])
-def test_a_folder_that_is_no_runs_is_left_as_it_is(tmp_path: Path, file: str) -> None:
+def test_a_folder_that_is_not_a_run_is_left_unchanged(tmp_path: Path, file: str) -> None:
     (tmp_path / "src").mkdir()
     (tmp_path / "src" / file).touch()
     (tmp_path / "src" / "task.py").write_text("pass")
@@ -75,7 +75,7 @@ def test_a_folder_that_is_no_runs_is_left_as_it_is(tmp_path: Path, file: str) ->
     assert {path.name for path in (tmp_path / "src").iterdir()} == {file, "task.py"}
 
 
-def test_a_run_that_is_just_being_begun_is_left_alone(tmp_path: Path) -> None:
+def test_a_run_that_is_still_starting_is_left_alone(tmp_path: Path) -> None:
     spec = digits_spec(tmp_path)
     files: RunFolder = create_run_folder(spec, "again")
     with closing(FileJournal(files.journal, "again")), pytest.raises(JournalHeld):

@@ -71,7 +71,7 @@ def spec_of(name: str, state: Path, **more: Any) -> Spec:
 
 
 @pytest.mark.parametrize("name", ["federate", "merge", *soak_only("train, stopped early", "search", "search, autohas")])
-def test_a_test_that_fails_leaves_the_model_and_is_made_up_for(tmp_path: Path, name: str) -> None:
+def test_a_failed_test_evaluation_keeps_the_model_and_is_redone_on_resume(tmp_path: Path, name: str) -> None:
     BROKEN.add("test")
     failed = start(spec_of(name, tmp_path), open_pool=open_inline_pool)
     assert failed.outcome == "failed"
@@ -93,7 +93,7 @@ def test_a_test_that_fails_leaves_the_model_and_is_made_up_for(tmp_path: Path, n
     assert again.journalled_sha256 == done.weights_sha256
 
 
-def test_a_run_that_failed_in_the_midst_goes_on_once_its_cause_is_mended(tmp_path: Path) -> None:
+def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path) -> None:
     whole = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
     BROKEN.add("loss")
     Mistaken.calls = 0
@@ -117,7 +117,7 @@ def test_a_run_that_failed_in_the_midst_goes_on_once_its_cause_is_mended(tmp_pat
     assert resume(done.folder, open_pool=open_inline_pool) == done
 
 
-def test_a_chain_goes_on_with_the_stage_that_failed(tmp_path: Path) -> None:
+def test_a_chain_resumes_at_the_failed_stage(tmp_path: Path) -> None:
     BROKEN.add("test")
     chain = spec_of("merge", tmp_path, then=[{"federate": {"workers": 2, "clients": 3, "rounds": 1}}])
     failed = run_chain(chain, do=Stages(10**9).do, name="c")
@@ -140,7 +140,7 @@ class InTheWay:
 
 
 @pytest.mark.parametrize("name", ["federate", *soak_only("train", "search", "merge")])
-def test_pictures_that_cannot_be_drawn_cost_no_run(tmp_path: Path, name: str) -> None:
+def test_plotting_errors_do_not_fail_the_run(tmp_path: Path, name: str) -> None:
     done = start(spec_of(name, tmp_path), open_pool=open_inline_pool, observers=[InTheWay(tmp_path)])
     require_own_figures(done)
     missing = [text for what, text in done.rows if what == "not written"]
@@ -148,7 +148,7 @@ def test_pictures_that_cannot_be_drawn_cost_no_run(tmp_path: Path, name: str) ->
     assert all("FileExistsError" in text for text in missing)
 
 
-def test_without_test_data_there_is_a_model_with_figures_of_validation_data(tmp_path: Path) -> None:
+def test_without_test_data_the_model_is_reported_with_validation_metrics(tmp_path: Path) -> None:
     BROKEN.add("no test data")
     done = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
     assert done.outcome == "done"

@@ -67,7 +67,7 @@ OFTEN = ("fedlaw", "scaffold, half of the clients", "buffered", "dynamic", "thre
 
 
 @pytest.mark.parametrize("rule", [*OFTEN, *soak_only(*(rule for rule in RULES if rule not in OFTEN))])
-def test_a_stormy_federation_learns_and_gives_the_bits_of_its_replay(tmp_path: Path, rule: str) -> None:
+def test_a_federation_with_faults_learns_and_equals_its_replay(tmp_path: Path, rule: str) -> None:
     local = {"epochs": 2, "batch_size": 20, "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9}}
     outcome = start(federated(tmp_path, **{"local": local, **RULES[rule]}), open_pool=make_virtual_opener(FAULTS))
     assert outcome.outcome == "done", outcome.reason
@@ -100,9 +100,7 @@ def test_equal_specs_give_equal_weights_and_another_seed_does_not(tmp_path: Path
 @pytest.mark.parametrize(
     "more", [{}, {"draw": {"by": "samples"}, "server_optimizer": {"name": "sgd", "lr": 0.5}}], ids=["as it is", "alike"]
 )
-def test_clients_trained_together_make_the_model_that_they_make_one_after_another(
-    tmp_path: Path, more: dict[str, Any]
-) -> None:
+def test_vectorized_clients_give_the_same_model_as_sequential_ones(tmp_path: Path, more: dict[str, Any]) -> None:
     """But for rounding; and every worker but the first may be missing."""
     more = {"aggregation": "fedavg", "clients_per_round": 7, **more}
     specs = [federated(tmp_path, together=most, **more) for most in (1, 3, 7)]
@@ -121,7 +119,7 @@ def test_a_run_ends_when_all_that_are_trained_together_diverge(tmp_path: Path) -
     assert all(part in outcome.reason for part in ("round 1", "3 times", "non-finite:"))
 
 
-def test_the_partition_and_the_rounds_are_left_as_tables_and_pictures(tmp_path: Path) -> None:
+def test_the_partition_and_rounds_are_written_as_tables_and_plots(tmp_path: Path) -> None:
     outcome = start(federated(tmp_path), open_pool=open_inline_pool)
     results = outcome.folder / "results"
     plots = {file.name for file in results.iterdir() if file.read_bytes().startswith(b"\x89PNG")}
@@ -142,7 +140,7 @@ def test_the_partition_and_the_rounds_are_left_as_tables_and_pictures(tmp_path: 
     assert dict(outcome.rows)["client updates"] == "30 in 3 rounds"
 
 
-def test_with_one_client_that_has_all_samples_it_is_training_by_that_client(tmp_path: Path) -> None:
+def test_one_client_with_all_samples_equals_its_local_training(tmp_path: Path) -> None:
     outcome = start(federated(tmp_path, clients=1, partition="iid", aggregation="fedavg"), open_pool=open_inline_pool)
     assert outcome.metrics["test_accuracy"] > 0.85
 
@@ -161,7 +159,7 @@ def test_fedlaw_without_epochs_on_the_server_is_fedavg_bit_for_bit(tmp_path: Pat
     ],
     ids=["of clients", "of samples"],
 )
-def test_a_private_run_has_noise_that_nobody_can_make_again_and_its_replay_the_same_weights(
+def test_a_private_run_has_unreproducible_noise_but_replays_to_the_same_weights(
     tmp_path: Path, private: dict[str, Any], expected: str
 ) -> None:
     private = {"aggregation": "fedavg", **private}
@@ -171,7 +169,7 @@ def test_a_private_run_has_noise_that_nobody_can_make_again_and_its_replay_the_s
     assert dict(one.rows)[expected].startswith("epsilon ")
 
 
-def test_a_model_tells_what_those_before_it_have_told_of_its_clients(tmp_path: Path) -> None:
+def test_client_level_privacy_loss_accumulates_from_earlier_models(tmp_path: Path) -> None:
     private: dict[str, Any] = {"aggregation": "fedavg", "privacy": {"noise_multiplier": 2.0}}
     specs = [federated(tmp_path, rounds=4, **private), federated(tmp_path, rounds=1, **private)]
     whole, _ = (
@@ -186,7 +184,7 @@ def test_a_model_tells_what_those_before_it_have_told_of_its_clients(tmp_path: P
         check(federated(tmp_path, start="run:begun", **private).model_dump(mode="json"))
 
 
-def test_a_model_tells_what_those_before_it_have_told_of_its_clients_samples(tmp_path: Path) -> None:
+def test_sample_level_privacy_loss_accumulates_from_earlier_models(tmp_path: Path) -> None:
     privacy = {"noise_multiplier": 2.0}
     private: dict[str, Any] = {
         "aggregation": "fedavg",
@@ -211,7 +209,7 @@ def test_a_model_tells_what_those_before_it_have_told_of_its_clients_samples(tmp
         check(federated(tmp_path, rounds=1, start="run:after", **private).model_dump(mode="json"))
 
 
-def test_it_goes_on_from_a_model_that_was_there_before(tmp_path: Path) -> None:
+def test_a_federation_starts_from_an_existing_model(tmp_path: Path) -> None:
     first = start(federated(tmp_path, rounds=4), open_pool=open_inline_pool, name="before")
     assert first.model_file is not None
     for source in ("run:before", str(first.model_file)):
@@ -220,7 +218,7 @@ def test_it_goes_on_from_a_model_that_was_there_before(tmp_path: Path) -> None:
         assert replay(second.folder).same
 
 
-def test_clients_with_heads_of_their_own_are_judged_by_them_and_the_replay_gives_the_same_bits(tmp_path: Path) -> None:
+def test_personalized_clients_are_evaluated_with_their_own_heads_and_replay_exactly(tmp_path: Path) -> None:
     personal: dict[str, Any] = {"aggregation": "fedavg", "personal": ["2.*"], "rounds": 6}
     outcome = start(federated(tmp_path, **personal), open_pool=make_virtual_opener(FAULTS))
     assert replay(outcome.folder).same
@@ -230,6 +228,6 @@ def test_clients_with_heads_of_their_own_are_judged_by_them_and_the_replay_gives
     assert last["own_accuracy_worst"] <= last["own_accuracy_q10"] <= last["own_accuracy_q90"]
 
 
-def test_trimmed_mean_says_when_it_trims_nothing(tmp_path: Path) -> None:
+def test_trimmed_mean_warns_when_it_trims_nothing(tmp_path: Path) -> None:
     spec = federated(tmp_path, rounds=1, clients_per_round=4, aggregation="trimmed_mean")
     assert "trims nothing" in dict(start(spec, open_pool=open_inline_pool).rows)["warning"]

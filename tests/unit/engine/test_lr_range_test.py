@@ -32,7 +32,7 @@ def do(tested: Spec, measured: CurveRecorder) -> Outcome:
     return start(tested, open_pool=open_inline_pool, observers=[measured], stop=measured)
 
 
-def test_the_best_learning_rate_lies_within_its_bounds(tmp_path: Path) -> None:
+def test_the_best_learning_rate_is_within_the_reported_range(tmp_path: Path) -> None:
     def spec(learning_rate: float) -> Spec:
         return digits_spec(tmp_path / "runs", workers=2, optimizer={"name": "adamw", "lr": learning_rate}, epochs=3)
 
@@ -71,7 +71,7 @@ def test_the_curve_is_drawn_over_the_learning_rates_that_the_steps_had(tmp_path:
     assert isclose(found.points[-1].learning_rate, LOW * FACTOR ** (len(found.points) - 1))
 
 
-def test_where_nothing_trains_there_is_none(tmp_path: Path) -> None:
+def test_no_range_is_reported_if_nothing_trains(tmp_path: Path) -> None:
     with pytest.raises(CannotTest, match="this spec is merge"):
         range_test(Spec.model_validate({"task": "a:B", "merge": {"workers": 1, "sources": ["run:x"]}}), do, NeverStop())
     broken = digits_spec(tmp_path).model_copy(update={"task": "tests.support.invalid_tasks:NotANumber"})

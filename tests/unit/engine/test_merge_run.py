@@ -101,7 +101,7 @@ def test_parents_trained_here_are_merged_by_every_method_and_the_best_is_the_mod
     assert printed[""].startswith("the merged model is ")
 
 
-def test_every_pool_comes_to_the_same_model(tmp_path: Path) -> None:
+def test_every_pool_gives_the_same_model(tmp_path: Path) -> None:
     outcomes = [
         merged(tmp_path, open_pool, f"merge-{number}", method=EVERYTHING)
         for number, open_pool in enumerate([open_inline_pool, make_virtual_opener(Faults(crash=0.05, lost=0.05))])
@@ -165,7 +165,7 @@ def test_runs_files_and_folders_are_sources_and_the_manifest_names_them(tmp_path
 
 
 @pytest.mark.parametrize("batches", [4, *soak_only(1, 9)])
-def test_a_stopped_merge_goes_on_though_its_sources_are_gone(tmp_path: Path, batches: int) -> None:
+def test_a_stopped_merge_resumes_after_its_sources_are_deleted(tmp_path: Path, batches: int) -> None:
     files = [
         trained(tmp_path, name, optimizer={"name": "sgd", "lr": lr}).model_file
         for name, lr in (("a", 0.05), ("b", 0.1))
@@ -200,7 +200,7 @@ def test_a_base_makes_task_vectors_of_given_sources(tmp_path: Path) -> None:
     assert values["task_arithmetic(alpha=1)"] == source
 
 
-def test_what_a_run_started_from_can_be_a_base(tmp_path: Path) -> None:
+def test_a_runs_initial_weights_can_be_the_base(tmp_path: Path) -> None:
     first = trained(tmp_path, "first")
     trained(tmp_path, "second", start="run:first")
     (found,) = find_models("start:second", tmp_path)
@@ -215,7 +215,7 @@ def problems(state: Path, **merge: Any) -> str:
     return str(refused.value)
 
 
-def test_what_cannot_be_merged_is_refused_before_anything_starts(tmp_path: Path) -> None:
+def test_incompatible_sources_are_rejected_before_start(tmp_path: Path) -> None:
     trained(tmp_path, "one")
     trained(tmp_path, "wide", model={"width": 16})
     torch.manual_seed(5)
@@ -258,7 +258,7 @@ def test_what_cannot_be_merged_is_refused_before_anything_starts(tmp_path: Path)
     assert not (tmp_path / "merge").exists()
 
 
-def test_a_spec_of_files_that_have_gone_bad_since_the_gate_is_refused_too(tmp_path: Path) -> None:
+def test_files_corrupted_after_validation_are_rejected_too(tmp_path: Path) -> None:
     trained(tmp_path, "one")
     spec = Spec.model_validate(merge_spec(tmp_path, sources=["run:one", "run:gone"]))
     with pytest.raises(ModelsRefused, match="run:gone"):
@@ -266,7 +266,7 @@ def test_a_spec_of_files_that_have_gone_bad_since_the_gate_is_refused_too(tmp_pa
     assert not (tmp_path / "merge").exists()
 
 
-def test_sources_are_looked_through_once_unless_they_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sources_are_scanned_once_unless_they_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reads: list[str] = []
     read = SafetensorsFile.tensor
     monkeypatch.setattr(SafetensorsFile, "tensor", lambda file, name: reads.append(name) or read(file, name))
@@ -293,7 +293,7 @@ class Adapted(Digits):
         return module
 
 
-def test_parents_that_will_differ_in_both_factors_are_refused_where_nobody_multiplies_them(tmp_path: Path) -> None:
+def test_parents_that_differ_in_both_factors_are_rejected_unless_the_method_multiplies_them(tmp_path: Path) -> None:
     spec = merge_spec(tmp_path, method="atlas") | {"task": f"{__name__}:Adapted"}
     with pytest.raises(SpecInvalid, match="'lora_A' and 'lora_B' are the two low-rank factors"):
         check(spec)

@@ -85,11 +85,11 @@ def test_a_search_is_its_best_trials_in_order_of_rank(state: Path, source: str, 
     assert find_model_file(source, state) == found[0].path
 
 
-def test_a_search_that_kept_fewer_gives_those_it_kept(state: Path) -> None:
+def test_a_search_that_kept_fewer_models_returns_those(state: Path) -> None:
     assert len(find_models("search:search/top:999", state)) == 100
 
 
-def test_a_file_that_says_nothing_of_itself_is_a_model_of_unknown_arguments(state: Path) -> None:
+def test_a_file_without_metadata_is_a_model_with_unknown_arguments(state: Path) -> None:
     file = state / "plain.safetensors"
     save_file({"weight": torch.ones(2)}, file)
     (found,) = find_models(str(file), state)
@@ -110,27 +110,27 @@ def test_a_file_that_says_nothing_of_itself_is_a_model_of_unknown_arguments(stat
         ("nowhere.safetensors", "does not exist"),
     ],
 )
-def test_what_is_not_there_is_told_with_what_would_do(state: Path, source: str, why: str) -> None:
+def test_a_missing_model_is_reported_with_alternatives(state: Path, source: str, why: str) -> None:
     with pytest.raises(SourceMissing) as refused:
         find_models(source, state)
     assert str(refused.value).startswith(f"{source!r} {why}")
 
 
-def test_of_a_chain_its_stages_are_named(state: Path) -> None:
+def test_a_reference_to_a_chain_lists_its_stages(state: Path) -> None:
     saved(state / "unfinished.1-train" / "model.safetensors", 2)
     saved(state / "unfinished.2-merge" / "model.safetensors", 2)
     with pytest.raises(SourceMissing, match=r"several stages.* run:unfinished\.2-merge$"):
         find_models("run:unfinished", state)
 
 
-def test_a_look_at_an_absent_mlflow_makes_none(state: Path) -> None:
+def test_looking_up_a_missing_mlflow_database_does_not_create_it(state: Path) -> None:
     database = state / "mlflow.db"
     with pytest.raises(SourceMissing, match=r"'mlflow:abc' .*/mlflow\.db does not exist"):
         find_models("mlflow:abc", state, f"sqlite:///{database}")
     assert not database.exists()
 
 
-def test_a_file_of_something_else_is_no_model(state: Path) -> None:
+def test_a_file_of_another_format_is_rejected(state: Path) -> None:
     file = state / "text.safetensors"
     file.write_text("no tensors here")
     with pytest.raises(SourceMissing, match="not a safetensors"):
@@ -138,7 +138,7 @@ def test_a_file_of_something_else_is_no_model(state: Path) -> None:
 
 
 @pytest.mark.parametrize("metadata", ["{no json", "[1]", "5"])
-def test_a_file_whose_metadata_say_no_arguments_is_named(state: Path, metadata: str) -> None:
+def test_a_file_with_invalid_argument_metadata_is_named(state: Path, metadata: str) -> None:
     file = state / "odd.safetensors"
     save_file({"weight": torch.ones(1)}, file, {ARGUMENTS: metadata})
     with pytest.raises(SourceMissing, match=r"odd\.safetensors' .*metadata"):

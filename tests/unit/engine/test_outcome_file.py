@@ -19,13 +19,13 @@ def outcome(folder: Path) -> Outcome:
     return Outcome("r", folder, "done", metrics, 3, 2.5, "epochs", 9.0, 0.5, model_file=model, rows=rows, faults=faults)
 
 
-def test_it_comes_back_equal(tmp_path: Path) -> None:
+def test_an_outcome_round_trips(tmp_path: Path) -> None:
     save_outcome(outcome(tmp_path))
     assert load_outcome(tmp_path) == outcome(tmp_path)
 
 
 @pytest.mark.parametrize("value", [nan, inf, -inf])
-def test_a_figure_that_is_no_finite_number_comes_back_too(tmp_path: Path, value: float) -> None:
+def test_non_finite_metrics_round_trip(tmp_path: Path, value: float) -> None:
     save_outcome(replace(outcome(tmp_path), metrics={"test_loss": 0.25, "test_odd": value}))
     again = load_outcome(tmp_path)
     assert again is not None
@@ -34,6 +34,6 @@ def test_a_figure_that_is_no_finite_number_comes_back_too(tmp_path: Path, value:
 
 
 @pytest.mark.parametrize("text", ["null", "[]", "{}", '{"metrics": 3}', '{"metrics": null}', "{", ""])
-def test_what_is_no_outcome_is_none(tmp_path: Path, text: str) -> None:
+def test_an_invalid_outcome_file_reads_as_none(tmp_path: Path, text: str) -> None:
     (tmp_path / "outcome.json").write_text(text)
     assert load_outcome(tmp_path) is None

@@ -81,7 +81,7 @@ def moved(run: Path, project: Path, other_folder: Path, monkeypatch: pytest.Monk
     return open_bundle(other_folder.with_suffix(".tar.gz"), other_folder)
 
 
-def test_a_run_that_failed_fails_again_elsewhere(
+def test_a_failed_run_fails_the_same_way_from_its_bundle(
     project: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = moved(ran(project), project, tmp_path / "elsewhere", monkeypatch)
@@ -93,7 +93,7 @@ def test_a_run_that_failed_fails_again_elsewhere(
     assert replayed.decisions > 5
 
 
-def test_without_its_data_a_run_decides_the_same_and_says_what_is_missing(
+def test_without_its_data_a_bundle_replays_the_decisions_and_reports_what_is_missing(
     project: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = moved(ran(project, epochs=0.5), project, tmp_path / "elsewhere", monkeypatch)
@@ -115,7 +115,7 @@ def test_a_bundle_has_the_tasks_modules_and_neither_data_nor_passwords(project: 
         assert b"hunter2" not in (gzip.decompress(data) if file.suffix == ".gz" else data), file
 
 
-def test_what_is_no_bundle_is_told(tmp_path: Path) -> None:
+def test_an_invalid_bundle_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x.tar.gz").write_text("text")
     for name in ("x.tar.gz", "y.tar.gz"):
         with pytest.raises(NotABundle, match="ripieno bundle RUN"):

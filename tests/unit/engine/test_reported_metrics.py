@@ -116,7 +116,7 @@ def require_own_figures(outcome: Outcome) -> None:
 
 
 @pytest.mark.parametrize("name", [*(name for name in SPECS if name not in SELDOM), *soak_only(*SELDOM)])
-def test_what_is_reported_is_what_the_file_scores(tmp_path: Path, name: str) -> None:
+def test_reported_metrics_are_those_of_the_saved_model(tmp_path: Path, name: str) -> None:
     spec = spec_of(name, tmp_path)
     outcome = start(spec, open_pool=open_inline_pool)
     require_own_figures(outcome)
@@ -133,7 +133,7 @@ def test_what_is_reported_is_what_the_file_scores(tmp_path: Path, name: str) -> 
 @pytest.mark.parametrize(
     "name", ["train, stopped early", "search", *soak_only("federate, fedbuff", "merge, greedy soup")]
 )
-def test_so_it_is_of_a_run_that_was_stopped_and_resumed(tmp_path: Path, name: str) -> None:
+def test_reported_metrics_match_after_a_stop_and_resume(tmp_path: Path, name: str) -> None:
     whole = start(spec_of(name, tmp_path), open_pool=open_inline_pool, name="whole")
     stop = StopAfter(6)
     stopped = start(spec_of(name, tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
@@ -143,7 +143,7 @@ def test_so_it_is_of_a_run_that_was_stopped_and_resumed(tmp_path: Path, name: st
     assert resumed.metrics.keys() == whole.metrics.keys()
 
 
-def test_a_run_that_stopped_early_says_so_and_what_it_kept(tmp_path: Path) -> None:
+def test_an_early_stop_is_reported_with_the_model_that_was_kept(tmp_path: Path) -> None:
     outcome = start(spec_of("train, stopped early", tmp_path), open_pool=open_inline_pool)
     read = read_run(outcome.folder)
     history = [
@@ -174,7 +174,7 @@ class Unheard(Digits):
         return {**super().metrics(model, batch), "auc": nan}
 
 
-def test_so_does_one_that_stopped_for_a_metric_that_was_never_a_number(tmp_path: Path) -> None:
+def test_an_early_stop_on_an_always_nan_metric_is_reported(tmp_path: Path) -> None:
     stopping = {**TRAIN, "epochs": 9, "evaluate_every": {"rounds": 3}, "early_stopping": {"metric": "auc"}}
     spec = spec_of("train", tmp_path).model_dump(mode="json")
     outcome = start(check({**spec, "task": f"{__name__}:Unheard", "train": stopping}), open_pool=open_inline_pool)
@@ -183,7 +183,7 @@ def test_so_does_one_that_stopped_for_a_metric_that_was_never_a_number(tmp_path:
     assert f"after step {outcome.rounds}," in dict(outcome.rows)["kept"]
 
 
-def test_so_it_is_of_a_chain(tmp_path: Path) -> None:
+def test_reported_metrics_match_for_a_chain(tmp_path: Path) -> None:
     """Whose figures are those of its last stage's model."""
     spec = spec_of("search", tmp_path).model_dump(mode="json")
     del spec["search"]["space"]["model.width"]

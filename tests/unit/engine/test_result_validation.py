@@ -37,7 +37,7 @@ def answer(outputs: Mapping[str, str] | None = None, metrics: Mapping[str, float
     return Result(7, 1, "north", {name: Ref(ref) for name, ref in named.items()}, metrics, 0.1, 1.0)
 
 
-def test_a_good_answer_is_let_through(folder: SharedFolder) -> None:
+def test_a_valid_result_is_accepted(folder: SharedFolder) -> None:
     assert make_result_validator(folder)(UPDATE, answer()) == ""
 
 
@@ -74,7 +74,7 @@ def test_a_good_answer_is_let_through(folder: SharedFolder) -> None:
         "figures more",
     ],
 )
-def test_what_the_engine_counts_on_must_be_there(folder: SharedFolder, result: Result, reason: str) -> None:
+def test_required_outputs_and_metrics_must_be_present(folder: SharedFolder, result: Result, reason: str) -> None:
     assert make_result_validator(folder)(UPDATE, result) == Mentions(reason)
 
 
@@ -99,7 +99,7 @@ def test_an_update_of_another_model_is_refused(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(garbage=st.binary(max_size=300))
-def test_bytes_that_are_no_tensors_are_refused(folder: SharedFolder, garbage: bytes) -> None:
+def test_bytes_that_are_not_tensors_are_rejected(folder: SharedFolder, garbage: bytes) -> None:
     folder.remove(["7.update"])
     folder.write("7.update", [garbage])
     assert make_result_validator(folder)(UPDATE, answer()) != ""
@@ -107,7 +107,7 @@ def test_bytes_that_are_no_tensors_are_refused(folder: SharedFolder, garbage: by
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(cut=st.integers(0, 400), flip=st.integers(0, 7), at=st.integers(0, 10_000))
-def test_a_spoilt_update_is_refused_or_is_one_like_the_weights(
+def test_a_corrupted_update_is_rejected_or_matches_the_weights_layout(
     folder: SharedFolder, cut: int, flip: int, at: int
 ) -> None:
     data = bytearray(b"".join(encode(WEIGHTS)))
@@ -118,7 +118,7 @@ def test_a_spoilt_update_is_refused_or_is_one_like_the_weights(
     assert reason or cut == 0
 
 
-def test_a_site_that_gets_ready_says_what_its_engine_looks_at_and_no_more(folder: SharedFolder) -> None:
+def test_a_sites_warm_up_result_may_have_only_the_expected_metrics(folder: SharedFolder) -> None:
     """Two that said that their samples are not alike would end the run."""
     work = Work(-1, 0, PREPARE, {}, {})
     assert (

@@ -83,7 +83,7 @@ def test_four_workers_that_all_wait_for_are_one_with_batches_four_times_as_large
 
 
 @pytest.mark.parametrize("quorum", ["full", "dynamic", *soak_only({"static": {"k": 3}}, "dbw", "rate", "adasync")])
-def test_a_stormy_run_gives_the_bits_of_its_replay(tmp_path: Path, quorum: Any) -> None:
+def test_a_run_with_faults_equals_its_replay(tmp_path: Path, quorum: Any) -> None:
     outcome = start(digits_spec(tmp_path, quorum=quorum), open_pool=make_virtual_opener(FAULTS))
     again = replay(outcome.folder)
     assert outcome.outcome == "done"
@@ -114,7 +114,7 @@ def test_a_run_leaves_its_model_its_journal_and_nothing_in_shared_memory(tmp_pat
     assert last.outcome == "done"
 
 
-def test_a_run_that_was_stopped_goes_on_and_ends_as_its_replay(tmp_path: Path) -> None:
+def test_a_stopped_run_resumes_and_equals_its_replay(tmp_path: Path) -> None:
     stop = StopAfter(40)
     stopped = start(digits_spec(tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"
@@ -126,7 +126,7 @@ def test_a_run_that_was_stopped_goes_on_and_ends_as_its_replay(tmp_path: Path) -
     assert sum(isinstance(record, Resumed) for record in JournalReader(done.folder / "journal").records()) == 1
 
 
-def test_it_goes_on_from_a_model_that_was_there_before_as_if_its_optimizer_had_forgotten(tmp_path: Path) -> None:
+def test_starting_from_an_existing_model_resets_the_optimizer_state(tmp_path: Path) -> None:
     plain = {"name": "sgd", "lr": 0.1}
     first = start(
         digits_spec(tmp_path, workers=1, epochs=1, optimizer=plain), open_pool=open_inline_pool, name="before"
@@ -166,7 +166,7 @@ def test_a_training_that_another_one_continues_is_one_training(tmp_path: Path) -
         check(digits_spec(tmp_path, epochs=4, continues="whole", **settings).model_dump(mode="json"))
 
 
-def test_persisted_values_that_are_damaged_are_made_again(tmp_path: Path) -> None:
+def test_damaged_persisted_values_are_recomputed(tmp_path: Path) -> None:
     stop = StopAfter(40)
     stopped = start(digits_spec(tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
     persisted = list((stopped.folder / "values").iterdir())
@@ -185,7 +185,7 @@ def test_a_run_that_is_done_keeps_the_values_of_its_end_only(tmp_path: Path) -> 
     assert load_final_checkpoint(done.run, tmp_path).epoch == 20
 
 
-def test_what_nobody_can_go_on_with_is_on_the_disk_once(tmp_path: Path) -> None:
+def test_a_run_that_cannot_be_resumed_stores_its_weights_once(tmp_path: Path) -> None:
     search = {"workers": 1, "space": {"optimizer.lr": {"log": [0.01, 0.1]}}, "method": "random", "trials": 3, "keep": 3}
     spec = check(
         {
@@ -202,14 +202,14 @@ def test_what_nobody_can_go_on_with_is_on_the_disk_once(tmp_path: Path) -> None:
     assert resume(done.folder, open_pool=open_inline_pool).weights_sha256 == done.weights_sha256
 
 
-def test_resuming_a_run_that_is_done_says_the_same_again(tmp_path: Path) -> None:
+def test_resuming_a_finished_run_returns_the_same_outcome(tmp_path: Path) -> None:
     done = start(digits_spec(tmp_path), open_pool=open_inline_pool)
     records = len(list(JournalReader(done.folder / "journal").records()))
     assert resume(done.folder, open_pool=open_inline_pool) == done
     assert len(list(JournalReader(done.folder / "journal").records())) == records
 
 
-def test_a_name_that_is_taken_is_refused_and_what_is_there_stays(tmp_path: Path) -> None:
+def test_a_name_in_use_is_rejected_and_the_existing_run_is_kept(tmp_path: Path) -> None:
     start(digits_spec(tmp_path, epochs=0.1), open_pool=open_inline_pool, name="mine")
     before = {path: path.read_bytes() for path in (tmp_path / "mine").rglob("*") if path.is_file()}
     with pytest.raises(RunExists, match="ripieno resume mine"):
@@ -248,7 +248,7 @@ def test_a_journal_that_may_forget_is_copied_and_resumed_all_the_same(tmp_path: 
     assert list((storage / done.run / "values").iterdir())
 
 
-def test_a_run_that_lost_its_disk_goes_on_from_its_copy(tmp_path: Path) -> None:
+def test_a_run_that_lost_its_disk_resumes_from_its_backup(tmp_path: Path) -> None:
     storage, state = tmp_path / "elsewhere", tmp_path / "runs"
     spec = digits_spec(state).model_copy(update={"storage": str(storage)})
     stop = StopAfter(40)
@@ -348,7 +348,7 @@ def test_a_restore_that_broke_off_leaves_nothing_and_can_be_done_again(tmp_path:
     assert resume(stopped.folder, open_pool=open_inline_pool).outcome == "done"
 
 
-def test_the_decisions_say_how_many_and_why(tmp_path: Path) -> None:
+def test_decisions_record_the_quorum_size_and_reason(tmp_path: Path) -> None:
     outcome = start(digits_spec(tmp_path, quorum="dynamic"), open_pool=make_virtual_opener())
     decided = [record for record in replay_decisions(outcome.folder) if isinstance(record, DecisionRecord)]
     assert decided[-1].decision.wait_for <= 3  # the fourth is five times slower
@@ -357,13 +357,13 @@ def test_the_decisions_say_how_many_and_why(tmp_path: Path) -> None:
     assert outcome.time_saved.full_s > 2 * outcome.time_saved.actual_s
 
 
-def test_context_is_what_the_workers_have() -> None:
+def test_the_context_matches_that_of_the_workers() -> None:
     """Guards the loop above: the permutation that it uses is the one that gradients use."""
     context = Context(Digits(), seed=3)
     assert torch.equal(context.order(1), make_permutation(1200, 3, 1))
 
 
-def test_a_replay_by_code_that_decides_otherwise_says_where_it_parts_and_stops(tmp_path: Path) -> None:
+def test_a_replay_with_different_decisions_reports_the_divergence_and_stops(tmp_path: Path) -> None:
     outcome = start(digits_spec(tmp_path, epochs=1), open_pool=open_inline_pool)
     other = ReplayCheck(build_core(digits_spec(tmp_path, epochs=1, quorum={"static": {"k": 1}})))
     other.run(JournalReader(outcome.folder / "journal").records())

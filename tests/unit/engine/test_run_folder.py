@@ -17,6 +17,6 @@ def test_the_sockets_of_a_run_can_be_named_however_long_its_own_name_is() -> Non
         assert len(bytes(memory / socket)) <= SOCKET_BYTES
 
 
-def test_runs_whose_names_begin_alike_share_no_memory() -> None:
+def test_runs_with_a_common_name_prefix_share_no_memory() -> None:
     runs = [f"{'r' * 99}{end}{stage}" for end in "ab" for stage in ("", ".1-train", ".2-federate")]
     assert len({get_shared_memory_path(Path("runs") / run) for run in runs}) == len(runs)

@@ -21,8 +21,6 @@ from tests.support.message_assertions import Mentions
         ({"local_steps": 4}, "1,200 samples … 6 gradients, 2 to 6 rounds"),
     ],
 )
-def test_the_rounds_of_an_epoch_are_those_of_its_blocks(
-    settings: dict[str, Any], expected: str, tmp_path: Path
-) -> None:
+def test_an_epoch_has_one_round_per_group_of_blocks(settings: dict[str, Any], expected: str, tmp_path: Path) -> None:
     spec = digits_spec(tmp_path, **settings)
     assert ("data", Mentions(expected)) in get_verb(spec).plan(spec, LocalTask(spec))

@@ -57,7 +57,7 @@ def search_spec(state: Path, method: Any = "asha", **search: Any) -> Spec:
     )
 
 
-def test_a_stormy_search_gives_the_bits_of_its_replay(tmp_path: Path, method: str) -> None:
+def test_a_search_with_faults_equals_its_replay(tmp_path: Path, method: str) -> None:
     outcome = start(search_spec(tmp_path, method), open_pool=make_virtual_opener(FAULTS))
     again = replay(outcome.folder)
     assert outcome.outcome == "done"
@@ -84,7 +84,7 @@ def accuracy(file: Path, split: Split) -> float:
     return float((model(x).argmax(1) == y).double().mean())
 
 
-def test_the_model_has_its_own_architecture_and_the_accuracy_that_is_told(done: Outcome) -> None:
+def test_the_model_has_its_trials_architecture_and_the_reported_accuracy(done: Outcome) -> None:
     assert done.model_file is not None
     assert accuracy(done.model_file, Split.TEST) == pytest.approx(done.metrics["test_accuracy"])
 
@@ -117,7 +117,7 @@ def test_the_best_trials_models_are_files_with_the_accuracy_of_the_table(done: O
 
 
 @pytest.mark.parametrize("share", [0, 0.5])
-def test_trials_that_are_kept_as_residuals_are_found_as_the_models_that_they_were(tmp_path: Path, share: float) -> None:
+def test_trials_stored_as_residuals_load_as_the_original_models(tmp_path: Path, share: float) -> None:
     search: dict[str, Any] = {"space": NUMBERS, "trials": 3, "confirm": None, "model": {"width": 64}}
     whole, small = (
         start(search_spec(tmp_path, "random", residuals=residuals, **search), open_pool=make_virtual_opener())
@@ -138,26 +138,26 @@ def test_trials_that_are_kept_as_residuals_are_found_as_the_models_that_they_wer
 
 
 @pytest.mark.parametrize(("space", "share"), [({"model.width": {"choice": [4, 8]}}, 0), (NUMBERS, 0.001)])
-def test_a_trial_of_which_there_can_be_no_residual_stays_whole(tmp_path: Path, space: Any, share: float) -> None:
+def test_a_trial_without_a_possible_residual_is_stored_whole(tmp_path: Path, space: Any, share: float) -> None:
     spec = search_spec(tmp_path, "random", space=space, trials=2, confirm=None, residuals={"share": share})
     outcome = start(spec, open_pool=make_virtual_opener())
     assert [file.suffix for file in RunFolder(outcome.folder).models.iterdir()] == [".safetensors"] * 2
     assert "search.residuals.share" in dict(outcome.rows)["kept"]
 
 
-def test_there_is_a_picture(done: Outcome) -> None:
+def test_a_plot_is_written(done: Outcome) -> None:
     image = (RunFolder(done.folder).results / "trials.png").read_bytes()
     assert image.startswith(b"\x89PNG")
 
 
-def test_the_end_is_told_in_rows(done: Outcome) -> None:
+def test_the_summary_has_result_rows(done: Outcome) -> None:
     rows = dict(done.rows)
     assert rows["trials"].startswith("9: ")
     assert "mean of 2 runs from scratch" in rows["chosen"]
     assert "optimizer.lr" in rows[""]
 
 
-def test_a_search_that_was_stopped_goes_on_and_ends_as_its_replay(tmp_path: Path) -> None:
+def test_a_stopped_search_resumes_and_equals_its_replay(tmp_path: Path) -> None:
     stop = StopAfter(12)
     stopped = start(search_spec(tmp_path), open_pool=make_virtual_opener(), observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"

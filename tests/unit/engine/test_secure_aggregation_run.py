@@ -71,7 +71,7 @@ class Watched:
         return any(needle in blob for blob in map(Path.read_bytes, files) for needle in needles)
 
 
-def test_the_server_finds_the_sum_of_whoever_stayed_and_nothing_of_anybody(tmp_path: Path) -> None:
+def test_the_server_learns_the_survivors_sum_and_no_single_update(tmp_path: Path) -> None:
     watched: list[Watched] = []
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:

@@ -60,7 +60,7 @@ def digests(folder: Path) -> dict[str, str]:
     return {file.name: sha256(file.read_bytes()).hexdigest() for file in sorted(folder.glob("*.safetensors"))}
 
 
-def test_a_run_leaves_what_the_program_makes_and_is_a_source_itself(tmp_path: Path) -> None:
+def test_a_run_writes_the_same_files_as_the_command_and_is_a_valid_source(tmp_path: Path) -> None:
     outcome = start(spec_of(tmp_path), open_pool=NO_POOL, name="first")
     assert (outcome.outcome, outcome.done) == ("done", 100)
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
@@ -73,7 +73,7 @@ def test_a_run_leaves_what_the_program_makes_and_is_a_source_itself(tmp_path: Pa
     assert '["first"]' in again.tags["ripieno.parents"]
 
 
-def test_what_it_takes_is_said_before(tmp_path: Path) -> None:
+def test_the_resources_needed_are_reported_in_advance(tmp_path: Path) -> None:
     rows = dict(plan_run(spec_of(tmp_path, workers=1), None).rows)
     assert rows["method"] == "ties"
     assert "35.2 kB" in rows["memory"]
@@ -93,7 +93,7 @@ class Once:
         """There is nothing to interrupt."""
 
 
-def test_one_that_is_stopped_leaves_no_half_a_model_and_is_begun_again(tmp_path: Path) -> None:
+def test_a_stopped_merge_leaves_no_partial_model_and_restarts(tmp_path: Path) -> None:
     whole = start(spec_of(tmp_path), open_pool=NO_POOL, name="whole")
     stopped = start(spec_of(tmp_path), open_pool=NO_POOL, name="stopped", stop=Once())
     assert stopped.outcome == "interrupted"
@@ -138,7 +138,7 @@ def test_twenty_kills_change_no_bit_and_no_part_passes_for_the_whole(tmp_path: P
         shutil.rmtree(out)
 
 
-def test_a_merge_goes_on_behind_its_last_whole_shard_unless_it_is_another_one(tmp_path: Path) -> None:
+def test_a_merge_resumes_after_its_last_complete_shard_unless_its_plan_changed(tmp_path: Path) -> None:
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
     ties, shares = method_of("ties"), list[float]()
     plan = Plan(ties, ties.options({}), tuple(sources), base)
@@ -165,7 +165,7 @@ def test_a_merge_goes_on_behind_its_last_whole_shard_unless_it_is_another_one(tm
         ({"registered_as": "mine"}, "merge.registered_as "),
     ],
 )
-def test_what_needs_a_task_is_refused_without_one(tmp_path: Path, merge: dict[str, Any], message: str) -> None:
+def test_options_that_need_a_task_are_rejected_without_one(tmp_path: Path, merge: dict[str, Any], message: str) -> None:
     with pytest.raises(SpecInvalid) as refused:
         spec_of(tmp_path, **merge)
     assert message in str(refused.value)
@@ -182,7 +182,7 @@ def test_a_merge_larger_than_the_disk_is_refused_before_it_starts(tmp_path: Path
         check({"merge": section, "state": str(tmp_path / "runs")})
 
 
-def test_a_source_that_holds_nan_fails_the_run_in_a_sentence(tmp_path: Path) -> None:
+def test_a_source_with_nan_fails_the_run_with_a_one_line_error(tmp_path: Path) -> None:
     spec = spec_of(tmp_path)
     broken = {f"{layer}.weight": torch.full((40, 20), torch.nan) for layer in range(6)}
     (tmp_path / "2.safetensors").write_bytes(b"".join(encode(broken)))

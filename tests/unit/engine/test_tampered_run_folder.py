@@ -140,7 +140,7 @@ SELDOM = [("done", name) for name in CHANGES if name not in (*NOT_OF_STOPPED, *N
 
 
 @pytest.mark.parametrize(("state", "name"), [*CASES, *(pytest.param(*case, marks=pytest.mark.soak) for case in SELDOM)])
-def test_a_changed_folder_comes_to_the_same_weights_or_is_refused(
+def test_a_tampered_folder_gives_the_same_weights_or_is_rejected(
     runs: Path, weights: str, tmp_path: Path, state: str, name: str
 ) -> None:
     ours = tmp_path / "state" / RUN

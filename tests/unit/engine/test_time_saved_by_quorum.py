@@ -34,7 +34,7 @@ def test_each_timed_worker_takes_its_own_time_whatever_it_is_called(
     assert saved.actual_s == pytest.approx(2.0 * STEPS)
 
 
-def test_where_late_gradients_are_interrupted_nobody_knows_how_long_all_would_have_taken() -> None:
+def test_time_saved_is_unknown_if_late_gradients_are_interrupted() -> None:
     timings = Timings(
         gradients_s={"worker-0": [1.0], "worker-1": [8.0]},
         waited_for=[1] * STEPS,
@@ -67,7 +67,7 @@ def test_a_worker_that_never_finished_a_gradient_takes_at_least_as_long_as_it_wa
     assert saved.actual_s < 0.1 * saved.same_data_s
 
 
-def test_a_last_gradient_that_was_only_begun_says_nothing_of_how_long_they_take() -> None:
+def test_a_barely_started_last_gradient_does_not_affect_the_estimate() -> None:
     spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
     timings = timings_of(spec, Latency(Constant(1.0), factors={3: 2.5}, by_kind=QUICK))
     assert timings.unfinished_s() == {}
@@ -75,7 +75,7 @@ def test_a_last_gradient_that_was_only_begun_says_nothing_of_how_long_they_take(
 
 
 @pytest.mark.parametrize("seconds", [0.0, 40.0])
-def test_how_long_getting_ready_took_changes_no_figure_of_what_was_saved(seconds: float) -> None:
+def test_warm_up_time_does_not_affect_the_time_saved(seconds: float) -> None:
     spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
     kinds = {**QUICK, PREPARE: Constant(seconds)}
     timings = timings_of(spec, Latency(Constant(1.0), factors={3: 5.0}, by_kind=kinds))

@@ -12,7 +12,7 @@ def test_a_worker_is_silent_if_it_lags_behind_the_others_or_its_stream_is_broken
     assert check_twice(SilenceDetector(1.0, 10.0), a=5.0, b=4.5, c=3.9, d=None) == {"c", "d"}
 
 
-def test_nobody_is_silent_if_the_engine_hears_nobody():
+def test_no_member_is_unresponsive_if_the_engine_receives_nothing_at_all():
     assert check_twice(SilenceDetector(1.0, 10.0), a=None, b=None) == set()
 
 

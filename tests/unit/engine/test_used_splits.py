@@ -28,6 +28,6 @@ ALL = ("train", "validation", "test")
         ),  # theirs is their own
     ],
 )
-def test_all_that_it_learnt_from_and_was_judged_by(verb: Mapping[str, Any], used: tuple[str, ...]) -> None:
+def test_all_training_and_evaluation_splits_are_listed(verb: Mapping[str, Any], used: tuple[str, ...]) -> None:
     spec = Spec.model_validate({"task": "a:B", **verb})
     assert list_used_splits(spec, ["validation_loss", "test_loss", "loss"]) == used

@@ -64,12 +64,12 @@ def in_mlflow(state: Path) -> str:
     return f"mlflow:{run}"
 
 
-def test_what_was_found_in_this_space_is_known(state: Path, in_mlflow: str) -> None:
+def test_earlier_results_within_this_space_are_reused(state: Path, in_mlflow: str) -> None:
     for run in ("r-1", in_mlflow):
         assert found(spec_of(state, start_from=run)) == [(0.1, 0.5), (0.3, 0.9)]
 
 
-def test_a_search_of_another_space_or_by_another_metric_is_no_help(state: Path) -> None:
+def test_a_search_of_another_space_or_metric_cannot_be_reused(state: Path) -> None:
     with pytest.raises(WarmStartInvalid, match=r"r-1 .*space \(optimizer.lr\)"):
         found(spec_of(state, start_from="r-1", space={"optimizer.lr": {"log": [0.001, 0.01]}}))
     with pytest.raises(WarmStartInvalid, match=r"r-1 .*accuracy.*loss"):

@@ -27,7 +27,7 @@ works = st.builds(
 
 
 @given(works, text, st.integers(1, 9))
-def test_a_worker_gets_the_work_as_it_was_asked(work: Work, worker: str, attempt: int) -> None:
+def test_a_worker_receives_the_work_unchanged(work: Work, worker: str, attempt: int) -> None:
     message = pb.Assignment.FromString(assignment_to_proto(Assignment(work, worker, attempt)).SerializeToString())
     received = assignment_from_proto(message, worker)
     sent = Work(work.id, work.round, work.kind, work.inputs, work.params)
@@ -58,12 +58,12 @@ def written(result: Result) -> str:
         ({"x" * (4 << 20): 1.0}, "3,145,728"),
     ],
 )
-def test_figures_that_cannot_be_sent_are_told_in_a_sentence(metrics: dict[str, float], why: str) -> None:
+def test_unsendable_metrics_give_a_one_line_error(metrics: dict[str, float], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         result_to_proto(Result(1, 1, "worker-0", {}, metrics, 0.0, 0.0))
 
 
-def test_a_cause_that_nobody_knows_is_a_bad_reply() -> None:
+def test_an_unknown_cause_is_a_bad_reply() -> None:
     failure = result_from_proto(pb.Result(failure=pb.Failure(cause="?", message="m")), "north", 0.0).failure
     assert failure is not None
     assert failure.cause is Cause.BAD_REPLY

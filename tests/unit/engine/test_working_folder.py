@@ -62,7 +62,7 @@ def spec(**changed: object) -> Spec:
     return Spec.model_validate({**wanted, "task": "relative_task:Relative", "storage": "copy", **changed})
 
 
-def test_a_resume_and_a_replay_from_another_folder_find_what_the_task_and_the_spec_name_relatively(
+def test_resume_and_replay_from_another_folder_resolve_relative_paths(
     project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stop = StopAfter(10)
@@ -77,7 +77,7 @@ def test_a_resume_and_a_replay_from_another_folder_find_what_the_task_and_the_sp
     assert (project / "copy" / "run").is_dir()
 
 
-def test_a_chain_that_goes_on_elsewhere_leaves_its_stages_beside_itself(
+def test_a_chain_resumed_from_another_folder_writes_its_stages_beside_itself(
     project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stages = {"then": [{"federate": {"workers": 2, "clients": 2, "rounds": 1, "aggregation": "fedavg"}}]}
@@ -98,7 +98,7 @@ def test_a_chain_that_goes_on_elsewhere_leaves_its_stages_beside_itself(
     assert list(other_folder.iterdir()) == []
 
 
-def test_a_worker_works_where_the_run_was_begun(
+def test_workers_use_the_runs_original_working_directory(
     project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(other_folder)
@@ -108,7 +108,7 @@ def test_a_worker_works_where_the_run_was_begun(
     assert Path.cwd() == project
 
 
-def test_every_process_of_a_run_hashes_alike(tmp_path: Path) -> None:
+def test_every_process_of_a_run_has_the_same_hash_seed(tmp_path: Path) -> None:
     calls = "from ripieno.orchestrator.workers.hash_seed import init_command; init_command(); print(hash('word'))"
     ours = {name: value for name, value in os.environ.items() if name != HASH_SEED}
     left, zero, other = (

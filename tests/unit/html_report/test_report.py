@@ -33,7 +33,7 @@ def charts_of(html: str) -> Any:
     return json.loads(found)
 
 
-def test_it_has_the_figures_and_curves_of_each_run_and_asks_nobody_for_anything(tmp_path: Path) -> None:
+def test_the_report_has_each_runs_metrics_and_curves_and_loads_no_external_resources(tmp_path: Path) -> None:
     runs = [start(digits_spec(tmp_path, epochs=epochs), open_pool=open_inline_pool) for epochs in (0.2, 0.4)]
     file = tmp_path / "report.html"
     write_report("both", {run.folder: f"said of {run.run}" for run in runs}, file, compared=True)
@@ -46,7 +46,7 @@ def test_it_has_the_figures_and_curves_of_each_run_and_asks_nobody_for_anything(
     assert not re.search(r'(?:src|href)="(?!data:)', html.partition('id="charts"')[0])
 
 
-def test_nothing_that_a_run_is_called_or_says_becomes_part_of_the_page() -> None:
+def test_run_names_and_messages_are_escaped() -> None:
     evil = "</script><script>alert(1)</script>"
     html = render_page(
         evil,
@@ -76,7 +76,7 @@ def test_fewer_points_keep_the_least_and_the_greatest_in_order_of_time(count: in
     }
 
 
-def test_each_part_of_a_workers_time_is_what_most_of_it_went_into() -> None:
+def test_each_timeline_slice_shows_its_dominant_activity() -> None:
     half = CELLS / 2
     history = History(elapsed_s=float(CELLS), started_s=0.0)
     history.connected = {"there": [(0.0, float("inf"))], "gone": [(0.0, half)]}

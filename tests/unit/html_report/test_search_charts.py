@@ -40,7 +40,7 @@ def test_a_logarithm_matters_as_much_as_a_straight_range_that_does_the_same() ->
     assert abs(shares["a"].overall - shares["b"].overall) < 0.2
 
 
-def test_few_trials_and_such_as_are_all_alike_say_nothing() -> None:
+def test_too_few_or_identical_trials_give_no_importance() -> None:
     assert compute_importances(SPACE, [TrialRecord(config, 1.0) for config in CONFIGS[:9]]) == {}
     assert compute_importances(SPACE, [TrialRecord(config, WORST) for config in CONFIGS]) == {}
 

@@ -9,7 +9,7 @@ from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates
 from ripieno.orchestrator.verbs.merge.results.tables import MergeRow, build_merge_table
 
 
-def test_candidates_are_drawn_in_order_and_without_those_that_were_left_behind() -> None:
+def test_candidates_are_plotted_in_order_without_the_discarded_ones() -> None:
     rows = [
         MergeRow("candidate", label, "ties", {}, [0, 1], False, value, {}, "", judged=value == value)
         for label, value in (("good", 0.9), ("left behind", nan), ("poor", 0.7), ("fair", 0.8))

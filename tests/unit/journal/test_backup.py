@@ -57,7 +57,7 @@ def names(wakes: int) -> list[float]:
     return [float(number) for number in range(1, wakes + 1)]
 
 
-def test_another_machine_goes_on_from_the_last_copy(tmp_path: Path, storage: Storage) -> None:
+def test_another_machine_resumes_from_the_last_backup(tmp_path: Path, storage: Storage) -> None:
     Machine(tmp_path / "lost", storage).run(wakes=23)
     second = Machine(tmp_path / "second", storage)
     assert second.copy.restore() == ()
@@ -66,7 +66,7 @@ def test_another_machine_goes_on_from_the_last_copy(tmp_path: Path, storage: Sto
     assert (point.wakes, point.state) == (20, {"seen": 20})
 
 
-def test_what_went_on_elsewhere_is_copied_too(tmp_path: Path, storage: Storage) -> None:
+def test_a_journal_resumed_elsewhere_is_backed_up_too(tmp_path: Path, storage: Storage) -> None:
     Machine(tmp_path / "first", storage).run(wakes=10)
     second = Machine(tmp_path / "second", storage)
     second.copy.restore()
@@ -76,7 +76,7 @@ def test_what_went_on_elsewhere_is_copied_too(tmp_path: Path, storage: Storage) 
     assert third.wakes() == names(20)
 
 
-def test_only_what_is_new_is_sent(tmp_path: Path) -> None:
+def test_backups_are_incremental(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "storage"))
     machine = Machine(tmp_path / "disk", storage)
     machine.run(wakes=10)
@@ -85,7 +85,7 @@ def test_only_what_is_new_is_sent(tmp_path: Path) -> None:
     assert {path.name: path.stat().st_mtime_ns for path in (tmp_path / "storage").iterdir()} == before
 
 
-def test_what_is_forgotten_here_is_deleted_there(tmp_path: Path, storage: Storage) -> None:
+def test_truncated_segments_are_deleted_from_the_backup(tmp_path: Path, storage: Storage) -> None:
     machine = Machine(tmp_path / "disk", storage)
     machine.run(wakes=60, keep_all=False)
     assert len([name for name in storage.names() if name.startswith("snapshot")]) == 3
@@ -96,7 +96,7 @@ def test_what_is_forgotten_here_is_deleted_there(tmp_path: Path, storage: Storag
     assert len(storage.names()) < 20
 
 
-def test_a_new_journal_never_replaces_the_one_that_is_there(tmp_path: Path, storage: Storage) -> None:
+def test_a_new_journal_never_replaces_an_existing_backup(tmp_path: Path, storage: Storage) -> None:
     Machine(tmp_path / "first", storage).run(wakes=10)
     before = {name: bytes(storage.read(name)) for name in storage.names()}
     forgetful = Machine(tmp_path / "second", storage)
@@ -108,7 +108,7 @@ def test_a_new_journal_never_replaces_the_one_that_is_there(tmp_path: Path, stor
 
 @pytest.mark.parametrize("victim", ["segment-000003.log.gz", "segment-000001.log.gz", "snapshot-000000020.json"])
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing"])
-def test_a_damaged_copy_is_told_and_left_out(tmp_path: Path, victim: str, damage: str) -> None:
+def test_a_damaged_backup_is_reported_and_skipped(tmp_path: Path, victim: str, damage: str) -> None:
     storage = Storage(str(tmp_path / "storage"))
     Machine(tmp_path / "first", storage).run(wakes=20)
     file = tmp_path / "storage" / victim
@@ -136,7 +136,7 @@ def test_a_crash_before_the_manifest_leaves_the_copy_as_it_was(tmp_path: Path, s
     assert second.wakes() == names(10)
 
 
-def test_a_bad_manifest_is_written_anew_by_who_still_has_everything(tmp_path: Path, storage: Storage) -> None:
+def test_a_bad_manifest_is_rewritten_from_the_complete_journal(tmp_path: Path, storage: Storage) -> None:
     machine = Machine(tmp_path / "first", storage)
     machine.run(wakes=10)
     for bad in (b"", b"{", b"[]", b'{"files": 3}', b'{"files": {"a": 1}}'):
@@ -149,7 +149,7 @@ def test_a_bad_manifest_is_written_anew_by_who_still_has_everything(tmp_path: Pa
         assert third.wakes() == names(10)
 
 
-def test_without_a_copy_there_is_nothing_to_restore(tmp_path: Path, storage: Storage) -> None:
+def test_without_a_backup_nothing_is_restored(tmp_path: Path, storage: Storage) -> None:
     with pytest.raises(JournalDamaged, match="no backup"):
         Machine(tmp_path / "disk", storage).copy.restore()
 
@@ -173,7 +173,7 @@ SHA = "a" * 64
     ],
     ids=lambda manifest: str(manifest)[:40].encode("unicode_escape").decode(),
 )
-def test_a_manifest_that_is_none_is_told_in_a_sentence_and_leaves_nothing(tmp_path: Path, manifest: object) -> None:
+def test_an_invalid_manifest_gives_a_one_line_error_and_leaves_no_files(tmp_path: Path, manifest: object) -> None:
     (tmp_path / "there" / RUN / "journal").mkdir(parents=True)
     text = manifest if isinstance(manifest, str) else json.dumps(manifest)
     (tmp_path / "there" / RUN / "journal" / "manifest.json").write_text(text)
@@ -184,7 +184,7 @@ def test_a_manifest_that_is_none_is_told_in_a_sentence_and_leaves_nothing(tmp_pa
 
 
 @pytest.mark.parametrize("run", ["../../x", "", ".", "..", "a/b", "x" * 300, "a\0b", "\ud800"])
-def test_what_no_run_can_be_called_is_not_looked_for(tmp_path: Path, run: str) -> None:
+def test_an_invalid_run_name_is_not_looked_up(tmp_path: Path, run: str) -> None:
     with pytest.raises(NameInvalid):
         fetch_run(str(tmp_path / "there"), run, tmp_path / "state")
     assert list(tmp_path.iterdir()) == []

@@ -14,7 +14,7 @@ from tests.support.hypothesis_records import records
 
 
 @given(records)
-def test_any_record_comes_back_as_it_was(record: Record) -> None:
+def test_any_record_round_trips(record: Record) -> None:
     back = decode(encode(record))
     assert type(back) is type(record)
     assert repr(back) == repr(record)  # equal, of equal types, NaN included
@@ -46,7 +46,7 @@ def test_an_int_metric_does_not_become_a_float() -> None:
         encode(EventBatch(0.0, (Left("w", Cause.TIMEOUT),)))[:-1],
     ],
 )
-def test_bytes_of_another_kind_are_refused(data: bytes) -> None:
+def test_foreign_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(msgspec.DecodeError):
         decode(data)
 

@@ -29,7 +29,7 @@ from ripieno.orchestrator.errors import (
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_an_error_survives_pickling_and_says_what_it_knows(error: RipienoError) -> None:
+def test_an_error_survives_pickling_with_its_fields(error: RipienoError) -> None:
     back = pickle.loads(pickle.dumps(error))
     assert type(back) is type(error)
     assert str(back) == str(error)

@@ -55,7 +55,7 @@ any_place = settings(suppress_health_check=[HealthCheck.function_scoped_fixture]
 
 @any_place
 @given(st.lists(records, max_size=12), st.sampled_from([100, 200, 8 << 20]))
-def test_any_sequence_of_records_comes_back(
+def test_any_sequence_of_records_round_trips(
     tmp_path_factory: pytest.TempPathFactory, appended: list[Record], segment_bytes: int
 ) -> None:
     folder = tmp_path_factory.mktemp("journal")
@@ -76,7 +76,7 @@ class TestTornTail:
 
     @given(cut=st.integers(1, 3000), zeros=st.sampled_from([0, 1, 11, 12, 4096]))
     @any_place
-    def test_any_cut_leaves_a_prefix_and_the_run_goes_on(
+    def test_any_truncation_leaves_a_resumable_prefix(
         self, whole: Path, tmp_path_factory: pytest.TempPathFactory, cut: int, zeros: int
     ) -> None:
         folder = tmp_path_factory.mktemp("cut") / "journal"
@@ -98,7 +98,7 @@ class TestTornTail:
         assert read(folder) == [*before, make_batch(99)]
         shutil.rmtree(folder.parent)
 
-    def test_it_is_reported_with_file_offset_and_length(self, tmp_path: Path) -> None:
+    def test_damage_is_reported_with_file_offset_and_length(self, tmp_path: Path) -> None:
         write(tmp_path, RECORDS)
         newest = segments(tmp_path)[-1]
         size = newest.stat().st_size
@@ -188,7 +188,7 @@ class TestDamage:
         with pytest.raises(JournalDamaged, match="belongs"):
             list(JournalReader(tmp_path, "r-other").records())
 
-    def test_what_is_no_segment_is_refused(self, tmp_path: Path) -> None:
+    def test_a_file_that_is_not_a_segment_is_rejected(self, tmp_path: Path) -> None:
         (tmp_path / "segment-000001.log").write_bytes(b"dear diary, today nothing happened at all")
         with pytest.raises(JournalDamaged, match=r"segment-000001\.log, byte 0: .* not a Ripieno journal"):
             FileJournal(tmp_path, RUN)
@@ -204,7 +204,7 @@ class TestDamage:
 
 
 class TestLock:
-    def test_a_second_engine_is_told_who_writes(self, tmp_path: Path) -> None:
+    def test_a_second_engine_gets_an_error_that_names_the_writer(self, tmp_path: Path) -> None:
         program = (
             "import sys, signal; from pathlib import Path; from ripieno.orchestrator.journal.file import FileJournal\n"
             f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}); print('open', flush=True); signal.pause()"
@@ -248,7 +248,7 @@ class TestLock:
         stale.close()
         assert read(tmp_path) == [STARTED]
 
-    def test_who_gives_leases_says_the_number_and_who_may_write(self, tmp_path: Path) -> None:
+    def test_an_external_lease_sets_the_fence_and_the_writer(self, tmp_path: Path) -> None:
         class Row:
             """As a controller's database would have it: the run's engine, and how many there were on all clusters."""
 
@@ -287,7 +287,7 @@ class TestRotation:
     @pytest.mark.parametrize(
         "left", ["a segment's beginning", "half a compressed segment", "both, plain and compressed"]
     )
-    def test_what_a_crash_left_of_a_rotation_is_tidied_by_the_next_engine(self, tmp_path: Path, left: str) -> None:
+    def test_the_next_engine_cleans_up_an_interrupted_rotation(self, tmp_path: Path, left: str) -> None:
         write(tmp_path, RECORDS[:10])
         closed = segments(tmp_path)[-1]
         whole = closed.read_bytes()
@@ -310,7 +310,7 @@ class TestRotation:
         assert segments(tmp_path)[0].name == "segment-000001.log"
         assert read(tmp_path) == RECORDS
 
-    def test_reading_goes_on_while_segments_are_closed_and_compressed(self, tmp_path: Path) -> None:
+    def test_reading_continues_while_segments_are_closed_and_compressed(self, tmp_path: Path) -> None:
         journal = FileJournal(tmp_path, RUN, segment_bytes=300)
         for record in RECORDS:
             journal.append(record)
@@ -319,7 +319,7 @@ class TestRotation:
 
 
 class TestForgetting:
-    def test_whole_segments_go_and_the_first_record_stays(self, tmp_path: Path) -> None:
+    def test_truncation_deletes_whole_segments_and_keeps_the_first_record(self, tmp_path: Path) -> None:
         journal = FileJournal(tmp_path, RUN, segment_bytes=300)
         for record in RECORDS:
             journal.append(record)
@@ -393,14 +393,14 @@ class TestStraySegments:
             read(journal)
         assert everything(journal) == before
 
-    def test_without_its_first_segment_nothing_is_written(self, journal: Path) -> None:
+    def test_nothing_is_written_if_the_first_segment_is_missing(self, journal: Path) -> None:
         segments(journal)[0].unlink()
         before = everything(journal)
         with pytest.raises(JournalDamaged, match="first segment"):
             FileJournal(journal, RUN)
         assert everything(journal) == before
 
-    def test_without_one_before_the_newest_nothing_is_written(self, journal: Path) -> None:
+    def test_nothing_is_written_if_an_earlier_segment_is_missing(self, journal: Path) -> None:
         segments(journal)[-2].unlink()
         before = everything(journal)
         with pytest.raises(JournalDamaged, match=r"record \d+, expected \d+"):
@@ -408,7 +408,7 @@ class TestStraySegments:
         assert everything(journal) == before
 
 
-def test_what_append_returned_for_survives_sigkill(tmp_path: Path) -> None:
+def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from ripieno.orchestrator.journal.file import FileJournal\n"
         "from ripieno.orchestrator.core.records import EventBatch as Wake\n"

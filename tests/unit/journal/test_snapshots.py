@@ -52,12 +52,12 @@ def run(tmp_path: Path) -> Run:
     return Run(tmp_path, MemoryJournal())
 
 
-def test_without_a_snapshot_there_is_the_beginning(run: Run) -> None:
+def test_without_a_snapshot_the_resume_point_is_the_beginning(run: Run) -> None:
     run.ten_wakes()
     assert run.points() == [RestorePoint(0, 0, None)]
 
 
-def test_the_newest_comes_first_with_the_position_after_its_record(run: Run) -> None:
+def test_the_newest_snapshot_is_first_with_the_position_after_its_record(run: Run) -> None:
     run.go(2)
     run.ten_wakes()
     newest, before, beginning = run.points()
@@ -94,7 +94,7 @@ def test_a_bad_one_is_reported_and_passed_over(run: Run, damage: Any) -> None:
     assert logs[0]["log_level"] == "warning"
 
 
-def test_two_good_ones_are_there_at_every_instant(run: Run) -> None:
+def test_two_valid_snapshots_exist_at_all_times(run: Run) -> None:
     run.go(2)
     for _ in range(5):
         run.ten_wakes()
@@ -104,7 +104,7 @@ def test_two_good_ones_are_there_at_every_instant(run: Run) -> None:
     assert len(list(run.folder.iterdir())) == 3
 
 
-def test_snapshots_that_the_journal_has_lost_make_room_for_new_ones(tmp_path: Path) -> None:
+def test_snapshots_missing_from_the_journal_are_replaced_by_new_ones(tmp_path: Path) -> None:
     Run(tmp_path, MemoryJournal()).go(5)
     run = Run(tmp_path, MemoryJournal())  # as after a restore that found only the journal's beginning
     run.go(2)
@@ -114,7 +114,7 @@ def test_snapshots_that_the_journal_has_lost_make_room_for_new_ones(tmp_path: Pa
     assert sorted(tmp_path.iterdir()) == [run.file(20), run.file(30), run.file(40)]
 
 
-def test_what_is_needed_for_the_kept_ones_may_not_be_forgotten(tmp_path: Path) -> None:
+def test_records_needed_by_kept_snapshots_are_not_truncated(tmp_path: Path) -> None:
     run = Run(tmp_path, FileJournal(tmp_path / "journal", "r-7f3", segment_bytes=100))
     for _ in range(6):
         run.go(1)

@@ -38,7 +38,7 @@ def frames(*, workers: int = 4, epochs: float = 1.0, quorum: object = "full") ->
     return seen
 
 
-def test_before_the_first_wake_there_is_a_frame_of_nothing() -> None:
+def test_the_frame_is_empty_before_the_first_event() -> None:
     frame = ProgressTracker(Goal("epoch", 5, "epochs")).frame()
     assert (frame.elapsed_s, frame.done, frame.loss, frame.wait_for, frame.left_s) == (0.0, 0.0, None, None, None)
 
@@ -49,13 +49,13 @@ def test_progress_never_falls_and_ends_at_all_epochs() -> None:
     assert epochs[-1] == 0.5
 
 
-def test_a_run_that_waits_for_all_uses_all_and_has_nobody_late() -> None:
+def test_a_full_quorum_has_full_goodput_and_no_stragglers() -> None:
     last = frames(quorum="full")[-1]
     assert last.unused == 0.0
     assert [line.late for line in last.lines] == [0, 0, 0, 0]
 
 
-def test_workers_are_counted_and_not_what_they_are_asked_for() -> None:
+def test_workers_are_counted_instead_of_work_items() -> None:
     tracker = ProgressTracker(Goal("epoch", 1, "epochs"))
     for batch, actions in record_event_batches(make_spec(workers=4, gradients_per_round=8)):
         tracker.add(batch, actions)
@@ -80,7 +80,7 @@ def test_nothing_is_left_to_do_once_a_run_has_failed() -> None:
     assert (tracker.frame().is_saving, tracker.frame().left_s) == (True, None)
 
 
-def test_what_a_straggler_computes_in_vain_is_counted_as_late() -> None:
+def test_a_stragglers_wasted_work_counts_as_late() -> None:
     last = frames(quorum={"static": {"k": 3}})[-1]
     *fast, slow = last.lines
     assert slow.late > 0
@@ -101,7 +101,7 @@ def test_quantiles_of_round_trips_rise() -> None:
                 assert 0 <= line.p50_s <= line.p90_s <= line.p99_s
 
 
-def test_a_failed_work_makes_nobody_else_of_its_round_late() -> None:
+def test_a_failed_work_item_does_not_make_its_rounds_others_late() -> None:
     tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
     tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
     works = [Work(number, 1, "gradient", {}, {}) for number in range(2)]
@@ -115,7 +115,7 @@ def test_a_failed_work_makes_nobody_else_of_its_round_late() -> None:
     assert (frame.arrived, frame.unused) == (1, 0.5)
 
 
-def test_the_time_left_comes_true() -> None:
+def test_the_estimated_remaining_time_is_accurate() -> None:
     seen = frames(epochs=2.0)
     midway = next(frame for frame in seen if frame.done >= 1.0)
     assert midway.left_s == pytest.approx(seen[-1].elapsed_s - midway.elapsed_s, rel=0.2)
@@ -131,7 +131,7 @@ def test_between_two_rounds_the_time_left_falls_and_no_rate_does_until_one_is_ov
     assert [frame.left_s for frame in seen] == [160.0, 150.0, 140.0, 300.0]
 
 
-def test_trials_that_end_side_by_side_tell_the_speed_of_all_workers() -> None:
+def test_concurrent_trials_give_the_speed_of_all_workers() -> None:
     tracker = ProgressTracker(Goal("epochs", 12.0, "epochs of all trials", rounds=False))
     tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"), Joined("worker-2"))), nothing())
     seen = []
@@ -142,7 +142,7 @@ def test_trials_that_end_side_by_side_tell_the_speed_of_all_workers() -> None:
     assert [tracker.frame(now_s).left_s for now_s in (62.0, 72.0, 89.0)] == [60.0, 50.0, 33.0]
 
 
-def test_rates_are_those_of_the_last_seconds() -> None:
+def test_rates_cover_the_last_few_seconds() -> None:
     seen = frames(epochs=2.0)
     midway = next(frame for frame in seen if frame.done >= 1.0)
     whole_run = SAMPLES["train_samples"] * 2 / seen[-1].elapsed_s
@@ -167,7 +167,7 @@ def test_many_workers_are_not_shown_one_by_one() -> None:
     assert many.present == MAX_WORKERS_SHOWN + 1
 
 
-def test_a_worker_that_left_is_gone_and_a_failure_is_counted() -> None:
+def test_departures_and_failures_are_counted() -> None:
     tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
     tracker.add(
         EventBatch(1.0, (Joined("worker-0"), Joined("worker-1"), Joined("aggregator-0", role="aggregator"))), nothing()
@@ -203,7 +203,7 @@ def nothing(*, waiting: str = "", decided: tuple[DecisionRecord, ...] = ()) -> A
     return Actions((), (), decided=decided, waiting=waiting)
 
 
-def test_how_a_search_stands_is_shown_as_soon_as_it_says_so_and_who_is_at_a_trial() -> None:
+def test_search_status_and_busy_workers_are_shown_immediately() -> None:
     names = ("trials", "best_accuracy")
     tracker = ProgressTracker(Goal("epochs", 9.0, "epochs of all trials", extra_metrics=names, rounds=False))
     tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())

@@ -49,20 +49,20 @@ def test_the_line_of_a_log_file(midway: Frame) -> None:
     assert plain_log.format_line(midway) == LINE
 
 
-def test_before_anything_has_happened_all_views_have_something_to_say() -> None:
+def test_all_views_render_before_the_first_event() -> None:
     frame = ProgressTracker(Goal("epoch", 5, "epochs")).frame()
     assert "workers are starting" in rendered(frame, 80)
     assert plain_log.format_line(frame) == "[0.0 s] workers are starting"
 
 
-def test_a_log_file_is_told_nothing_twice() -> None:
+def test_the_log_view_prints_nothing_twice() -> None:
     out = io.StringIO()
     with open_plain_view(out, Goal("epoch", 1.0, "epochs")):
         pass  # drawn when it begins, and when it ends
     assert out.getvalue() == "[0.0 s] workers are starting\n"
 
 
-def test_what_a_run_waits_for_takes_the_place_of_the_quorum() -> None:
+def test_a_waiting_reason_replaces_the_quorum_line() -> None:
     tracker = ProgressTracker(Goal("epoch", 5, "epochs"))
     tracker.add(EventBatch(0.0, ()), Actions((), (), waiting="1 of at least 2 workers are connected"))
     assert "waiting: 1 of at least 2 workers are connected" in rendered(tracker.frame(), 80)
@@ -90,7 +90,7 @@ def test_every_row_reaches_the_view_once_and_in_order() -> None:
     assert rows == [row for _, actions in recorded for row in actions.rows]
 
 
-def test_a_view_that_cannot_draw_falls_silent_and_the_run_goes_on() -> None:
+def test_a_failing_view_is_disabled_and_the_run_continues() -> None:
     out = io.StringIO()
     out.close()
     with open_plain_view(out, Goal("epoch", 1.0, "epochs")) as view:
@@ -98,7 +98,7 @@ def test_a_view_that_cannot_draw_falls_silent_and_the_run_goes_on() -> None:
             view.seen(batch, actions)
 
 
-def test_a_view_survives_wakes_that_make_no_sense() -> None:
+def test_a_view_survives_inconsistent_event_batches() -> None:
     drawn: list[Frame] = []
     with View(Goal("epoch", 1.0, "epochs"), lambda frame, updates: drawn.append(frame), 10.0) as view:
         view.seen(EventBatch(0.0, ("no event",)), Actions((), ()))  # type: ignore[arg-type]

@@ -23,14 +23,14 @@ def tables(draw: st.DrawFn) -> tuple[np.ndarray, np.ndarray]:
 
 
 @given(tables())
-def test_it_never_falls_along_k_nor_rises_along_h(table: tuple[np.ndarray, np.ndarray]) -> None:
+def test_the_table_is_nondecreasing_in_k_and_nonincreasing_in_h(table: tuple[np.ndarray, np.ndarray]) -> None:
     fitted = fit_monotone(*table)
     assert (np.diff(fitted, axis=1) >= 0).all()
     assert (np.diff(fitted, axis=0) <= 0).all()
 
 
 @given(tables(), tables())
-def test_what_is_monotone_already_stays(one: tuple[np.ndarray, np.ndarray], two: tuple[np.ndarray, np.ndarray]) -> None:
+def test_a_monotone_table_is_unchanged(one: tuple[np.ndarray, np.ndarray], two: tuple[np.ndarray, np.ndarray]) -> None:
     fitted = fit_monotone(*one)
     assert fit_monotone(fitted, one[1]) == pytest.approx(fitted)
 
@@ -57,7 +57,7 @@ def test_a_single_row_is_an_isotonic_regression(cells: list[tuple[float, float]]
     assert fit_monotone(value, weight)[0] == pytest.approx(expected, abs=1e-6)
 
 
-def test_it_is_nearer_than_alternation_without_corrections() -> None:
+def test_the_projection_is_closer_than_uncorrected_alternation() -> None:
     value = np.random.default_rng(0).random((6, 6))
     plain = value.copy()
     for _ in range(20):
@@ -74,7 +74,7 @@ def test_seen_rounds_are_their_means() -> None:
     assert table.after(2).seconds == pytest.approx((2.0, 3.0))
 
 
-def test_an_untried_k_looks_like_the_last_seen_one_and_a_forgotten_one_is_remembered() -> None:
+def test_an_untried_k_copies_the_last_observed_one_and_an_expired_one_keeps_its_estimate() -> None:
     rounds = [Arrivals(2, [1.0, 2.0])] * 3
     fresh = fit_order_table(rounds, 4, current=2, by_rank={})
     knowing = fit_order_table(rounds, 4, current=2, by_rank={1: 9.0, 4: 8.0})
@@ -85,7 +85,7 @@ def test_an_untried_k_looks_like_the_last_seen_one_and_a_forgotten_one_is_rememb
     assert parse_rank_times(knowing.memory()) == pytest.approx({1: 1.0, 2: 2.0, 3: 5.0, 4: 8.0})
 
 
-def test_nothing_seen_and_nothing_remembered_is_no_table() -> None:
+def test_without_observations_there_is_no_table() -> None:
     assert fit_order_table([], 4, current=4, by_rank={}) is None
     assert fit_order_table([Arrivals(0, [])], 4, current=4, by_rank=parse_rank_times(None)) is None
 

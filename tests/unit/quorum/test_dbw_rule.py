@@ -23,7 +23,7 @@ any_times = st.lists(st.floats(0.01, 10), min_size=1, max_size=20).map(
 
 
 @given(any_landscape, any_times)
-def test_it_is_the_best_of_all(landscape: Landscape, times: RoundTimes) -> None:
+def test_dbw_chooses_the_best_k(landscape: Landscape, times: RoundTimes) -> None:
     """Written out a second time, for plain numbers."""
     best, best_rate = None, 0.0
     for k, seconds in zip(times.ks, times.seconds, strict=True):

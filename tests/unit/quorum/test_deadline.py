@@ -11,7 +11,7 @@ from ripieno.testing.random_quorum_inputs import evidences
 
 
 @given(evidence=evidences, seconds=st.floats(0.01, 100), at_least=st.integers(1, 50))
-def test_it_decides_as_its_policy_and_adds_a_deadline_that_can_be_met(
+def test_a_deadline_wrapper_keeps_the_policys_decision_and_adds_a_feasible_deadline(
     evidence: Evidence, seconds: float, at_least: int
 ) -> None:
     policy = make_quorum("full")
@@ -22,7 +22,9 @@ def test_it_decides_as_its_policy_and_adds_a_deadline_that_can_be_met(
 
 
 @given(evidence=evidences, fewest=st.integers(1, 50))
-def test_no_policy_and_no_deadline_ends_a_round_with_too_few_if_more_can_come(evidence: Evidence, fewest: int) -> None:
+def test_no_policy_or_deadline_closes_a_round_below_the_minimum_while_more_can_arrive(
+    evidence: Evidence, fewest: int
+) -> None:
     policy = Deadline(make_quorum("static", k=2), 1.0)
     decision = MinimumResults(policy).decide(evidence._replace(signals={MIN_RESULTS: float(fewest)}))
     assert decision.wait_for == min(max(fewest, 2), evidence.present)

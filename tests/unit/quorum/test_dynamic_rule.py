@@ -28,7 +28,7 @@ any_times = st.lists(st.floats(0.01, 10), min_size=1, max_size=20).map(
 
 
 @given(any_progress, any_times)
-def test_no_k_beyond_the_limit_and_none_of_much_less_progress(progress: Progress, times: RoundTimes) -> None:
+def test_k_respects_the_limit_and_the_progress_floor(progress: Progress, times: RoundTimes) -> None:
     choice = maximize_progress_rate(progress, times)
     rates = {k: progress.gain(k) / seconds for k, seconds in zip(times.ks, times.seconds, strict=True)}
     assert choice.limit == max(times.ks, key=lambda k: (k / times.at(k), k))
@@ -41,7 +41,7 @@ def test_no_k_beyond_the_limit_and_none_of_much_less_progress(progress: Progress
 
 
 @given(any_progress, any_times)
-def test_who_keeps_up_uses_as_many_results_per_second_as_with_all(progress: Progress, times: RoundTimes) -> None:
+def test_keeping_up_means_as_many_results_per_second_as_with_all_workers(progress: Progress, times: RoundTimes) -> None:
     k, _, hopeless = maximize_progress_rate(progress, times, keeps_up=True)
     assert k / times.at(k) >= 0.98 * times.n / times.at(times.n)
     if not hopeless:

@@ -22,7 +22,7 @@ def drawn(spread: float, trips: int, factor: float = 1.0, seed: int = 0, workers
 
 
 @given(any_durations)
-def test_it_keeps_one_at_least_and_no_more_than_there_are(durations: list[NDArray[np.float64]]) -> None:
+def test_between_one_and_all_observations_are_kept(durations: list[NDArray[np.float64]]) -> None:
     counts = count_since_change(durations)
     for own, count in zip(durations, counts, strict=True):
         assert min(own.size, 1) <= count <= own.size
@@ -35,29 +35,29 @@ def test_units_mean_nothing(durations: list[NDArray[np.float64]], exponent: int)
 
 
 @given(st.floats(0.1, 10), st.integers(1, 40))
-def test_what_is_always_the_same_has_not_changed(seconds: float, trips: int) -> None:
+def test_a_constant_series_has_no_change_point(seconds: float, trips: int) -> None:
     assert count_since_change([np.full(trips, seconds)] * 3).tolist() == [trips] * 3
 
 
 @pytest.mark.parametrize("factor", [5.0, 0.2], ids=["slower", "faster"])
-def test_one_round_trip_shows_a_change_where_they_vary_little(factor: float) -> None:
+def test_one_round_trip_reveals_a_change_at_low_variance(factor: float) -> None:
     durations = np.hstack([drawn(0.1, 30), drawn(0.1, 1, factor, seed=1)])
     assert count_since_change(list(durations)).tolist() == [1] * 16
 
 
-def test_some_show_it_where_they_vary_much() -> None:
+def test_several_round_trips_reveal_a_change_at_high_variance() -> None:
     durations = np.hstack([drawn(0.7, 30), drawn(0.7, 10, 5.0, seed=1)])
     counts = count_since_change(list(durations))
     assert np.median(counts) == pytest.approx(10, abs=1)
 
 
-def test_of_two_changes_the_later_counts() -> None:
+def test_the_later_of_two_changes_counts() -> None:
     durations = np.hstack([drawn(0.2, 15), drawn(0.2, 10, 5.0, seed=1), drawn(0.2, 5, seed=2)])
     assert np.median(count_since_change(list(durations))) == 5
 
 
 @pytest.mark.parametrize("spread", [0.0, 0.2, 0.7])
-def test_where_nothing_changed_nearly_all_is_kept(spread: float) -> None:
+def test_a_stationary_series_is_kept_almost_entirely(spread: float) -> None:
     """Of a hundred and sixty windows."""
     counts = np.concatenate([count_since_change(list(drawn(spread, 40, seed=seed))) for seed in range(10)])
     assert (counts == 40).mean() >= 0.9

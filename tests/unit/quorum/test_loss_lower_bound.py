@@ -15,7 +15,7 @@ def after(losses: list[float], noise_floor: float, start: LossHistory | None = N
 
 
 @given(st.lists(st.floats(-100, 100), min_size=1, max_size=300), st.floats(0, 10), st.floats(-100, 100))
-def test_the_floor_keeps_between_what_is_known_and_the_loss(
+def test_the_floor_stays_between_the_known_bound_and_the_loss(
     losses: list[float], noise_floor: float, least: float
 ) -> None:
     history = after(losses, noise_floor, LossHistory(floor=least, least=least))
@@ -25,7 +25,7 @@ def test_the_floor_keeps_between_what_is_known_and_the_loss(
 
 
 @given(st.floats(0.1, 10), st.floats(0, 0.05))
-def test_a_falling_loss_is_no_plateau(first: float, noise_floor: float) -> None:
+def test_a_falling_loss_is_not_a_plateau(first: float, noise_floor: float) -> None:
     assert after([first * 0.99**i for i in range(300)], noise_floor).floor == 0
 
 
@@ -37,7 +37,7 @@ def test_a_plateau_puts_the_floor_one_noise_floor_below_the_loss() -> None:
     assert history.since_reset == 0
 
 
-def test_after_a_plateau_sixty_losses_must_come_before_the_next() -> None:
+def test_plateaus_are_at_least_sixty_losses_apart() -> None:
     history = after([1.0] * 60, 0.25)
     history = after([1.0] * 59, 0.125, history)
     assert history.floor == 0.75

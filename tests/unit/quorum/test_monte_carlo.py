@@ -76,7 +76,7 @@ def test_a_run_at_any_k_shows_the_times_of_all_within_a_tenth(model: str, k: int
     assert from_runs(MODELS[model], k) == pytest.approx(truth, rel=0.1)
 
 
-def test_without_late_results_it_would_be_blind_to_the_slow() -> None:
+def test_without_late_results_slow_workers_would_be_missed() -> None:
     truth = true_times(MODELS["Exp"], 16, [16])
     assert from_runs(MODELS["Exp"], 4, time_late=False)[-1] < 0.5 * truth[0]
 
@@ -150,7 +150,7 @@ def test_a_sample_shows_the_times_of_all(n: int, alpha: float) -> None:
     assert np.array(times.seconds)[1:-1] == pytest.approx(truth[1:-1], rel=0.15)
 
 
-def test_of_ten_thousand_workers_only_a_sample_is_read_in_full() -> None:
+def test_only_a_sample_of_ten_thousand_workers_is_read_in_full() -> None:
     class Counted(Sequence[RoundTrip]):
         reads = 0
 

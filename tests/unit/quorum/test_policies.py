@@ -21,7 +21,7 @@ def evidence(n: int = 4, **changes: Any) -> Evidence:
     return plain._replace(**changes)
 
 
-def test_the_simple_ones() -> None:
+def test_full_and_static_quorums() -> None:
     assert Full().decide(evidence()) == Decision(4, "all 4 present")
     assert First().decide(evidence()).wait_for == 1
     assert "3 of 4" in Static(3).decide(evidence()).why
@@ -29,7 +29,7 @@ def test_the_simple_ones() -> None:
 
 
 @pytest.mark.parametrize("policy", [Dynamic(), Dbw(), AdaSync()], ids=repr)
-def test_without_signals_all_are_waited_for_and_it_says_why(policy: Any) -> None:
+def test_without_statistics_all_workers_are_awaited_with_a_reason(policy: Any) -> None:
     decision = policy.decide(evidence(signals={}))
     assert decision.wait_for == 4
     assert "no statistics yet" in decision.why
@@ -40,7 +40,7 @@ def test_rate_needs_a_closed_round_only() -> None:
     assert Rate().decide(evidence(signals={}, arrivals=[Arrivals(0, [1.0, 1.0, 1.0, 9.0])])).wait_for == 3
 
 
-def test_dynamic_tells_the_numbers_it_decided_by() -> None:
+def test_dynamic_reports_the_numbers_behind_its_decision() -> None:
     slow = {f"w{i}": [RoundTrip(1.0, 9.0 if i == 3 else 1.0, True)] for i in range(4)}
     decision = Dynamic().decide(evidence(round_trips=slow))
     assert decision.wait_for == 3
@@ -54,14 +54,14 @@ def test_the_first_round_of_dynamic_does_not_wait_for_stragglers_for_ever() -> N
     assert (second.wait_for, second.deadline_s) == (8, None)
 
 
-def test_a_step_is_learnt_from_once() -> None:
+def test_each_step_updates_the_estimates_once() -> None:
     first = Dynamic().decide(evidence())
     again = Dynamic().decide(evidence(memory=first.memory, present=3))
     later = Dynamic().decide(evidence(memory=first.memory, round=5))
     assert [len(cast(Any, decision.memory)["losses"]) for decision in (first, again, later)] == [1, 1, 2]
 
 
-def test_a_step_that_blew_up_is_not_learnt_from() -> None:
+def test_a_diverged_step_does_not_update_the_estimates() -> None:
     first = Dynamic().decide(evidence())
     blown = Dynamic().decide(evidence(memory=first.memory, round=2, signals=STEP | {"norm2": float("nan")}))
     assert blown.wait_for == first.wait_for
@@ -117,7 +117,7 @@ def test_adasync_waits_for_all_when_a_loss_is_not_positive() -> None:
     assert "positive" in decision.why
 
 
-def test_every_quorum_is_made_by_its_name() -> None:
+def test_every_quorum_can_be_built_by_name() -> None:
     for name, quorum_class in QUORUMS.items():
         options = {"k": 2} if name == "static" else {}
         assert make_quorum(name, **options) == quorum_class(**options)
@@ -140,6 +140,6 @@ def test_invalid_options_are_rejected_by_name(name: str, options: dict[str, Any]
         make_quorum(name, **options)
 
 
-def test_all_that_is_exported_is_there() -> None:
+def test_all_exported_names_exist() -> None:
     assert all(hasattr(quorum, name) for name in quorum.__all__)
     assert {quorum_class.__name__ for quorum_class in QUORUMS.values()} < set(quorum.__all__)

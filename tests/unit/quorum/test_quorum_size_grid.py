@@ -16,7 +16,7 @@ from ripieno.orchestrator.quorum.quorum_size_grid import choose_k_grid
     st.lists(st.floats(0, 1e300), min_size=1, max_size=256),
     st.integers(12, 64),
 )
-def test_it_is_a_short_rising_list_with_n_and_the_current_k(
+def test_the_grid_is_short_and_increasing_and_has_n_and_the_current_k(
     n: int, current: int, levels: list[float], limit: int
 ) -> None:
     ks = choose_k_grid(n, current=current, levels=np.array(levels), limit=limit)
@@ -27,7 +27,7 @@ def test_it_is_a_short_rising_list_with_n_and_the_current_k(
 
 
 @pytest.mark.parametrize("n", [65, 100, 256, 1_000, 10_000])
-def test_the_last_k_that_does_without_the_slow_quarter_is_among_them(n: int) -> None:
+def test_the_grid_has_the_largest_k_that_excludes_the_slow_quarter(n: int) -> None:
     m = min(n, 256)
     fast = 3 * m // 4
     ks = choose_k_grid(n, current=1, levels=np.r_[np.ones(fast), np.full(m - fast, 5.0)], limit=16)

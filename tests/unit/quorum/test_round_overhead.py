@@ -26,7 +26,7 @@ def play(spec: Spec, latency: Latency) -> list[ClosedRound]:
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
-def test_a_short_way_to_one_worker_does_not_make_an_epoch_longer(quorum: str) -> None:
+def test_a_fast_link_to_one_worker_does_not_lengthen_an_epoch(quorum: str) -> None:
     rounds, full = (play(make_spec(quorum=name, epochs=2), ONE_BESIDE_THE_ENGINE) for name in (quorum, "full"))
     assert rounds[-1].closed_s <= 1.05 * full[-1].closed_s
 

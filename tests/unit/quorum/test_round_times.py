@@ -13,7 +13,7 @@ any_times = st.lists(st.floats(0, 1e300), min_size=1, max_size=20).map(
 
 
 @given(any_times)
-def test_it_never_falls_and_is_never_zero(times: RoundTimes) -> None:
+def test_round_times_are_positive_and_nondecreasing(times: RoundTimes) -> None:
     assert list(times.seconds) == sorted(times.seconds)
     assert times.seconds[0] > 0
 
@@ -37,5 +37,5 @@ def test_rounds_that_take_no_time_wait_for_all() -> None:
     assert RoundTimes.from_estimates((1, 2, 3), (0.0, 0.0, 0.0)).maximize_throughput() == 3
 
 
-def test_of_equal_rates_the_larger_k_is_taken() -> None:
+def test_the_larger_k_wins_a_tie_in_rate() -> None:
     assert RoundTimes.from_estimates((1, 2, 3), (1.0, 2.0, 4.0)).maximize_throughput() == 2

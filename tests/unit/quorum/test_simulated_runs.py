@@ -57,7 +57,7 @@ def test_a_slow_quarter_is_not_waited_for(quorum: Quorum) -> None:
     assert ks[3:] == [12] * 77
 
 
-def test_waiting_for_the_slow_quarter_is_what_the_paper_would_do_with_small_batches() -> None:
+def test_the_papers_rule_waits_for_the_slow_quarter_with_small_batches() -> None:
     ks = [closed.k for closed in islice(on_digits(round_trip=quarter_slow).rounds(Dbw()), 80)]
     assert fmean(ks) > 14
 
@@ -123,7 +123,7 @@ def test_static_n_is_full() -> None:
     assert statics.weights.tobytes() == fulls.weights.tobytes()
 
 
-def test_a_plateau_of_what_cannot_be_learnt_does_not_end_in_waiting_for_stragglers() -> None:
+def test_an_irreducible_loss_plateau_does_not_lead_to_waiting_for_stragglers() -> None:
     """A constant loss added to a noisy quadratic: F* is found, and k stays below the slow quarter."""
 
     class Irreducible(NoisyQuadratic):

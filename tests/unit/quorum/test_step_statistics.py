@@ -27,13 +27,13 @@ def test_the_learning_rate_follows_k_by_a_power(exponent: float, rate: float) ->
 
 
 @pytest.mark.parametrize("name", ["loss", "sum_norm2", "norm2", "k", "learning_rate"])
-def test_without_any_needed_signal_there_is_no_step(name: str) -> None:
+def test_a_step_without_a_required_statistic_is_skipped(name: str) -> None:
     assert read_step({key: value for key, value in SIGNALS.items() if key != name}) is None
 
 
 @pytest.mark.parametrize("odd", [nan, inf, -inf, 1e200])
 @pytest.mark.parametrize("name", SIGNALS)
-def test_a_step_with_numbers_that_are_none_is_skipped(name: str, odd: float) -> None:
+def test_a_step_with_non_finite_statistics_is_skipped(name: str, odd: float) -> None:
     assert read_step(SIGNALS | {name: odd}) is None
 
 

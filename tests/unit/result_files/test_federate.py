@@ -51,7 +51,7 @@ def test_a_hundred_thousand_clients_are_drawn_by_size_as_a_hundred_bars(tmp_path
     ],
     ids=["no round", "a round of one client", "rounds of fedlaw"],
 )
-def test_rounds_are_drawn_whatever_figures_they_have(tmp_path: Path, rounds: list[Row]) -> None:
+def test_rounds_are_plotted_with_any_metrics(tmp_path: Path, rounds: list[Row]) -> None:
     write_rounds([*rounds, Row(1, {"validation_loss": 1.0}), Row(2, {"test_loss": 1.0})], tmp_path)
     assert (tmp_path / "rounds.png").read_bytes().startswith(PNG)
 
@@ -64,7 +64,7 @@ def test_shares_of_many_clients_are_drawn_and_have_a_table_of_their_own(tmp_path
     assert (len(rows), rows[31]) == (60, {"round": 2, "client": "61", "lambda": 1 / 30})
 
 
-def test_without_client_weights_there_is_no_table_of_them(tmp_path: Path) -> None:
+def test_without_client_weights_their_table_is_omitted(tmp_path: Path) -> None:
     write_rounds([Row(1, {"round": 1.0})], tmp_path)
     assert not (tmp_path / "lambda.arrow").exists()
 
@@ -76,7 +76,7 @@ def test_a_cell_for_several_rounds_shows_the_largest_weight() -> None:
     assert chart.data.z == [[number / 1000 for number in range(2, 2 * MAX_CELLS + 1, 2)]]
 
 
-def test_a_figure_that_a_round_lacks_is_null(tmp_path: Path) -> None:
+def test_a_metric_missing_from_a_round_is_null(tmp_path: Path) -> None:
     write_rounds([Row(1, {"round": 1.0, "lambda.3": 0.5}), Row(2, {"round": 2.0})], tmp_path)
     assert table(tmp_path / "rounds.arrow") == [{"round": 1.0}, {"round": 2.0}]
 

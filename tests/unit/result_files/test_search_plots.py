@@ -21,7 +21,7 @@ def row(trial: int, rank: int | None, value: float | None) -> TrialRow:
 
 
 @pytest.mark.parametrize("chosen", [4, 17])
-def test_it_names_the_trial_that_was_chosen_and_the_one_with_the_best_value(chosen: int, tmp_path: Path) -> None:
+def test_the_plot_labels_the_chosen_and_the_best_trial(chosen: int, tmp_path: Path) -> None:
     rows = [row(17, 1, 0.9), row(4, 2, 0.8), row(5, None, None)]
     other = "; trial 17 had the best value" if chosen == 4 else ""
     write_trial_files(rows, SearchObjectives("accuracy", "max"), chosen, tmp_path)
@@ -30,11 +30,11 @@ def test_it_names_the_trial_that_was_chosen_and_the_one_with_the_best_value(chos
     assert (tmp_path / "trials.png").stat().st_size > 1000
 
 
-def test_without_a_value_it_says_so() -> None:
+def test_a_plot_without_values_says_so() -> None:
     assert TrialCharts(build_trial_table([row(0, None, None)])).chart_values().title == "no trial had a value"
 
 
-def test_values_lie_on_an_axis_in_their_order_and_what_a_trial_lacks_below_them() -> None:
+def test_values_are_ordered_on_their_axis_with_missing_ones_below() -> None:
     assert build_axis([3, 1, 2]) == ([3, 1, 2], [])
     assert build_axis([0.01, 1.0]) == ([-2.0, 0.0], [(-2, "0.01"), (0, "1")])
     assert build_axis([9, None, 1]) == ([9, 0.0, 1], [(0.0, "none"), (1, "1"), (9, "9")])
@@ -42,7 +42,7 @@ def test_values_lie_on_an_axis_in_their_order_and_what_a_trial_lacks_below_them(
 
 
 @pytest.mark.parametrize("trials", [0, 1, 2, 30])
-def test_all_parameters_are_drawn_where_there_are_trials_to_compare(trials: int, tmp_path: Path) -> None:
+def test_all_parameters_are_plotted_if_there_are_trials_to_compare(trials: int, tmp_path: Path) -> None:
     config = {"optimizer.lr": 0.1, "model.width": 8}
     rows = [replace(row(number, None, number / 9), config=config) for number in range(trials)]
     write_trial_files([*rows, row(99, None, None)], SearchObjectives("loss", "min"), 0, tmp_path)

@@ -119,7 +119,7 @@ def test_a_new_policy_is_uniform(seed: int) -> None:
 
 
 @given(seeds)
-def test_a_decision_is_made_exactly_where_its_parent_chose_its_option(seed: int) -> None:
+def test_a_decision_is_active_exactly_when_its_parent_chose_its_option(seed: int) -> None:
     assert trained(TREE, seed).draw(Random(seed)) in cells(TREE)
 
 
@@ -129,7 +129,7 @@ def test_the_probabilities_of_all_cells_sum_to_one(seed: int, floor: float) -> N
     assert abs(sum(exp(policy.log_probability(cell)) for cell in cells(TREE)) - 1) < 1e-12
 
 
-def test_draws_come_as_often_as_their_probability_says() -> None:
+def test_sample_frequencies_match_the_probabilities() -> None:
     policy, random = trained(TREE, 3), Random(0)
     drawn = [policy.draw(random) for _ in range(20_000)]
     for cell in cells(TREE):
@@ -159,7 +159,7 @@ def test_the_expected_gradient_over_all_cells_does_not_depend_on_the_baseline(
 
 
 @given(seeds)
-def test_the_score_is_onehot_minus_probability_for_what_is_made_and_nothing_else(seed: int) -> None:
+def test_the_score_is_onehot_minus_probability_for_active_decisions_only(seed: int) -> None:
     policy = trained(TREE, seed)
     for cell in cells(TREE):
         score = policy.score(cell)
@@ -235,7 +235,7 @@ def test_the_first_advantage_under_an_average_is_zero(reward: float, momentum: f
 
 
 @given(st.lists(accuracies, min_size=1, max_size=12), st.floats(0.1, 0.99))
-def test_an_average_lies_between_all_it_was_given(rewards: list[float], momentum: float) -> None:
+def test_an_average_is_within_the_range_of_its_inputs(rewards: list[float], momentum: float) -> None:
     average = RewardAverage(momentum)
     for reward in rewards:
         average.take(reward)
@@ -294,7 +294,7 @@ def test_a_sample_of_an_older_policy_weighs_its_ratio_and_never_more_than_the_li
 
 
 @given(seeds)
-def test_a_restored_policy_goes_on_as_the_one_that_was_saved(seed: int) -> None:
+def test_a_restored_policy_continues_like_the_saved_one(seed: int) -> None:
     policy = trained(TREE, seed)
     other = Policy(TREE)
     other.state = from_json(json.loads(json.dumps(to_json(policy.state))), other.state)
@@ -309,7 +309,7 @@ def test_a_restored_policy_goes_on_as_the_one_that_was_saved(seed: int) -> None:
 
 
 @given(seeds, st.integers(1, 30), st.sampled_from([0.0, 0.2]))
-def test_the_most_likely_cells_are_those_of_a_full_list(seed: int, count: int, floor: float) -> None:
+def test_the_most_likely_cells_match_a_full_enumeration(seed: int, count: int, floor: float) -> None:
     policy = trained(TREE, seed, PolicySettings(floor=floor))
     found = find_most_likely(policy, count)
     best = sorted((exp(policy.log_probability(cell)) for cell in cells(TREE)), reverse=True)[:count]
@@ -383,7 +383,7 @@ def test_a_slow_option_as_good_as_the_other_does_not_die_out(late: bool) -> None
 
 
 @pytest.mark.soak
-def test_without_a_baseline_it_does() -> None:
+def test_without_a_baseline_the_slow_option_dies_out() -> None:
     ends = [first_of(seed, 8, 4, {0: 0.9, 1: 0.9}, "none", late=False) for seed in range(20)]
     assert fmean(ends) < 0.1
 
@@ -397,7 +397,7 @@ def test_a_slow_option_that_is_better_wins() -> None:
 # -- figures --------------------------------------------------------------------------------------------------------
 
 
-def test_figures_name_every_decision_between_options_and_the_mean_of_logarithms_of_positive_ones() -> None:
+def test_metrics_cover_every_choice_and_the_log_mean_of_positive_options() -> None:
     decisions = (
         Category("kind", ("sgd", "adam")),
         Category("decay", (0.01, 1.0), parent=0, parent_option=0),

@@ -32,7 +32,7 @@ SPACE, _ = read_space({"a.x": {"int": [1, 6]}, "b": {"int": [1, 6]}, "kind": {"c
 
 @pytest.mark.parametrize("text", TEXTS)
 @given(x=st.integers(1, 6), b=st.integers(1, 6), kind=st.sampled_from("xyz"))
-def test_a_constraint_means_what_python_means_by_it(text: str, x: int, b: int, kind: str) -> None:
+def test_a_constraint_evaluates_as_in_python(text: str, x: int, b: int, kind: str) -> None:
     assert satisfies(text, {"a.x": x, "b": b, "kind": kind}) == eval(
         text.replace("a.x", "x"), {"x": x, "b": b, "kind": kind}
     )

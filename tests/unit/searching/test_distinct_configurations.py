@@ -22,7 +22,7 @@ MIXED, _ = read_space({"a": {"choice": {"x": {"b": {"float": [0, 1]}}, "y": {}, 
 
 
 @pytest.mark.parametrize("method", ["random", "sobol", "tpe", "asha", "hyperband", "successive_halving"])
-def test_of_few_configurations_each_is_tried_once_and_the_search_ends(method: str) -> None:
+def test_a_small_space_tries_each_configuration_once_and_ends(method: str) -> None:
     assert FEW.size == 8
     play = SimulatedSearch(SEARCHERS[method](Scope(FEW, 1, 30, 9.0)), lambda config, epochs: epochs, Random(0)).run()
     started = [repr(segment.config) for segment in play.started if segment.source is None]
@@ -31,7 +31,7 @@ def test_of_few_configurations_each_is_tried_once_and_the_search_ends(method: st
 
 
 @given(space=spaces, seed=st.integers(0, 1000), trials=st.integers(1, 30))
-def test_no_configuration_comes_twice_whatever_the_space(space: Space, seed: int, trials: int) -> None:
+def test_no_configuration_repeats_in_any_space(space: Space, seed: int, trials: int) -> None:
     proposals = Proposals(Scope(space, seed, trials, 1.0), sample_uniform)
     started: Configs = []
     while proposals.next(started) is not None:

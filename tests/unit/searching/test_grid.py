@@ -28,7 +28,7 @@ def configs(space: Space, trials: int, seed: int = 0, values: int = 3) -> list[s
     return [repr(segment.config) for segment in play.started]
 
 
-def test_every_value_meets_every_other_and_what_hangs_under_an_option_only_it() -> None:
+def test_the_grid_is_a_full_product_with_conditional_parameters_under_their_option() -> None:
     found = configs(SPACE, 1000)
     assert len(found) == len(set(found)) == 3 * 2 * (3 + 1)
     play = SimulatedSearch(Grid(Scope(SPACE, 0, 1000, 1.0)), score_bowl, Random(0)).run()
@@ -36,6 +36,6 @@ def test_every_value_meets_every_other_and_what_hangs_under_an_option_only_it() 
 
 
 @given(spaces, st.integers(1, 30), st.integers(0, 1000), st.integers(1, 4))
-def test_no_combination_comes_twice_whatever_the_space(space: Space, trials: int, seed: int, values: int) -> None:
+def test_no_combination_repeats_in_any_space(space: Space, trials: int, seed: int, values: int) -> None:
     found = configs(space, trials, seed, values)
     assert len(found) == len(set(found))

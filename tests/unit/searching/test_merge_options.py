@@ -8,7 +8,7 @@ from random import Random
 from ripieno.orchestrator.searching.merge_options import build_option_space, is_range, resolve_options
 
 
-def test_a_search_settles_each_range_where_it_stands() -> None:
+def test_a_search_fills_in_each_range_in_place() -> None:
     norms, rest = {"float": [1, 2]}, {"along": 2, "float": [3, 4]}
     options = {
         "density": 0.5,

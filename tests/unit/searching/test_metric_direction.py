@@ -68,7 +68,7 @@ def direction_in(spec: Spec) -> str:
     st.lists(st.sampled_from(sorted(NEUTRAL - {""})), max_size=2),
     st.sampled_from(["_", " ", "/", "-", "."]),
 )
-def test_the_last_word_that_says_something_decides(word: str, before: list[str], after: list[str], by: str) -> None:
+def test_the_last_meaningful_word_decides(word: str, before: list[str], after: list[str], by: str) -> None:
     assert infer_direction(by.join([*before, word, *after])) == ("min" if word in LOSSES else "max")
 
 
@@ -84,7 +84,7 @@ def test_the_last_word_that_says_something_decides(word: str, before: list[str],
         ("1-accuracy 1-ssim time_to_accuracy fpr_at_recall95 std_accuracy likelihood_gap delta_likelihood", None),
     ],
 )
-def test_names_as_people_give_them(names: str, direction: str | None) -> None:
+def test_common_metric_names(names: str, direction: str | None) -> None:
     assert {name: infer_direction(name) for name in names.split()} == dict.fromkeys(names.split(), direction)
 
 
@@ -96,7 +96,7 @@ def test_whatever_chooses_by_a_loss_takes_the_least(chooser: str) -> None:
 
 
 @pytest.mark.parametrize("chooser", CHOOSERS)
-def test_a_direction_that_nobody_can_know_is_asked_for(chooser: str) -> None:
+def test_an_unknown_direction_must_be_specified(chooser: str) -> None:
     own = {"task": "tests.unit.searching.test_metric_direction:Own"}
     with pytest.raises(SpecInvalid) as caught:
         check({**spec_by(chooser, metric="usefulness"), **own})
@@ -104,7 +104,7 @@ def test_a_direction_that_nobody_can_know_is_asked_for(chooser: str) -> None:
     assert direction_in(check({**spec_by(chooser, metric="usefulness", mode="min"), **own})) == "min"
 
 
-def test_a_later_stage_of_a_chain_is_asked_too() -> None:
+def test_a_later_stage_of_a_chain_needs_a_direction_too() -> None:
     chain = {**spec_by("merge"), "task": "tests.unit.searching.test_metric_direction:Own"}
     search = spec_by("search by random", metric="usefulness")["search"]
     with pytest.raises(SpecInvalid, match=r"then.0.search.mode is not set"):

@@ -13,7 +13,7 @@ SCORES = st.lists(st.tuples(*[st.integers(0, 4).map(float)] * 3), max_size=25)
 
 
 @given(SCORES, st.randoms())
-def test_it_has_all_that_nothing_else_is_better_than(scores: list[tuple[float, ...]], random: Random) -> None:
+def test_the_front_has_all_nondominated_points(scores: list[tuple[float, ...]], random: Random) -> None:
     def beaten(one: tuple[float, ...]) -> bool:
         return any(all(a >= b for a, b in zip(other, one, strict=True)) and other != one for other in scores)
 

@@ -29,13 +29,13 @@ NUMBERS, NO_FAULTS = read_space(
 
 
 @given(space=spaces, seed=seeds, resample=st.floats(0, 1))
-def test_a_varied_config_lies_in_the_space(space: Space, seed: int, resample: float) -> None:
+def test_a_perturbed_config_is_in_the_space(space: Space, seed: int, resample: float) -> None:
     random = Random(seed)
     assert perturb_config(space, space.sample(random), resample, random) in space
 
 
 @given(seed=seeds)
-def test_without_resampling_numbers_go_to_four_or_six_fifths_and_options_to_a_neighbour(seed: int) -> None:
+def test_without_resampling_numbers_scale_by_four_or_six_fifths_and_options_move_to_a_neighbor(seed: int) -> None:
     random = Random(seed)
     config: Config = {"lr": 0.1, "batch": 100, "size": 2}
     moved = perturb_config(NUMBERS, config, 0.0, random)
@@ -107,7 +107,7 @@ def test_the_worst_quarter_takes_over_weights_and_settings_of_the_best_quarter()
     assert {segment.end for segment in second.values()} == {2.0}
 
 
-def test_with_quantile_zero_nobody_ever_takes_over() -> None:
+def test_with_quantile_zero_no_member_is_replaced() -> None:
     play = SimulatedSearch(population(8, 0.0), score_bowl, Random(0)).run()
     assert all(segment.source is None or segment.source.trial == segment.trial for segment in play.started)
     assert len(play.started) == 8 * 4
@@ -130,7 +130,7 @@ def test_every_member_trains_to_the_end_and_the_upper_part_never_changes(size: i
     assert ends == dict.fromkeys(range(size), 4.0)
 
 
-def test_a_member_that_diverged_takes_over_from_a_healthy_one_or_begins_anew() -> None:
+def test_a_diverged_member_copies_a_healthy_one_or_restarts() -> None:
     searcher = population(4, 0.0)
     for segment in turn(searcher):
         searcher.told(segment.trial, 1.0 if segment.trial == 2 else WORST)
@@ -142,7 +142,7 @@ def test_a_member_that_diverged_takes_over_from_a_healthy_one_or_begins_anew() -
     assert [(segment.source, segment.end) for segment in again] == [(None, 2.0)] * 3
 
 
-def test_a_member_that_takes_over_from_one_with_fewer_epochs_trains_those_too() -> None:
+def test_a_member_that_copies_one_with_fewer_epochs_trains_the_difference() -> None:
     searcher = population(4)
     segments = turn(searcher)
     for value, segment in enumerate(segments[:3]):
@@ -183,7 +183,7 @@ def best_of_one_after_another(searcher: Pbt, gain: Callable[[float, float], floa
     return max(scores.values())
 
 
-def test_settings_chosen_by_what_was_gained_beat_those_moved_by_chance() -> None:
+def test_pb2_settings_beat_random_perturbation() -> None:
     space, _ = read_space({"lr": {"log": [1e-5, 1.0]}})
 
     def median_best(explore: Literal["perturb", "gp"]) -> float:
@@ -201,7 +201,7 @@ def test_settings_that_change_in_mid_training_beat_every_constant_one(explore: L
     assert found > 1 + max(sum(sigmoid(action / 100, epoch) for epoch in range(10)) for action in range(101))
 
 
-def test_settings_chosen_by_what_was_gained_lie_in_the_space_and_follow_from_its_state() -> None:
+def test_pb2_settings_are_in_the_space_and_determined_by_its_state() -> None:
     def make() -> Pbt:
         return Pbt(Scope(NUMBERS, 0, 6, 4.0), 1.0, explore="gp")
 
@@ -214,7 +214,7 @@ def test_settings_chosen_by_what_was_gained_lie_in_the_space_and_follow_from_its
         assert again.next() == segment
 
 
-def test_kinds_of_ranges_move_in_their_own_way() -> None:
+def test_each_range_type_has_its_own_perturbation() -> None:
     assert not NO_FAULTS
     kinds = [type(parameter.domain) for parameter in NUMBERS.parameters]
     assert kinds == [Float, Int, Choice]

@@ -22,7 +22,7 @@ scores = st.lists(st.one_of(st.none(), st.just(WORST), tenths), min_size=1, max_
 
 
 @given(space=spaces, seed=st.integers(0, 1000))
-def test_every_configuration_lies_in_one_part_of_each_parameter_that_it_has(space: Space, seed: int) -> None:
+def test_every_configuration_maps_to_one_bin_per_active_parameter(space: Space, seed: int) -> None:
     decisions, config = discretize(space, BINS), space.sample(Random(seed))
     cell = discretize_config(space, decisions, config)
     assert [part != NOT_MADE for part in cell] == list(find_active_decisions(decisions, cell))
@@ -30,7 +30,7 @@ def test_every_configuration_lies_in_one_part_of_each_parameter_that_it_has(spac
 
 
 @given(space=spaces, scores=scores, seed=st.integers(0, 1000))
-def test_what_it_draws_lies_in_the_space_and_depends_on_the_order_of_scores_only(
+def test_samples_are_in_the_space_and_depend_only_on_score_ranks(
     space: Space, scores: list[float | None], seed: int
 ) -> None:
     configs = [space.sample(Random(number)) for number in range(len(scores))]
@@ -40,7 +40,7 @@ def test_what_it_draws_lies_in_the_space_and_depends_on_the_order_of_scores_only
     assert drawn == sample_from_policy(space, list(map(TrialRecord, configs, bent)), seed)
 
 
-def test_it_comes_to_draw_where_trials_were_good() -> None:
+def test_sampling_concentrates_where_trials_were_good() -> None:
     configs = [TRAINING.sample(Random(number)) for number in range(200)]
     rates = [float(str(config["optimizer.lr"])) for config in configs]
     history = [TrialRecord(config, -rate) for config, rate in zip(configs, rates, strict=True)]

@@ -24,7 +24,7 @@ seeds = st.integers(0, 2**32)
 
 
 @given(space=spaces, seed=seeds)
-def test_every_sample_lies_in_the_space_and_equal_chance_draws_equal_samples(space: Space, seed: int) -> None:
+def test_samples_are_in_the_space_and_equal_seeds_give_equal_samples(space: Space, seed: int) -> None:
     config = space.sample(Random(seed))
     assert config in space
     assert config == space.sample(Random(seed))
@@ -113,7 +113,7 @@ def test_every_pick_of_the_basis_is_a_config_of_the_space(space: Space, n: int, 
 
 
 @given(space=spaces, n=st.integers(1, 3))
-def test_what_covers_a_basis_has_every_option_of_every_decision_where_it_exists(space: Space, n: int) -> None:
+def test_a_covering_set_has_every_option_of_every_active_decision(space: Space, n: int) -> None:
     categories = discretize(space, n)
     tried: dict[int, list[object]] = {}
     for number, config in cover_options(categories):
@@ -162,19 +162,19 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("expected", FAULTS)
-def test_a_fault_is_said_where_it_stands(expected: str) -> None:
+def test_an_error_names_its_key(expected: str) -> None:
     _, faults = read_space(FAULTS[expected])  # type: ignore[arg-type]
     (message,) = (": ".join(filter(None, (".".join(map(str, fault.keys)), fault.why))) for fault in faults)
     assert re.match(".*".join(map(re.escape, expected.split("*"))), message), message
 
 
-def test_all_faults_are_said_at_once_and_the_rest_can_be_used() -> None:
+def test_all_errors_are_reported_together_and_the_rest_is_usable() -> None:
     space, faults = read_space({"a": {"float": [1, 0]}, "b": {"choice": []}, "c": {"int": [1, 2]}})
     assert [fault.keys for fault in faults] == [("a", "float"), ("b", "choice")]
     assert space == Space((Parameter("c", Int(1, 2)),))
 
 
-def test_one_name_may_stand_under_two_options_of_a_choice() -> None:
+def test_one_name_may_appear_under_two_options_of_a_choice() -> None:
     space, faults = read_space({"a": {"choice": {"x": {"lr": {"float": [0, 1]}}, "y": {"lr": {"log": [1e-3, 1e-2]}}}}})
     assert not faults
     assert {"a": "x", "lr": 0.5} in space

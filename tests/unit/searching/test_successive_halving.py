@@ -67,7 +67,7 @@ def test_27_trials_halve_by_3_to_27_9_3_1_and_cost_81_epochs_of_training(first: 
 
 
 @given(trials=st.integers(1, 40), eta=st.sampled_from([2.0, 2.5, 3.0, 4.0]), seed=st.integers(0, 1000))
-def test_a_rung_of_halving_goes_on_with_its_best(trials: int, eta: float, seed: int) -> None:
+def test_a_rung_promotes_its_best_trials(trials: int, eta: float, seed: int) -> None:
     play = SimulatedSearch(SuccessiveHalving(scope(trials, 27), eta), score_bowl, Random(seed)).run()
     budgets = sorted({segment.end for segment in play.started})
     for rung, (budget, next_budget) in enumerate(pairwise(budgets), start=1):
@@ -76,7 +76,7 @@ def test_a_rung_of_halving_goes_on_with_its_best(trials: int, eta: float, seed: 
         assert went_on == set(rank_trials(scores)[: count_survivors(trials, eta, rung)])
 
 
-def test_halving_waits_for_its_rung_and_goes_on_without_what_diverged() -> None:
+def test_halving_waits_for_its_rung_and_drops_diverged_trials() -> None:
     searcher = SuccessiveHalving(scope(4, 4), 2, 1)
     for trial in range(4):
         assert next_of(searcher).trial == trial
@@ -92,7 +92,7 @@ def test_halving_waits_for_its_rung_and_goes_on_without_what_diverged() -> None:
     assert searcher.finished
 
 
-def test_asha_promotes_nobody_after_two_results_and_exactly_one_after_three() -> None:
+def test_asha_promotes_none_after_two_results_and_one_after_three() -> None:
     searcher = Asha(scope(9, 9), 3, 1)
     for value in (0.1, 0.3):
         segment = next_of(searcher)
@@ -125,7 +125,7 @@ def test_asha_may_promote_more_than_one_in_eta_in_the_end() -> None:
     slots=st.integers(1, 8),
     diverge=st.sampled_from([0.0, 0.3]),
 )
-def test_whoever_asha_promotes_was_then_among_the_best(
+def test_asha_promotes_only_trials_that_were_among_the_best(
     trials: int, eta: float, seed: int, slots: int, diverge: float
 ) -> None:
     class Watched(SimulatedSearch):
@@ -141,7 +141,7 @@ def test_whoever_asha_promotes_was_then_among_the_best(
     assert sum(segment.source is None for segment in play.started) == trials
 
 
-def test_whom_asha_gives_up_would_never_have_gone_on() -> None:
+def test_asha_drops_only_trials_that_could_never_be_promoted() -> None:
     """Beside the rule of the paper by itself: the best of those that have not gone on, if it is among one in three."""
     rng, searcher = Random(0), Asha(scope(3000, 3), 3, 1)
     scores: dict[int, float] = {}
@@ -166,7 +166,7 @@ def test_asha_looks_at_higher_rungs_first() -> None:
     assert max(ends) == ends[0]
 
 
-def test_asha_lets_go_of_checkpoints_that_can_never_be_promoted() -> None:
+def test_asha_releases_checkpoints_that_can_never_be_promoted() -> None:
     searcher = Asha(scope(9, 9), 3, 1)
     started = [next_of(searcher).trial for _ in range(9)]
     for trial in started:

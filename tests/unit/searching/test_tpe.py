@@ -49,7 +49,7 @@ def test_in_the_median_of_seeds_it_beats_random_search() -> None:
 
 
 @pytest.mark.parametrize("sampler", ["tpe", "autohas"])
-def test_asha_that_learns_from_its_trials_finds_what_it_does_not_by_chance(sampler: str) -> None:
+def test_model_based_asha_beats_random_sampling(sampler: str) -> None:
     found = {}
     for propose in (sampler, "evenly"):
         plays = [
@@ -102,7 +102,7 @@ def test_optuna_uses_the_cdfs_of_scipy_only_during_our_suggestions() -> None:
 
 
 @pytest.mark.parametrize("trials", [0, 1, 40])
-def test_a_sampler_is_told_the_ranges_that_it_would_find_itself(trials: int) -> None:
+def test_a_sampler_is_given_the_ranges_that_it_would_infer(trials: int) -> None:
     scope = Scope(QUADRATIC, 0, 60, 1.0)
     running = [TrialRecord(scope.config(trials), None)]
     study = build_study(QUADRATIC, [*(TrialRecord(scope.config(trial), 0.5) for trial in range(trials)), *running])

@@ -20,7 +20,7 @@ SHARED = TrialSettings(
 )
 
 
-def test_an_empty_configuration_leaves_what_is_shared() -> None:
+def test_an_empty_configuration_keeps_the_shared_settings() -> None:
     assert SHARED.build_params({}) == {
         "model": {"width": 32, "head": {"layers": 2}},
         "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9},
@@ -42,7 +42,7 @@ def test_every_name_of_a_configuration_gets_to_its_place() -> None:
     assert SHARED.model == {"width": 32, "head": {"layers": 2}}  # shared, and not written to
 
 
-def test_another_optimizer_keeps_the_shared_learning_rate_and_none_of_the_other_options() -> None:
+def test_another_optimizer_inherits_only_the_shared_learning_rate() -> None:
     assert SHARED.build_params({"optimizer.name": "adamw"})["optimizer"] == {"name": "adamw", "lr": 0.05}
     assert SHARED.build_params({"optimizer.name": "sgd"})["optimizer"] == {"name": "sgd", "lr": 0.05, "momentum": 0.9}
     config = {"optimizer.name": "adamw", "optimizer.weight_decay": 0.1}

@@ -42,7 +42,7 @@ def test_cma_es_finds_the_minimum_of_a_narrow_valley(slots: int) -> None:
 
 
 @pytest.mark.filterwarnings("error")
-def test_cma_es_begins_anew_elsewhere_once_it_has_come_to_a_point() -> None:
+def test_cma_es_restarts_elsewhere_after_converging() -> None:
     """Trials drawn far from it, since those near it were there before, would throw it off beyond all floats."""
     space = Space((Parameter("x", Float(0.0, 1.0)), Parameter("n", Int(1, 4))))
 

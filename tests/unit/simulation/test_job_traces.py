@@ -20,7 +20,7 @@ FIRST, WIDE, SMALL = (
 )
 
 
-def test_who_waits_for_whom_and_for_how_long() -> None:
+def test_waiting_order_and_waiting_times() -> None:
     """There is a decision each 60 s, and a start takes 30."""
     assert simulate_trace([FIRST, WIDE, SMALL], Fifo(), 2, 4).outcomes == [
         JobOutcome(FIRST, 60.0, 660.0, 0),
@@ -31,14 +31,14 @@ def test_who_waits_for_whom_and_for_how_long() -> None:
     assert small == JobOutcome(SMALL, 50.0, 110.0, 0), "it passes the one that does not fit"
 
 
-def test_who_is_stopped_loses_no_progress_but_a_start() -> None:
+def test_a_preempted_job_loses_only_its_start_up_time() -> None:
     long, urgent = Arrival("long", "", 0.0, 1, 2 * 86400.0), Arrival("short", "", 60_000.0, 1, 60.0)
     short, late = simulate_trace([long, urgent], Las(), 1, 1).outcomes
     assert (short.took_s < 3 * 60, late.stopped) == (True, 1)
     assert late.took_s == 60.0 + 2 * START_S + long.duration_s + 120.0  # for two cycles the other one had it
 
 
-def test_failures_cost_what_they_do_by_their_rate() -> None:
+def test_the_cost_of_failures_matches_their_rate() -> None:
     jobs = [Arrival(str(number), "", 0.0, 8, 360_000.0) for number in range(64)]  # each 100 h on 8 GPUs
     healthy, faulty = (simulate_trace(jobs, Fifo(), 64, 8, failure_h=hours) for hours in (float("inf"), 0.5))
     lost_s = sum(went.took_s for went in faulty.outcomes) - sum(went.took_s for went in healthy.outcomes)
@@ -46,7 +46,7 @@ def test_failures_cost_what_they_do_by_their_rate() -> None:
 
 
 @given(st.sampled_from(sorted(POLICIES)), st.lists(st.tuples(st.integers(0, 9), st.integers(1, 9), st.integers(0, 9))))
-def test_every_job_ends_once_and_none_before_it_can(policy: str, drawn: list[tuple[int, int, int]]) -> None:
+def test_every_job_ends_once_and_not_too_early(policy: str, drawn: list[tuple[int, int, int]]) -> None:
     arrivals = [
         Arrival(str(n), "ab"[n % 2], 100.0 * at, gpus, 500.0 * lasts)
         for n, (at, gpus, lasts) in enumerate(sorted(drawn))
@@ -58,7 +58,7 @@ def test_every_job_ends_once_and_none_before_it_can(policy: str, drawn: list[tup
     assert all(moment.used <= 8 for moment in played.moments)
 
 
-def test_users_who_have_what_they_are_entitled_to_are_treated_alike() -> None:
+def test_users_at_their_fair_share_are_treated_equally() -> None:
     """Ann's jobs are as many as ben's and ten times as long."""
     arrivals = [
         Arrival(f"{user}{n}", user, 0.0, 1, lasts_s)
@@ -71,7 +71,7 @@ def test_users_who_have_what_they_are_entitled_to_are_treated_alike() -> None:
     assert alone < shared > 0.95
 
 
-def test_a_trace_becomes_a_table_and_a_picture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_trace_gives_a_table_and_a_plot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "trace.csv").write_text(
         "user,timestamp,duration,num_gpus\n"
@@ -131,7 +131,7 @@ def test_times_are_read_in_their_unit_and_format(header: str, first: str, second
         ("time,duration,gpus\n2026-03-01T10:00Z,1,1\n2026-03-01T11:00,1,1\n", "line 3"),
     ],
 )
-def test_a_file_that_is_no_trace_is_told(text: str, expected: str, tmp_path: Path) -> None:
+def test_an_invalid_trace_file_is_rejected(text: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)
     code, _, error = ripieno("controller", "simulate", "--trace", str(tmp_path / "t.csv"), "--nodes", "1x4")
     assert (code, expected in error.replace("\n", " ")) == (2, True), error

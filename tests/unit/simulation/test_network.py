@@ -75,7 +75,7 @@ def test_impossible_networks_are_refused(assumed: dict[str, Any], option: str) -
         Assumptions(**assumed)
 
 
-def test_what_the_model_lacks_is_refused() -> None:
+def test_settings_that_the_network_model_lacks_are_rejected() -> None:
     with pytest.raises(CannotSimulate, match="--hosts"):
         estimate_s({"hosts": 9})
     with pytest.raises(CannotSimulate, match="compression"):

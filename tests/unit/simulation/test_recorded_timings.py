@@ -33,7 +33,7 @@ def traced(spec: Spec, folder: Path) -> Simulated:
     return simulate(spec, trace=folder)
 
 
-def test_times_and_the_curve_are_those_of_the_run(spec: Spec, folder: Path, traced: Simulated) -> None:
+def test_timings_and_curve_match_the_recorded_run(spec: Spec, folder: Path, traced: Simulated) -> None:
     result = traced
     assumptions = dict(result.assumed)
     assert re.match("measured: .* 4 workers", assumptions["gradients"])
@@ -50,7 +50,7 @@ def test_more_workers_than_the_run_had_are_like_its_own(spec: Spec, folder: Path
     assert many.samples_per_s > 2 * few.samples_per_s
 
 
-def test_with_another_optimizer_times_are_traced_and_the_curve_is_measured_here(spec: Spec, folder: Path) -> None:
+def test_with_another_optimizer_timings_are_traced_and_the_curve_is_measured(spec: Spec, folder: Path) -> None:
     other = digits_spec(Path(spec.state), quorum="dynamic", epochs=1, optimizer={"name": "adamw", "lr": 0.01})
     assert "measured here" in dict(simulate(other, trace=folder).assumed)["learning"]
 
@@ -64,7 +64,7 @@ def test_a_run_of_local_steps_is_traced_for_the_same_local_steps(spec: Spec) -> 
         simulate(spec, trace=folder)
 
 
-def test_a_run_whose_late_gradients_were_interrupted_is_no_trace(spec: Spec) -> None:
+def test_a_run_with_interrupted_late_gradients_cannot_be_a_trace(spec: Spec) -> None:
     interrupted = digits_spec(Path(spec.state), epochs=1, late="interrupt", micro_batch_size=10)
     folder = start(interrupted, open_pool=make_virtual_opener()).folder
     with pytest.raises(CannotSimulate, match=r"late: drop.*--latency"):

@@ -38,7 +38,7 @@ def tailed(spec: Spec) -> Simulated:
     return simulate(spec, workers=16, latency="pareto:1.5", step_seconds=0.1, price=3.6)
 
 
-def test_equal_workers_answer_all_at_once_so_that_every_quorum_is_full(spec: Spec) -> None:
+def test_with_equal_workers_every_quorum_is_full(spec: Spec) -> None:
     result = simulate(spec, workers=6, latency="constant", step_seconds=0.5)
     for row in result.rows:
         assert row.rounds == 60
@@ -47,7 +47,7 @@ def test_equal_workers_answer_all_at_once_so_that_every_quorum_is_full(spec: Spe
         assert row.busy == pytest.approx(1)
 
 
-def test_where_times_have_a_heavy_tail_not_waiting_for_it_is_three_times_faster(tailed: Simulated) -> None:
+def test_backup_workers_are_three_times_faster_with_heavy_tailed_times(tailed: Simulated) -> None:
     full, dynamic = tailed.row("full"), tailed.row("dynamic")
     assert full.target_s is not None
     assert dynamic.target_s is not None
@@ -92,7 +92,7 @@ def test_failures_lose_work_and_time(spec: Spec) -> None:
         assert not faulty.row(name).failed
 
 
-def test_workers_that_are_back_at_once_have_only_lost_what_they_were_at(spec: Spec) -> None:
+def test_workers_that_restart_at_once_lose_only_their_current_work(spec: Spec) -> None:
     short = replace_train_options(spec, epochs=1)
     result = simulate(
         short, workers=4, latency="constant", step_seconds=0.1, crash_every_hours=0.0005, restart_seconds=0.0
@@ -104,7 +104,7 @@ def test_workers_that_are_back_at_once_have_only_lost_what_they_were_at(spec: Sp
     assert result.row("full").rounds == 30
 
 
-def test_real_gradients_come_with_the_figures_of_the_test_split(spec: Spec) -> None:
+def test_real_gradients_give_test_metrics(spec: Spec) -> None:
     result = simulate(
         replace_train_options(spec, epochs=0.5), workers=2, latency="constant", step_seconds=0.1, compute=True
     )
@@ -138,7 +138,7 @@ def test_the_probe_sees_the_loss_fall_and_the_gradients_vary(spec: Spec) -> None
         assert step.reach == pytest.approx(10)  # momentum 0.9
 
 
-def test_micro_batches_change_nothing_of_what_range_tests_find_on_the_curve(spec: Spec) -> None:
+def test_micro_batches_do_not_change_the_range_tests_result(spec: Spec) -> None:
     seen = run_probe(spec, LocalTask(spec)).watch
     whole, divided = (
         run_virtually(
@@ -188,7 +188,7 @@ def test_a_traced_run_takes_the_time_that_it_took(spec: Spec, quorum: object) ->
         ({"latency": "constant", "step_seconds": 9.0, "crash_every_hours": 0.001}, "--crash-every 0.001"),
     ],
 )
-def test_what_cannot_be_simulated_is_told_in_a_sentence(spec: Spec, assumed: dict[str, Any], message: str) -> None:
+def test_an_unsupported_simulation_gives_a_one_line_error(spec: Spec, assumed: dict[str, Any], message: str) -> None:
     with pytest.raises(CannotSimulate) as raised:
         simulate(spec, **assumed)
     assert message in str(raised.value)

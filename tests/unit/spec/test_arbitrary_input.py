@@ -24,7 +24,7 @@ MUTANTS = 60
 
 @pytest.mark.parametrize("seed", range(MUTANTS))
 @pytest.mark.slow
-def test_a_mutant_is_begun_or_told_what_is_wrong_with_it(seed: int) -> None:
+def test_a_mutated_spec_starts_or_is_rejected_with_a_message(seed: int) -> None:
     """More of them: `python -m tests.fuzz FIRST LAST`."""
     assert find_crash(seed) == ""
 
@@ -65,21 +65,21 @@ def list_violations(*overrides: str, **more: Any) -> list[str]:
         ("then=[" + "{}," * 30 + "]", "then … 30 … 20"),
     ],
 )
-def test_what_no_spec_can_hold_is_said(override: str, facts: str) -> None:
+def test_values_that_no_spec_can_hold_are_rejected(override: str, facts: str) -> None:
     assert Mentions(facts) in list_violations(override)
 
 
-def test_of_a_default_that_goes_by_a_broken_value_nothing_is_said() -> None:
+def test_a_default_derived_from_an_invalid_value_is_not_reported() -> None:
     assert list_violations("train.local_steps=some") == [Mentions("train.local_steps: 'some' … integer >= 1")]
 
 
-def test_thousands_of_mistakes_are_told_as_far_as_anybody_reads() -> None:
+def test_thousands_of_errors_are_truncated() -> None:
     messages = list_violations(train={"workers": 1, **{f"key{number}": number for number in range(5000)}})
     assert len(messages) == 101
     assert Mentions("4,900") in messages
 
 
-def test_what_a_search_or_a_merge_would_try_is_bounded() -> None:
+def test_the_number_of_search_and_merge_candidates_is_bounded() -> None:
     space = {f"model.a{number}": {"choice": [1, 2]} for number in range(1000)}
     assert any(
         "search.space has 1,000 parameters" in m
@@ -90,12 +90,12 @@ def test_what_a_search_or_a_merge_would_try_is_bounded() -> None:
     assert Mentions("merge.method … 10,000 … 1,000") in list_violations(train=None, merge=merge)
 
 
-def test_a_file_without_end_is_no_spec() -> None:
+def test_an_endless_file_is_rejected() -> None:
     with pytest.raises(SpecInvalid, match=f"/dev/zero: .* {MAX_BYTES:,} bytes"):
         check(Path("/dev/zero"))
 
 
-def test_data_that_hold_themselves_are_no_spec() -> None:
+def test_self_referential_data_are_rejected() -> None:
     endless: dict[str, Any] = {}
     endless["x"] = endless
     assert any(
@@ -121,7 +121,7 @@ def test_every_number_of_a_spec_has_an_upper_end() -> None:
     assert len([*walk_keys(())]) > 100
 
 
-def test_what_a_check_did_not_foresee_is_a_sentence_with_its_key() -> None:
+def test_an_unexpected_error_in_a_check_is_reported_with_its_key() -> None:
     def check_(spec: dict[str, Any]) -> Iterator[Violation]:
         yield Violation((("a",),), "a: first")
         raise ZeroDivisionError("division\nby zero")

@@ -32,7 +32,9 @@ CASES: list[tuple[dict[str, Any], dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("options", "keys", "facts"), CASES, ids=[facts[:50] for _, _, facts in CASES])
-def test_it_is_said_in_these_words(tmp_path: Path, options: dict[str, Any], keys: dict[str, Any], facts: str) -> None:
+def test_invalid_options_are_rejected_with_their_message(
+    tmp_path: Path, options: dict[str, Any], keys: dict[str, Any], facts: str
+) -> None:
     messages = problems(tmp_path, method={"autohas": options}, **keys)
     assert len(messages) == 1, messages
     assert messages[0] == Mentions(facts)
@@ -60,7 +62,7 @@ def test_architectures_alone_keep_their_shared_weights_and_warm_them_up() -> Non
     assert settings_of({"autohas": {"weights": "young"}}, space=width).warm_up == 0
 
 
-def test_more_favourites_than_trials_are_no_contradiction(tmp_path: Path) -> None:
+def test_more_finalists_than_trials_is_valid(tmp_path: Path) -> None:
     assert problems(tmp_path, method="autohas", trials=1, confirm={"top": 3, "seeds": 2}) == []
 
 

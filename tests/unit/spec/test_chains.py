@@ -77,7 +77,7 @@ ONE = "goes on from a search that leaves one model (search), which would only be
         ),
     ],
 )
-def test_what_a_stage_cannot_go_on_from_is_said(stages: list[Mapping[str, Any]], facts: str) -> None:
+def test_an_unusable_previous_stage_is_rejected(stages: list[Mapping[str, Any]], facts: str) -> None:
     assert Mentions(facts) in list_violations(*stages)
 
 
@@ -92,11 +92,11 @@ def test_what_a_stage_cannot_go_on_from_is_said(stages: list[Mapping[str, Any]],
         [search(keep=1), merge(parents={"count": 2})],
     ],
 )
-def test_what_a_stage_can_go_on_from_is_let_through(stages: list[Mapping[str, Any]]) -> None:
+def test_a_usable_previous_stage_is_accepted(stages: list[Mapping[str, Any]]) -> None:
     assert list_violations(*stages) == []
 
 
-def test_a_stage_has_the_arguments_of_the_model_before_it_only_if_it_goes_on_from_that() -> None:
+def test_a_stage_inherits_model_arguments_only_if_it_starts_from_the_previous_model() -> None:
     own = {"sources": ["a.safetensors", "b.safetensors"]}
     for stage, model in ((merge(), {"width": 3}), (merge(**own), {}), (federate(), {"width": 3})):
         spec = Spec.model_validate({"task": TASK, **NARROW, "then": [stage]})
@@ -127,7 +127,7 @@ def test_a_merge_after_a_search_has_the_start_of_its_trials_as_base() -> None:
         assert section.base == base
 
 
-def test_later_stages_are_rehearsed_with_the_model_that_they_will_have(tmp_path: Path) -> None:
+def test_later_stages_are_dry_run_with_their_actual_model(tmp_path: Path) -> None:
     chain = {"train": {"workers": 1, "model": {"width": 5}}, "then": [federate()]}
     with pytest.raises(SpecInvalid) as invalid:
         check({"task": "tests.support.invalid_tasks:Choosy", "state": str(tmp_path / "runs"), **chain})
@@ -146,7 +146,7 @@ def test_later_stages_are_rehearsed_with_the_model_that_they_will_have(tmp_path:
         (3, ["uniform", "ensemble"], ""),
     ],
 )
-def test_a_method_that_cannot_take_what_a_search_will_leave_is_told_before_the_search(
+def test_a_merge_method_that_cannot_use_the_searchs_models_is_rejected_up_front(
     keep: int, method: Any, facts: str, tmp_path: Path
 ) -> None:
     spec = {"task": TASK, "state": str(tmp_path / "runs"), **search(keep=keep), "then": [merge(method=method)]}

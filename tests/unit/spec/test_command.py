@@ -86,7 +86,7 @@ def test_yaml_arguments_keep_their_spelling_and_the_shorthand_takes_overrides(pa
         ({"command": ["a"], "train": {"workers": 1}}, "command"),
     ],
 )
-def test_what_a_command_cannot_use_is_rejected_by_name(spec, key):
+def test_options_that_a_command_cannot_use_are_rejected_by_name(spec, key):
     with pytest.raises(SpecInvalid) as raised:
         check(spec)
     (problem,) = raised.value.problems

@@ -63,7 +63,7 @@ def test_an_offload_to_no_device_needs_no_particular_stage() -> None:
         ({"scheduler": {"type": "WarmupDecayLR", "params": {"total_num_steps": "auto"}}}, ("scheduler",), "schedule"),
     ],
 )
-def test_what_would_fail_or_be_ignored_is_rejected_by_its_key(config: Any, keys: tuple[str, ...], fact: str) -> None:
+def test_keys_that_would_fail_or_be_ignored_are_rejected_by_name(config: Any, keys: tuple[str, ...], fact: str) -> None:
     with pytest.raises(SpecInvalid, match=fact) as caught:
         check_config(config)
     assert [problem.keys for problem in caught.value.problems] == [(*CONFIG, *keys)]

@@ -83,7 +83,7 @@ OF_ANY_VERB = [
 
 
 @pytest.mark.parametrize(("task", "facts"), OF_ANY_VERB)
-def test_what_would_end_a_run_is_told_before_it(task: str, facts: str, tmp_path: Path) -> None:
+def test_errors_that_would_end_a_run_are_reported_before_it(task: str, facts: str, tmp_path: Path) -> None:
     messages = problems(task, tmp_path, **VERBS["train"])
     assert Mentions(facts) in messages
 
@@ -96,7 +96,7 @@ def test_every_verb_is_rehearsed(verb: str, task: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("verb", VERBS)
 @pytest.mark.parametrize("task", ["Good", "EmptyTest", "OneTest", "FilledCell"])
-def test_what_can_run_is_let_through_and_nothing_of_torch_is_changed(
+def test_a_valid_task_passes_and_torch_settings_are_unchanged(
     verb: str, task: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(randomness, "_claimed", False)  # another test's worker in this process may have
@@ -141,12 +141,12 @@ def test_a_choice_may_be_by_a_metric_that_only_some_batches_have(verb: str, tmp_
 
 
 @pytest.mark.parametrize("verb", ["search", "merge"])
-def test_a_choice_by_accuracy_is_refused_where_the_default_metrics_have_none(verb: str, tmp_path: Path) -> None:
+def test_selection_by_accuracy_is_rejected_if_the_default_metrics_lack_it(verb: str, tmp_path: Path) -> None:
     (messages,) = problems("Price", tmp_path, **{verb: {**VERBS[verb][verb], "metric": "accuracy"}})
     assert messages == f"{verb}.metric is accuracy, which Price.metrics() does not return. Allowed: loss."
 
 
-def test_where_nobody_says_by_what_a_task_without_accuracy_is_judged_by_its_loss(tmp_path: Path) -> None:
+def test_a_task_without_accuracy_is_selected_by_loss_by_default(tmp_path: Path) -> None:
     about = {"task": f"{TASKS}:Price", "state": str(tmp_path / "runs")}
     found = check({**about, **VERBS["merge"], "then": [VERBS["search"]]})
     assert found.merge is not None
@@ -155,7 +155,7 @@ def test_where_nobody_says_by_what_a_task_without_accuracy_is_judged_by_its_loss
 
 
 @pytest.mark.parametrize("metric", ["recall", "auc", "loss"])
-def test_a_choice_may_be_by_a_figure_of_the_whole_split(metric: str, tmp_path: Path) -> None:
+def test_selection_may_use_a_whole_split_metric(metric: str, tmp_path: Path) -> None:
     search = {**VERBS["search"]["search"], "metric": metric}
     assert problems("Weighing", tmp_path, search=search) == []
     assert problems("Weighing", tmp_path, **VERBS["federate"]) == []
@@ -182,14 +182,14 @@ def test_negative_flips_need_classes(tmp_path: Path) -> None:
     assert problems("Good", tmp_path, merge=merge) == []
 
 
-def test_an_optimizer_that_cannot_step_the_model_is_told_where_it_stands(tmp_path: Path) -> None:
+def test_an_optimizer_that_cannot_step_the_model_is_reported_at_its_key(tmp_path: Path) -> None:
     (messages,) = problems("Good", tmp_path, train={"workers": 1, "optimizer": {"name": "muon", "lr": 0.1}})
     assert messages == Mentions("train.optimizer.name … 'muon': optimizer 'muon'")
     assert messages == Mentions("train.optimizer.name … optimizer … 2D")
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_what_is_frozen_is_there(verb: str, tmp_path: Path) -> None:
+def test_freeze_patterns_must_match_parameters(verb: str, tmp_path: Path) -> None:
     (messages,) = problems("Good", tmp_path, **{verb: {**VERBS[verb][verb], "frozen": ["0.weight", "encoder.*"]}})
     assert messages == Mentions(f"{verb}.frozen … 'encoder.*' … 0.weight, 0.bias, 2.weight, 2.bias")
     nothing_learns, *_ = problems("Good", tmp_path, **{verb: {**VERBS[verb][verb], "frozen": ["*"]}})
@@ -216,21 +216,21 @@ def test_a_schedule_that_ends_before_the_run_is_refused(tmp_path: Path) -> None:
         ("Good", "optimizer.name", ["sgd", "muon"], "optimizer.name='muon' … 'muon'"),
     ],
 )
-def test_what_cannot_be_trained_in_a_part_of_the_space_is_told_with_that_part(
+def test_an_untrainable_part_of_the_space_is_reported_with_that_part(
     task: str, name: str, choice: list[Any], facts: str, tmp_path: Path
 ) -> None:
     (messages,) = problems(task, tmp_path, search={"workers": 1, "space": {name: {"choice": choice}}})
     assert messages == Mentions(f"search.space … {facts}")
 
 
-def test_what_raises_here_may_not_raise_on_a_gpu(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_exception_on_the_cpu_might_not_occur_on_a_gpu(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     resources = {"per_worker": {"gpu": 1}}
     assert problems("Double", tmp_path, **VERBS["train"], resources=resources) == []
     assert "RuntimeError" in caplog.text
     assert problems("Detached", tmp_path, **VERBS["train"], resources=resources) != []
 
 
-def test_a_model_that_no_machine_can_hold_is_never_made(tmp_path: Path) -> None:
+def test_a_model_too_large_for_any_machine_is_never_built(tmp_path: Path) -> None:
     (messages,) = problems("Good", tmp_path, train={"workers": 1, "model": {"width": 10**12}})
     assert messages == Mentions("train.model: Good.model(width=1000000000000) … 36,000.0")
     offload = {"deepspeed": {"config": {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}}}
@@ -238,11 +238,11 @@ def test_a_model_that_no_machine_can_hold_is_never_made(tmp_path: Path) -> None:
     assert messages == Mentions("train.model: Good.model(width=1000000000000) … 36,000.0 GB … 108,000.0 GB")
 
 
-def test_labels_that_nobody_needs_may_be_missing(tmp_path: Path) -> None:
+def test_unused_labels_may_be_missing(tmp_path: Path) -> None:
     assert problems("Unlabelled", tmp_path, **VERBS["train"]) == []
 
 
-def test_a_federation_says_what_keeps_it_from_reading_the_classes(tmp_path: Path) -> None:
+def test_a_federation_reports_why_it_cannot_read_the_labels(tmp_path: Path) -> None:
     (messages,) = problems("OneTorn", tmp_path, **VERBS["federate"])
     assert messages == Mentions("federate.aggregation … OSError … 13.png")
     assert problems("EmptyValidation", tmp_path, **VERBS["federate"]) == [

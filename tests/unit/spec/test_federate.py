@@ -220,7 +220,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("federate", "facts"), CASES, ids=lambda value: str(value)[:60])
-def test_it_says(tmp_path: Path, federate: dict[str, Any], facts: str) -> None:
+def test_invalid_options_are_rejected_with_their_message(tmp_path: Path, federate: dict[str, Any], facts: str) -> None:
     messages = [problem.message for problem in problems(tmp_path, **federate)]
     assert Mentions(facts) in messages
     assert len(messages) == 1
@@ -273,7 +273,7 @@ def test_samples_of_the_server_that_are_its_clients_too_are_found(tmp_path: Path
     assert problems(tmp_path, task, aggregation="fedavg") == []
 
 
-def test_a_model_that_is_not_there_cannot_be_started_from(tmp_path: Path) -> None:
+def test_a_missing_start_model_is_rejected(tmp_path: Path) -> None:
     (problem,) = problems(tmp_path, start="/none.safetensors")
     assert problem.message == Mentions("federate.start '/none.safetensors' … search:RUN/top:N")
 
@@ -302,7 +302,7 @@ def test_a_model_that_does_not_fit_or_is_not_finite_cannot_be_started_from(tmp_p
 
 
 @given(st.integers(1, 500), st.integers(1, 500), st.floats(1, 3))
-def test_more_are_asked_than_needed_in_the_proportion_of_over_sampling(clients: int, some: int, over: float) -> None:
+def test_over_sampling_requests_proportionally_more_clients(clients: int, some: int, over: float) -> None:
     per_round = min(clients, some)
     federate = Federate(workers=2, clients=clients, clients_per_round=per_round, over_sample=over)
     assert federate.updates_per_round == per_round
@@ -331,7 +331,7 @@ class Normalised(Digits):
         return nn.Sequential(nn.Flatten(), nn.Linear(64, 10), nn.BatchNorm1d(10))
 
 
-def test_samples_are_not_private_where_a_layer_mixes_them(tmp_path: Path) -> None:
+def test_sample_privacy_is_rejected_if_a_layer_mixes_samples(tmp_path: Path) -> None:
     task, private = f"{__name__}:Normalised", {"privacy": {"noise_multiplier": 1.0}}
     assert [problem.message for problem in problems(tmp_path, task, local=private)] == [
         Mentions("federate.local.privacy … '2' … GroupNorm … privacy")
@@ -354,7 +354,7 @@ class Counting(Digits):
         ("Counting", "federate.together … RuntimeError: vmap"),
     ],
 )
-def test_a_model_or_a_loss_that_is_for_one_client_at_a_time_is_told_so(tmp_path: Path, task: str, why: str) -> None:
+def test_a_model_or_loss_that_cannot_be_vectorized_is_rejected(tmp_path: Path, task: str, why: str) -> None:
     task = f"{__name__}:{task}"
     (messages,) = problems(tmp_path, task, together=2)
     assert messages.message == Mentions(why)
@@ -388,7 +388,7 @@ class ServerOnly(Digits):
         return super().data(split)
 
 
-def test_what_needs_classes_is_refused_where_there_are_none(tmp_path: Path) -> None:
+def test_options_that_need_classes_are_rejected_without_them(tmp_path: Path) -> None:
     task = f"{__name__}:Measured"
     messages = [problem.message for problem in problems(tmp_path, task, partition=DIRICHLET)]
     assert messages == [

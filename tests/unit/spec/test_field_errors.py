@@ -132,7 +132,7 @@ def list_violations(*overrides: str) -> list[str]:
         ("seed=[", "YAML"),
     ],
 )
-def test_a_bad_value_gets_this_sentence(override: str, facts: str) -> None:
+def test_a_bad_value_gets_its_message(override: str, facts: str) -> None:
     assert Mentions(facts) in list_violations(override)
 
 
@@ -179,7 +179,7 @@ def test_a_key_as_others_call_it_is_answered_with_ours(others: str, ours: str) -
         ),
     ],
 )
-def test_values_that_cannot_stand_together_get_this_sentence(override: str, facts: str) -> None:
+def test_conflicting_values_get_their_message(override: str, facts: str) -> None:
     spec, problems = validate_fields(apply_overrides(Source(GOOD), [override]))
     assert not problems
     assert [violation.message for violation in validate_spec(spec)] == [Mentions(facts)]
@@ -210,7 +210,7 @@ def test_a_good_value_is_taken(override: str) -> None:
     st.sets(st.sampled_from(["", "train", "resources", "tracking", "times", "inject", "resources.per_worker"])),
     st.integers(1, 3),
 )
-def test_unknown_keys_are_told_all_at_once_wherever_they_are(sections: set[str], count: int) -> None:
+def test_all_unknown_keys_are_reported_together(sections: set[str], count: int) -> None:
     keys = sorted(f"{section}.x{number}".lstrip(".") for section in sections for number in range(count))
     assert sorted(text.partition(":")[0] for text in list_violations(*(f"{key}=1" for key in keys))) == keys
 
@@ -223,18 +223,18 @@ anything = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from(list_child_keys(())), anything) | st.dictionaries(st.text(), anything))
-def test_whatever_stands_in_a_spec_there_is_a_spec_or_a_sentence(data: dict[str, object]) -> None:
+def test_any_value_gives_a_valid_spec_or_a_message(data: dict[str, object]) -> None:
     spec, problems = validate_fields(Source(data))
     assert problems or spec == Spec.model_validate(data)
 
 
-def test_a_name_that_is_no_text_is_told_wherever_it_stands() -> None:
+def test_a_non_string_name_is_rejected_at_any_key() -> None:
     data = {1: "x", None: 2, "task": 3, "then": [{4: {}}]}
     _, problems = validate_fields(Source(data))  # type: ignore[arg-type]
     assert [problem.message.partition(":")[0] for problem in problems] == ["1", "null", "then.0.4", "task"]
 
 
-def test_what_is_broken_in_one_stage_hides_nothing_of_the_others() -> None:
+def test_errors_in_one_stage_do_not_hide_those_of_others() -> None:
     both = {"train": {"workers": 1}, "federate": {"workers": 1}}
     stages = [both, "merge", {"federate": {"workers": 0, "at_least": 0}}, {"fnord": 1}]
     spec, problems = validate_fields(Source({**GOOD, "then": stages}))
@@ -256,12 +256,12 @@ def test_a_broken_learning_rate_hides_no_option_of_its_optimizer() -> None:
 
 
 @given(st.dictionaries(st.sampled_from(list_child_keys(("train",))), anything))
-def test_whatever_stands_in_a_section_the_others_are_still_looked_at(train: dict[str, object]) -> None:
+def test_an_invalid_section_does_not_stop_checks_of_the_others(train: dict[str, object]) -> None:
     _, problems = validate_fields(Source({"task": 3, "train": train}))
     assert Mentions("task: 3 … string") in [problem.message for problem in problems]
 
 
-def test_what_is_missing_says_what_to_give() -> None:
+def test_a_missing_key_says_what_to_set() -> None:
     with pytest.raises(SpecInvalid) as invalid:
         check({})
     assert [problem.message for problem in invalid.value.problems] == [

@@ -15,6 +15,6 @@ FEW = ("forecast", "gan", "tagging")
 
 
 @pytest.mark.parametrize("name", [*FEW, *soak_only(*sorted({file.stem for file in GALLERY.glob("*.yaml")} - {*FEW}))])
-def test_it_can_be_started(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_task_passes_the_dry_run(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(GALLERY))
     check(GALLERY / f"{name}.yaml", [f"state={tmp_path}"])

@@ -156,7 +156,7 @@ def list_violations(*overrides: str) -> list[str]:
         (["merge.model={widht: 3}"], "merge.model.widht: Digits.model() … 'widht' … 'width'"),
     ],
 )
-def test_a_bad_merge_gets_this_sentence(overrides: list[str], facts: str) -> None:
+def test_a_bad_merge_gets_its_message(overrides: list[str], facts: str) -> None:
     messages = list_violations(*overrides)
     assert Mentions(facts) in messages
 
@@ -171,7 +171,7 @@ def test_a_bad_merge_gets_this_sentence(overrides: list[str], facts: str) -> Non
         "[{ties: {density: 0.5, combine: sum}}, {iso_c: {convolutions: matrix}}, {atlas: {steps: 5}}]",
     ],
 )
-def test_a_good_method_gets_none(method: str) -> None:
+def test_a_valid_method_is_accepted(method: str) -> None:
     assert list_violations(f"merge.method={method}") == []
 
 
@@ -192,7 +192,7 @@ def test_a_spec_reads_back_as_it_was_written() -> None:
     assert Spec.model_validate(spec.model_dump(mode="json")) == spec
 
 
-def test_a_source_stands_for_as_many_models_as_it_says() -> None:
+def test_a_source_expands_to_its_declared_number_of_models() -> None:
     assert [count_source_models(source) for source in ("search:r/top:5", "search:r", "run:r", "dir/top:5")] == [
         5,
         1,
@@ -205,7 +205,7 @@ def test_a_source_stands_for_as_many_models_as_it_says() -> None:
     ("before", "sources"),
     [("search", ["search:r.1/top:8"]), ("train", ["run:r.1"])],
 )
-def test_a_merge_in_a_chain_takes_what_came_before_unless_it_names_its_own(before: str, sources: list[str]) -> None:
+def test_a_merge_in_a_chain_uses_the_previous_stage_unless_it_names_sources(before: str, sources: list[str]) -> None:
     first: dict[str, Any] = {
         "workers": 1,
         **({"space": {"optimizer.lr": {"log": [0.1, 1]}}} if before == "search" else {}),
@@ -229,7 +229,7 @@ def test_a_merge_after_tuning_has_the_model_that_the_search_left_too_since_its_t
     assert (section.sources, section.base) == (["run:r.2", "search:r.2/top:8"], "start:r.2")
 
 
-def test_a_source_of_an_ensemble_that_does_not_say_has_no_arguments_of_another(tmp_path: Path) -> None:
+def test_an_ensemble_source_without_arguments_does_not_inherit_anothers(tmp_path: Path) -> None:
     files = {"narrow": {"width": 3}, "plain": {}}
     for name, arguments in files.items():
         save_model(GoodTask().model(**arguments), str(tmp_path / f"{name}.safetensors"))

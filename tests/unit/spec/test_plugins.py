@@ -62,7 +62,7 @@ SOME, OTHERS = "ripieno.testing.test_quorums -k half", "ripieno.testing -k 'else
 
 
 @pytest.mark.parametrize("suites", [SOME, *soak_only(OTHERS)])
-def test_they_keep_what_ours_promise(installed: dict[str, str], suites: str) -> None:
+def test_the_plugins_pass_the_contract_suites(installed: dict[str, str], suites: str) -> None:
     done = python(installed, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--pyargs", *shlex.split(suites))
     assert done.returncode == 0, done.stdout
 
@@ -72,7 +72,7 @@ def test_the_manual_shows_one_as_it_is() -> None:
     assert (PLUGIN / "additions" / "quorum.py").read_text(encoding="utf-8") in page
 
 
-def test_the_doctor_lists_them_and_says_what_is_broken(installed: dict[str, str]) -> None:
+def test_doctor_lists_plugins_and_reports_broken_ones(installed: dict[str, str]) -> None:
     program = (
         "from ripieno.orchestrator.cli.doctor import _check_plugins\nfor finding in _check_plugins(): print(*finding)"
     )

@@ -11,7 +11,7 @@ from tests.support.message_assertions import Mentions
 SPEC = Spec.model_validate({"task": "m:T", "train": {"workers": 1, "trainer": "fsdp", "batch_size": 8}})
 
 
-def test_its_resources_may() -> None:
+def test_resources_may_change_on_resume() -> None:
     here = override_resources(SPEC, ["resources.per_worker.cpu=4"])
     assert here.resources.per_worker.cpu == 4
     assert here.model_copy(update={"resources": SPEC.resources}) == SPEC
@@ -26,7 +26,7 @@ def test_its_resources_may() -> None:
         ("resources.per_worker.cpu=9", "train.batch_size … 8 … 9"),
     ],
 )
-def test_all_else_is_refused_in_a_sentence(override: str, facts: str) -> None:
+def test_other_changes_are_rejected_on_resume(override: str, facts: str) -> None:
     with pytest.raises(SpecInvalid) as refused:
         override_resources(SPEC, [override])
     (problem,) = refused.value.problems

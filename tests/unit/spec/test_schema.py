@@ -14,18 +14,18 @@ from ripieno.orchestrator.spec import Spec, json_schema
 EXAMPLE = Path(__file__).parents[3] / "examples" / "fashion_mnist" / "train.yaml"
 
 
-def test_it_is_a_schema_and_the_example_fits_it() -> None:
+def test_the_schema_is_valid_and_accepts_the_example() -> None:
     Draft202012Validator.check_schema(json_schema())
     Draft202012Validator(json_schema()).validate(yaml.safe_load(EXAMPLE.read_text()))
 
 
-def test_it_refuses_what_we_refuse() -> None:
+def test_the_schema_rejects_what_validation_rejects() -> None:
     good = yaml.safe_load(EXAMPLE.read_text())
     for bad in (good | {"sed": 0}, good | {"seed": -1}, {**good, "train": good["train"] | {"quorum": "first"}}):
         assert list(Draft202012Validator(json_schema()).iter_errors(bad))
 
 
-def test_every_key_says_what_it_means() -> None:
+def test_every_key_has_a_description() -> None:
     def undescribed(schema: Any) -> list[str]:
         properties = schema.get("properties", {})
         return [name for name, inner in properties.items() if "description" not in inner and "$ref" not in inner]
@@ -33,13 +33,13 @@ def test_every_key_says_what_it_means() -> None:
     assert [name for schema in (json_schema(), *json_schema()["$defs"].values()) for name in undescribed(schema)] == []
 
 
-def test_the_example_reads_as_it_says() -> None:
+def test_the_example_parses_to_its_written_values() -> None:
     spec: Spec = Spec.model_validate(yaml.safe_load(EXAMPLE.read_text()))
     assert (spec.train.quorum.name, spec.train.optimizer.options) == ("dynamic", {"lr": 0.05, "momentum": 0.9})
     assert spec.inject.slow is not None
 
 
-def test_the_quorums_of_a_spec_are_those_that_there_are() -> None:
+def test_the_specs_quorums_are_the_registered_ones() -> None:
     from ripieno.orchestrator.quorum import QUORUMS
 
     alone, spelled_out = json_schema()["$defs"]["Quorum"]["anyOf"]
@@ -47,7 +47,7 @@ def test_the_quorums_of_a_spec_are_those_that_there_are() -> None:
     assert {*alone["enum"], "static"} == set(spelled_out["properties"])
 
 
-def test_a_default_tracking_uri_lies_beside_the_state_folder(tmp_path: Path) -> None:
+def test_the_default_tracking_uri_is_beside_the_state_folder(tmp_path: Path) -> None:
     spec = Spec.model_validate({"task": "a:b", "train": {"workers": 1}})
     assert spec.tracking_uri(tmp_path / "runs") == f"sqlite:///{tmp_path}/mlflow.db"
     assert (

@@ -162,7 +162,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("keys", "facts"), CASES, ids=[facts[:60] for _, facts in CASES])
-def test_it_is_said_in_these_words(tmp_path: Path, keys: dict[str, Any], facts: str) -> None:
+def test_invalid_options_are_rejected_with_their_message(tmp_path: Path, keys: dict[str, Any], facts: str) -> None:
     messages = problems(tmp_path, **keys)
     assert len(messages) == 1, messages
     assert messages[0] == Mentions(facts)
@@ -175,7 +175,7 @@ def test_the_good_search_is_good(tmp_path: Path) -> None:
     assert problems(tmp_path, confirm=None) == []
 
 
-def test_all_faults_are_told_at_once_each_at_its_line(tmp_path: Path) -> None:
+def test_all_errors_are_reported_together_with_their_lines(tmp_path: Path) -> None:
     file = tmp_path / "search.yaml"
     file.write_text(
         "task: tests.support.digits_task:Digits\n"
@@ -193,7 +193,7 @@ def test_all_faults_are_told_at_once_each_at_its_line(tmp_path: Path) -> None:
     assert [problem.place.rpartition(":")[2] for problem in caught.value.problems] == ["5", "6", "9"]
 
 
-def test_a_search_without_a_space_says_so(tmp_path: Path) -> None:
+def test_a_search_without_a_space_is_rejected(tmp_path: Path) -> None:
     search = {key: value for key, value in GOOD["search"].items() if key != "space"}
     with pytest.raises(SpecInvalid) as caught:
         check({**GOOD, "state": str(tmp_path), "search": search})
@@ -208,7 +208,7 @@ def test_a_space_may_be_declared_in_python(tmp_path: Path) -> None:
     assert Spec.model_validate_json(spec.canonical_json) == spec
 
 
-def test_a_needed_argument_of_the_model_may_stand_in_the_space_alone(tmp_path: Path) -> None:
+def test_a_required_model_argument_may_be_given_only_in_the_space(tmp_path: Path) -> None:
     task = "tests.unit.spec.test_search:Needy"
     assert [p.partition(",")[0] for p in problems_of(task, tmp_path, GOOD["search"]["space"])] == [
         Mentions("search.model: Needy.model() … 'width'")
@@ -224,7 +224,7 @@ def problems_of(task: str, state: Path, space: Any) -> list[str]:
     return []
 
 
-def test_a_model_that_cannot_be_made_is_refused_where_its_argument_stands(tmp_path: Path) -> None:
+def test_a_model_that_cannot_be_built_is_rejected_at_its_argument(tmp_path: Path) -> None:
     task = "tests.unit.spec.test_search:Choosy"
     assert problems_of(task, tmp_path, {"model.activation": {"choice": ["relu", "rleu"]}}) == [
         Mentions("search.space.model.activation: Choosy.model(activation='rleu') … KeyError: 'rleu'")
@@ -267,9 +267,11 @@ def test_every_searcher_can_be_named_and_its_options_are_the_specs(name: str) ->
         ),
     ],
 )
-def test_what_cannot_start_from_one_model_is_said(tmp_path: Path, search: dict[str, Any], facts: str) -> None:
+def test_searches_that_cannot_start_from_one_model_are_rejected(
+    tmp_path: Path, search: dict[str, Any], facts: str
+) -> None:
     assert Mentions(facts) in problems(tmp_path, start="run:nobody", **search)
 
 
-def test_few_trials_are_no_mistake_where_nobody_asked_for_confirmation(tmp_path: Path) -> None:
+def test_few_trials_are_valid_without_confirmation(tmp_path: Path) -> None:
     assert problems(tmp_path, trials=2, method="random") == []

@@ -27,7 +27,7 @@ def list_violations(given: dict[str, Any], *overrides: str) -> list[str]:
     return [found.message for found in validate_spec(spec)]
 
 
-def test_good_ones_pass() -> None:
+def test_valid_serve_sections_pass() -> None:
     assert list_violations(GOOD) == []
 
 
@@ -47,13 +47,13 @@ def test_good_ones_pass() -> None:
         ("serve.sites=[a, b, a]", "serve.sites … more than"),
     ],
 )
-def test_what_cannot_stand_together_is_told(override: str, facts: str) -> None:
+def test_conflicting_options_are_rejected(override: str, facts: str) -> None:
     found = list_violations(GOOD, override)
     assert len(found) == 1
     assert found[0] == Mentions(facts)
 
 
-def test_a_later_stage_is_told_where_it_stands() -> None:
+def test_an_error_in_a_later_stage_has_its_location() -> None:
     stage = {"federate": {"workers": 3, "clients": "sites"}}
     chain = {"task": "package.module:Class", "train": {"workers": 1}, "then": [stage]}
     found = list_violations(chain)
@@ -77,7 +77,7 @@ def test_a_later_stage_is_told_where_it_stands() -> None:
         ("serve.sites=[North]", "serve.sites: 'North' … 1 … 63 … 0-9 … '-'"),
     ],
 )
-def test_what_is_not_there_is_told(tmp_path: Path, override: str, facts: str) -> None:
+def test_missing_files_are_reported(tmp_path: Path, override: str, facts: str) -> None:
     init_certificates(tmp_path, ["127.0.0.1"], ["north", "south"])
     given = GOOD | {"serve": {**GOOD["serve"], "certificates": str(tmp_path)}}
     quoted = override.replace("serve.address=7000", "serve.address='7000'")
@@ -87,7 +87,7 @@ def test_what_is_not_there_is_told(tmp_path: Path, override: str, facts: str) ->
     assert found.message == Mentions(facts)
 
 
-def test_certificates_that_will_do_are_no_problem(tmp_path: Path) -> None:
+def test_valid_certificates_pass(tmp_path: Path) -> None:
     init_certificates(tmp_path, ["127.0.0.1"], ["north", "south"])
     for address in ("127.0.0.1:7000", "0.0.0.0:0", "[::]:7000"):
         given = GOOD | {"serve": {"sites": ["north", "south"], "address": address, "certificates": str(tmp_path)}}

@@ -111,7 +111,7 @@ GOOD = {
         ),
     ],
 )
-def test_what_cannot_be_is_said(settings: list[str], facts: str) -> None:
+def test_invalid_options_are_rejected(settings: list[str], facts: str) -> None:
     with pytest.raises(SpecInvalid) as caught:
         check(GOOD, [f"train.{setting}" for setting in settings])
     assert str(caught.value) == Mentions(facts)
@@ -172,5 +172,5 @@ def test_no_key_of_a_deepspeed_config_is_taken_for_another_one_misspelt() -> Non
         ["learning_rate_schedule={name: OneCycleLR, max_lr: 0.5, total_steps: 100, per: round}"],
     ],
 )
-def test_what_goes_together_is_taken(settings: list[str]) -> None:
+def test_compatible_options_are_accepted(settings: list[str]) -> None:
     check(GOOD, [f"train.{setting}" for setting in settings])

@@ -57,7 +57,7 @@ def test_a_range_begins_with_its_least_and_grows_to_its_most(verb: str, least: i
     ]
 
 
-def test_who_must_all_lie_on_one_node_cannot_join_later() -> None:
+def test_strictly_packed_workers_cannot_be_elastic() -> None:
     together = {"resources": Resources(placement="strict_pack")}
     assert list_initial_resources(spec_of(workers=4).model_copy(update=together)) == [ResourceRequest(4.5)]
     assert compute_run_resources(spec_of(workers=4).model_copy(update=together)) == RunResources(
@@ -88,7 +88,7 @@ def test_a_worker_on_several_hosts_needs_its_part_on_each_and_as_much_in_all(
     assert compute_run_resources(spec).hosts == hosts
 
 
-def test_a_worker_that_is_one_process_has_what_one_host_gives() -> None:
+def test_a_single_process_worker_gets_the_resources_of_one_host() -> None:
     merge = {"workers": 1, "method": "uniform_soup"}
     train = {"workers": 1, "trainer": "fsdp"}
     spec, problems = validate_fields(
@@ -118,13 +118,13 @@ def test_a_worker_that_is_one_process_has_what_one_host_gives() -> None:
         ),
     ],
 )
-def test_hosts_that_a_worker_cannot_have_get_this_sentence(spec: Spec, facts: str) -> None:
+def test_invalid_host_counts_get_their_message(spec: Spec, facts: str) -> None:
     assert [violation.message for violation in validate_spec(spec)] == [Mentions(facts)]
 
 
 @pytest.mark.parametrize("verb", VERBS)
 @given(workers=st.integers(1, 20), least=st.none() | st.integers(1, 20))
-def test_one_number_is_all_of_them_from_the_start(verb: str, workers: int, least: int | None) -> None:
+def test_a_single_number_fixes_the_worker_count(verb: str, workers: int, least: int | None) -> None:
     section = spec_of(verb, workers=workers, min_workers=least).section
     assert (section.initial_worker_count, section.min_worker_count, section.max_worker_count) == (
         workers,
@@ -157,7 +157,7 @@ def test_a_range_does_not_wait_for_more_than_its_least(least: int, more: int, jo
         ),
     ],
 )
-def test_numbers_that_cannot_stand_together_get_this_sentence(section: dict[str, Any], facts: str) -> None:
+def test_conflicting_worker_counts_get_their_message(section: dict[str, Any], facts: str) -> None:
     assert [violation.message for violation in validate_spec(spec_of(**section))] == [Mentions(facts)]
 
 

@@ -32,7 +32,7 @@ def get_error(text: str) -> str:
 
 
 @pytest.mark.usefixtures("here")
-def test_every_value_has_its_line_and_what_is_missing_that_of_what_it_is_missing_from() -> None:
+def test_every_value_has_its_line_and_a_missing_key_that_of_its_parent() -> None:
     source = read("task: x\ntrain:\n  workers: 2\n  optimizer:\n    name: sgd\n    betas:\n      - 0.1\n      - 0.2\n")
     assert source.place(("train", "workers")) == "train.yaml:3"
     assert source.place(("train", "optimizer", "betas", 1)) == "train.yaml:8"
@@ -41,7 +41,7 @@ def test_every_value_has_its_line_and_what_is_missing_that_of_what_it_is_missing
 
 
 @pytest.mark.usefixtures("here")
-def test_an_override_is_where_its_value_stands() -> None:
+def test_an_overridden_value_is_located_at_its_override() -> None:
     source = apply_overrides(read("task: x\ntrain:\n  workers: 2\n"), ["train.workers=3", "tracking={uri: y}"])
     assert source.data == {"task": "x", "train": {"workers": 3}, "tracking": {"uri": "y"}}
     assert source.place(("train", "workers")) == "--set train.workers=3"
@@ -66,7 +66,7 @@ def test_an_override_leaves_the_spec_it_was_given_alone() -> None:
 
 
 @pytest.mark.usefixtures("here")
-def test_json_is_read_as_json_whoever_wrote_it_and_has_its_lines() -> None:
+def test_json_from_any_writer_is_parsed_as_json_with_line_numbers() -> None:
     data = {"task": "a:B", "tracking": {"experiment": "🙂\\ud83d \t/"}, "seed": 1}
     for indent in (None, 2, "\t"):
         source = read(json.dumps(data, indent=indent).replace("/", r"\/"))
@@ -78,7 +78,7 @@ def test_json_is_read_as_json_whoever_wrote_it_and_has_its_lines() -> None:
 
 
 @pytest.mark.usefixtures("here")
-def test_plain_values_are_those_of_yaml_1_2() -> None:
+def test_plain_scalars_follow_yaml_1_2() -> None:
     text = "a: 1e-3\nb: no\nc: 2020-01-01\nd: 010\ne: 1_000\nf: ~\ng: True\nh: 0x10\ni: .5\nj: 12:30\nk: -1.5E+3\n"
     assert read(text).data == {
         "a": 0.001, "b": "no", "c": "2020-01-01", "d": "010", "e": 1000, "f": None,
@@ -101,7 +101,7 @@ def test_aliases_and_merges_work() -> None:
 
 
 @pytest.mark.usefixtures("here")
-def test_a_key_given_twice_is_told_with_both_lines() -> None:
+def test_a_duplicate_key_is_reported_with_both_lines() -> None:
     (problem,) = read("task: x\nseed: 1\nseed: 2\n").problems
     assert str(problem) == Mentions("train.yaml:3 seed … train.yaml:2")
 
@@ -125,7 +125,7 @@ def test_a_key_given_twice_is_told_with_both_lines() -> None:
         ("a: 1\n[b]: 2\n", "train.yaml:2 … key … list"),
     ],
 )
-def test_what_is_no_spec_at_all_is_refused_with_its_line(text: str, facts: str) -> None:
+def test_unparsable_text_is_rejected_with_its_line(text: str, facts: str) -> None:
     assert get_error(text) == Mentions(facts)
 
 
@@ -151,7 +151,7 @@ def test_files_of_other_tools_can_have_the_booleans_of_pyyaml(tmp_path: Path) ->
     assert load_yaml(file)[:2] == ["yes", "No"]
 
 
-def test_a_file_that_is_not_there_suggests_one_that_is(here: Path) -> None:
+def test_a_missing_file_suggests_an_existing_one(here: Path) -> None:
     (here / "train.yaml").touch()
     with pytest.raises(SpecInvalid, match=r"^trian\.yml: no such file; did you mean 'train\.yaml'\?$"):
         read_file(Path("trian.yml"))

@@ -94,7 +94,7 @@ def test_candidates_of_an_update_differ_in_nothing_but_their_configuration() -> 
 
 
 @pytest.mark.parametrize("weights", ["fresh", "young", "kept"])
-def test_equal_seeds_ask_equal_works_and_others_do_not(weights: Weights) -> None:
+def test_equal_seeds_give_equal_work_and_different_seeds_do_not(weights: Weights) -> None:
     first, again = play(strategy(weights, late=True)), play(strategy(weights, late=True))
     assert first.asked == again.asked
     assert first.rows == again.rows
@@ -117,7 +117,7 @@ def test_fresh_candidates_share_nothing() -> None:
     assert all(not work.inputs for work in played.of("candidate"))
 
 
-def test_young_weights_are_made_anew_and_learn_in_between() -> None:
+def test_young_weights_are_reinitialized_and_trained_between_updates() -> None:
     played = play(strategy("young", late=True))
     made = [work for work in played.of("share") if not work.inputs]
     assert [work.round for work in made] == [1, 4, 7, 10]
@@ -131,7 +131,7 @@ def test_young_weights_are_made_anew_and_learn_in_between() -> None:
     assert len({work.inputs["shared"] for work in played.of("candidate")}) == 12
 
 
-def test_kept_weights_are_made_once_and_warmed_up_before_the_first_update() -> None:
+def test_kept_weights_are_initialized_once_and_warmed_up_before_the_first_update() -> None:
     played = play(strategy("kept", late=True))
     shares = played.of("share")
     assert [work.round for work in shares if not work.inputs] == [1]
@@ -140,7 +140,7 @@ def test_kept_weights_are_made_once_and_warmed_up_before_the_first_update() -> N
     assert shares[0].params["first_models"] == [{"depth": depth} for depth in (1, 2, 3)]
 
 
-def test_what_diverges_counts_as_zero_and_what_fails_not_at_all() -> None:
+def test_diverged_candidates_score_zero_and_failed_ones_are_ignored() -> None:
     def candidate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
         if params["model"]["depth"] == 1:
             raise WorkFailed(Failure(Cause.NON_FINITE, "not of this world"))
@@ -157,7 +157,7 @@ def test_what_diverges_counts_as_zero_and_what_fails_not_at_all() -> None:
         assert row.metrics["reward"] == pytest.approx(depths.count(3) / (8 - depths.count(1)))
 
 
-def test_an_update_of_which_nothing_comes_is_tried_again_and_ends_the_run_at_last() -> None:
+def test_an_update_without_results_is_retried_and_finally_fails_the_run() -> None:
     failing = {3: 2}  # the round, and how often
 
     def candidate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
@@ -186,14 +186,14 @@ def test_the_cost_is_counted_in_steps_with_an_evaluation_as_a_third_of_one() -> 
     assert played.last("cost_steps") == pytest.approx(8 * 5 + 8 * 30 / (3 * 10) - 4 * diverged)
 
 
-def test_a_validation_window_lies_within_what_there_is() -> None:
+def test_a_validation_window_stays_within_the_data() -> None:
     starts = {work.params["start"] for work in play(fresh(validation=256)).of("candidate")}
     assert len(starts) > 6
     assert all(0 <= int(str(start)) <= 1500 - 256 for start in starts)
     assert {work.params["start"] for work in play(fresh(validation=9999)).of("candidate")} == {0}
 
 
-def test_it_stops_when_one_configuration_is_likely_enough() -> None:
+def test_the_search_stops_when_one_configuration_is_likely_enough() -> None:
     played = play(fresh(confident=0.3, updates=500))
     assert len(played.updates()) < 500
     confidences = [row.metrics["confidence"] for row in played.rows if "confidence" in row.metrics]
@@ -221,14 +221,14 @@ def test_favourites_are_confirmed_on_equal_seeds_and_the_best_mean_is_tested_onc
     assert len(autohas.table.best(9)) == 2  # keep
 
 
-def test_it_finds_what_is_best() -> None:
+def test_the_search_finds_the_best_configuration() -> None:
     autohas = fresh(updates=200, candidates=8)
     play(autohas)
     assert autohas.model is not None
     assert autohas.model.arguments == {"depth": 1}
 
 
-def test_a_metric_that_the_task_has_not_ends_the_run_with_those_it_has() -> None:
+def test_an_unknown_metric_fails_the_run_and_lists_the_known_ones() -> None:
     def candidate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
         return {}, {"diverged": 0.0, "steps": 5.0, "validation_accuracy": 0.5}
 
@@ -247,7 +247,7 @@ def test_a_small_loss_is_a_large_reward() -> None:
 
 
 @pytest.mark.parametrize("baseline", ["leave_one_out", "average"])
-def test_divergence_is_worse_than_any_figure_though_all_are_below_zero(baseline: Any) -> None:
+def test_divergence_ranks_below_any_score_even_if_all_are_negative(baseline: Any) -> None:
     """As R², log-likelihoods and scikit-learn's negated errors are."""
 
     def candidate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
@@ -266,7 +266,7 @@ def test_divergence_is_worse_than_any_figure_though_all_are_below_zero(baseline:
     assert find_most_likely(autohas.policy, 1)[0].cell == (0,)
 
 
-def test_without_validation_samples_nothing_can_be_rewarded() -> None:
+def test_rewards_need_validation_samples() -> None:
     def init(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
         outputs, metrics = KINDS["init"](inputs, params, seed, work_id)
         return outputs, {**metrics, "validation_samples": 0.0}
@@ -275,7 +275,7 @@ def test_without_validation_samples_nothing_can_be_rewarded() -> None:
         play(strategy("fresh", late=True), kinds={"init": init})
 
 
-def test_figures_tell_of_each_decision_with_a_choice() -> None:
+def test_metrics_cover_each_decision_that_has_a_choice() -> None:
     played = play(strategy("fresh", late=True))
     first, last = played.rows[0].metrics, played.rows[11].metrics
     assert {"entropy/optimizer.lr", "most/optimizer.lr", "mean_log10/optimizer.lr", "most/model.depth"} <= first.keys()
@@ -289,7 +289,7 @@ TRAINING = TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10, model={"acti
 RATE = Parameter("optimizer.lr", Float(0.01, 1.0, log=True))
 
 
-def test_a_few_architectures_have_what_any_has_and_the_largest_comes_last() -> None:
+def test_a_few_architectures_cover_all_options_with_the_largest_last() -> None:
     deep = Option("deep", (Parameter("model.depth", Choice.of(2, 3)), RATE))
     width = Parameter("model.widths", Choice.of([16, 8], [4], [8]))
     space = Space((Parameter("model.kind", Choice((Option("flat"), deep))), width))
@@ -302,13 +302,13 @@ def test_a_few_architectures_have_what_any_has_and_the_largest_comes_last() -> N
     ]
 
 
-def test_of_a_million_architectures_a_few_are_enough_to_begin_shared_weights() -> None:
+def test_a_few_of_a_million_architectures_suffice_to_initialize_shared_weights() -> None:
     space = Space(tuple(Parameter(f"model.layer{number}", Choice.of(*"abcd")) for number in range(10)))
     assert space.size > 1_000_000
     assert len(list_covering_architectures(discretize(space, 5), TRAINING)) == 1 + 10 * 3
 
 
-def test_an_architecture_may_hang_on_what_is_none() -> None:
+def test_an_architecture_may_depend_on_a_non_architecture_decision() -> None:
     decay = Option("adamw", (Parameter("model.norm", Choice.of(True, False)),))
     space = Space((Parameter("optimizer.name", Choice((Option("sgd"), decay))), RATE))
     found = list_covering_architectures(discretize(space, 3), TRAINING)
@@ -322,7 +322,7 @@ def test_training_is_searched_where_something_else_than_the_model_varies() -> No
 
 
 @pytest.mark.parametrize("name", ["parameters", "flops", "latency_s"])
-def test_a_reward_is_the_figure_at_the_wanted_cost_and_loses_as_much_for_none_as_for_twice_that(name: str) -> None:
+def test_the_reward_peaks_at_the_target_cost_and_penalizes_zero_and_double_equally(name: str) -> None:
     """r = Q - weight·|T/T0 - 1|, the absolute reward of TuNAS."""
     costs = iter([100.0, 200.0, 0.0, 150.0] * 100)
 
@@ -355,7 +355,7 @@ def test_candidates_begin_with_the_weights_that_their_own_group_has_trained() ->
     ],
     ids=["all alike", "a larger one", "a smaller one", "none is smaller", "only one"],
 )
-def test_one_of_those_that_are_confirmed_learns_more_slowly_than_the_favourite(favourites: Any, confirmed: Any) -> None:
+def test_one_finalist_has_a_lower_learning_rate_than_the_favorite(favourites: Any, confirmed: Any) -> None:
     decisions = [
         Category("optimizer.lr", (1.0, 0.01, 0.1)),
         Category("model.depth", (1, 2, 3)),

@@ -82,6 +82,6 @@ def test_not_a_number_from_all_workers_ends_the_run_with_the_cause() -> None:
         train(lambda work: work.kind == "gradient" and work.round > 2, Cause.NON_FINITE)
 
 
-def test_no_learning_rate_is_to_blame_for_what_is_no_number_before_the_first_step() -> None:
+def test_nan_before_the_first_step_is_not_blamed_on_the_learning_rate() -> None:
     with pytest.raises(RunFailed, match=r"NaN or Inf .*first step"):
         train(lambda work: work.kind == "gradient", Cause.NON_FINITE)

@@ -19,7 +19,7 @@ from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
 
 
 @given(st.integers(1, 60), st.integers(1, 60), st.sets(st.integers(0, 59)), st.integers(0, 10**6))
-def test_as_many_as_are_wanted_are_drawn_once_each_and_nobody_who_is_unfit(
+def test_the_requested_number_of_eligible_clients_is_sampled_without_replacement(
     population: int, wanted: int, unfit: set[int], seed: int
 ) -> None:
     crowd = ClientPopulation(population, {str(client) for client in unfit if client < population})
@@ -29,7 +29,7 @@ def test_as_many_as_are_wanted_are_drawn_once_each_and_nobody_who_is_unfit(
 
 
 @given(st.lists(st.floats(0.05, 1), min_size=1, max_size=6), st.integers(1, 50), st.integers(0, 10**6))
-def test_only_who_is_there_is_drawn_however_few_they_are(day: list[float], round_: int, seed: int) -> None:
+def test_only_available_clients_are_sampled(day: list[float], round_: int, seed: int) -> None:
     draw = ClientSampling(day=day)
     present = {str(client) for client in range(200) if draw.is_available_in(client, round_)}
     names = sample_clients(draw, ClientPopulation(200), 150, round_, Random(seed))
@@ -37,20 +37,20 @@ def test_only_who_is_there_is_drawn_however_few_they_are(day: list[float], round
     assert set(names) <= present
 
 
-def test_of_the_clients_as_many_are_there_as_the_day_says() -> None:
+def test_availability_follows_the_daily_cycle() -> None:
     draw = ClientSampling(day=[0.8, 0.1])
     for round_, part in ((1, 0.8), (2, 0.1), (7, 0.8)):
         present = sum(draw.is_available_in(client, round_) for client in range(4000))
         assert present / 4000 == pytest.approx(part, abs=0.03)
 
 
-def test_a_trace_says_who_is_there_and_others_always_are() -> None:
+def test_a_trace_sets_availability_and_unlisted_clients_are_always_available() -> None:
     draw = ClientSampling(trace={"0": [(1, 2), (5, 5)], "1": []})
     present = [{client for client in range(3) if draw.is_available_in(client, round_)} for round_ in (1, 2, 3, 5, 6)]
     assert present == [{0, 2}, {0, 2}, {2}, {0, 2}, {2}]
 
 
-def test_a_round_in_which_nobody_is_there_waits_for_who_comes_next() -> None:
+def test_a_round_without_available_clients_waits_for_the_next_one() -> None:
     trace, day = {"0": [[1, 2], [900_000_000, 900_000_001]], "1": [[7, 9]]}, [0.9, 1.0]
     for draw in (ClientSampling(trace=trace), ClientSampling(trace=trace, day=day)):
         who = [
@@ -59,7 +59,7 @@ def test_a_round_in_which_nobody_is_there_waits_for_who_comes_next() -> None:
         assert who == [["1"], ["0"], ()]
 
 
-def test_who_has_more_samples_is_drawn_as_much_more_often() -> None:
+def test_clients_are_sampled_in_proportion_to_their_samples() -> None:
     crowd = ClientPopulation(4, sizes=[10.0, 20.0, 70.0, 0.0])
     found = Counter(
         name
@@ -69,7 +69,7 @@ def test_who_has_more_samples_is_drawn_as_much_more_often() -> None:
     assert [found[str(client)] / 4000 for client in range(4)] == pytest.approx([0.1, 0.2, 0.7, 0.0], abs=0.03)
 
 
-def test_of_those_that_are_asked_the_fastest_for_what_they_have_take_part() -> None:
+def test_the_sampled_clients_that_are_fastest_for_their_data_participate() -> None:
     draw, crowd = ClientSampling(speeds=[1.0, 0.1]), ClientPopulation(6, sizes=[30.0, 2.0, 10.0, 5.0, 20.0, 1.0])
     assert select_fastest(draw, crowd, ["0", "1", "2", "3", "5"], 3) == ["1", "2", "5"]  # in 30, 20, 10, 50 and 10
     assert select_fastest(ClientSampling(), crowd, ["4", "0"], 1) == ["4", "0"]

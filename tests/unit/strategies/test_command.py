@@ -70,7 +70,7 @@ def test_a_failure_terminates_the_others_and_the_first_error_is_the_cause():
 
 
 @pytest.mark.parametrize("other", [None, Cause.USER_ERROR, Cause.PREEMPTED])
-def test_a_preemption_restarts_all_nodes_and_is_no_failure(other):
+def test_a_preemption_restarts_all_nodes_and_is_not_a_failure(other):
     gang = Gang()
     for _ in range(2 * MAX_LOSSES):
         gang.end(0, other)

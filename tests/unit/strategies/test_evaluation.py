@@ -33,7 +33,7 @@ def evaluation(samples: int = 2500) -> Evaluation:
 
 
 @given(st.lists(metrics_, min_size=3, max_size=3))
-def test_whatever_metrics_come_in_there_is_a_row(parts: list[dict[str, float]]) -> None:
+def test_any_metrics_produce_a_row(parts: list[dict[str, float]]) -> None:
     running = evaluation()
     rows: list[Row] = []
     for request, metrics in zip(running.take_requests(), parts, strict=True):
@@ -43,7 +43,7 @@ def test_whatever_metrics_come_in_there_is_a_row(parts: list[dict[str, float]]) 
     assert {"test_samples", "test_weight.loss"}.isdisjoint(rows[0].metrics)
 
 
-def test_each_mean_is_over_the_parts_that_have_it_by_what_they_weigh() -> None:
+def test_each_mean_is_weighted_over_the_parts_that_have_it() -> None:
     running = evaluation()
     parts: list[dict[str, float]] = [
         {"loss": 1.0, "weight.loss": 30.0, "accuracy": 0.5, "samples": 1000.0},
@@ -56,7 +56,7 @@ def test_each_mean_is_over_the_parts_that_have_it_by_what_they_weigh() -> None:
     assert running.metrics() == pytest.approx(expected)
 
 
-def test_what_no_part_counts_for_is_as_they_say_and_a_part_that_is_lost_leaves_no_number() -> None:
+def test_zero_weight_metrics_keep_their_value_and_a_lost_part_gives_no_number() -> None:
     for lost in (False, True):
         running = evaluation(2000)
         parts = [{"precision": 0.0, "weight.precision": 0.0}, {"loss": 4.0, "precision": 0.0, "weight.precision": 0.0}]
@@ -67,7 +67,7 @@ def test_what_no_part_counts_for_is_as_they_say_and_a_part_that_is_lost_leaves_n
         )
 
 
-def test_what_is_collected_of_all_parts_is_summarised_in_their_order() -> None:
+def test_collected_values_are_summarized_in_part_order() -> None:
     running = evaluation()
     parts = running.take_requests()
     for request in reversed(parts):
@@ -98,7 +98,7 @@ def test_a_summary_that_fails_for_good_ends_the_run_by_its_name() -> None:
         running.record_result(last)
 
 
-def test_what_was_asked_for_one_that_is_over_is_passed_over() -> None:
+def test_results_for_a_finished_evaluation_are_ignored() -> None:
     before, now = evaluation(10), Evaluation("test", 8, Ref("9.weights"), 10)
     (request,) = before.take_requests()
     before.record_result(make_result(request, {}, {"collected": Ref("1.collected")}))

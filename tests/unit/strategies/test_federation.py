@@ -157,7 +157,7 @@ def test_every_round_combines_updates_of_different_clients_all_from_the_newest_w
 
 
 @given(SEEDS, QUORUMS, st.sampled_from([None, FAULTS]))
-def test_what_clients_remember_is_adopted_exactly_when_they_are_counted(
+def test_client_state_is_updated_exactly_when_the_client_is_counted(
     seed: int, quorum: Quorum, faults: Faults | None
 ) -> None:
     """Each counted visit adds one to the client's own count and to the server's: SCAFFOLD's invariant in small."""
@@ -180,14 +180,14 @@ def test_the_clients_of_a_round_depend_on_seed_and_round_alone(seed: int) -> Non
     assert len({tuple(clients) for clients in drawn[0]}) > 1
 
 
-def test_with_all_clients_needed_every_round_asks_each_once() -> None:
+def test_with_all_clients_required_every_round_samples_each_once() -> None:
     whole = federate.settings("fedlaw", asked=federate.CLIENTS, needed=federate.CLIENTS)
     history = run(Federation(whole), make_quorum("full"))
     for number in range(1, 9):
         assert sorted(history.asked(number), key=int) == [str(client) for client in range(federate.CLIENTS)]
 
 
-def test_over_sampling_goes_on_without_the_slowest() -> None:
+def test_over_sampling_proceeds_without_the_slowest() -> None:
     history = run(Federation(federate.settings("fedlaw", asked=6, needed=4)), make_quorum("static", k=4), workers=6)
     assert [row.metrics["counted"] for row in history.rounds()] == [4.0] * 8
 
@@ -202,7 +202,7 @@ def test_a_quorum_that_learns_has_seen_enough_after_a_round_and_leaves_a_slow_wo
     assert all(each.decision.wait_for < 5 for each in decided[1:])
 
 
-def test_a_deadline_closes_a_round_with_what_is_there() -> None:
+def test_a_deadline_closes_a_round_with_the_results_so_far() -> None:
     quorum = Deadline(make_quorum("full"), 1.2, 1)
     history = run(Federation(federate.settings("fedlaw")), quorum, workers=6, faults=Faults(slow=0.3))
     counted = [row.metrics["counted"] for row in history.rounds()]
@@ -210,7 +210,7 @@ def test_a_deadline_closes_a_round_with_what_is_there() -> None:
     assert len(counted) == 8
 
 
-def test_evaluations_come_every_few_rounds_and_the_test_once_at_the_end() -> None:
+def test_evaluation_runs_every_few_rounds_and_the_test_once_at_the_end() -> None:
     history = run(Federation(federate.settings("fedlaw")), make_quorum("full"))
     steps = {
         name: [row.step for row in history.rows if f"{name}_loss" in row.metrics] for name in ("validation", "test")
@@ -260,7 +260,7 @@ def test_clients_that_can_never_take_part_cost_themselves_and_are_named(able: in
 
 
 @pytest.mark.parametrize("buffered", [False, True], ids=["rounds", "buffered"])
-def test_where_no_client_can_take_part_the_run_ends_with_the_reason(buffered: bool) -> None:
+def test_a_run_without_eligible_clients_fails_with_the_reason(buffered: bool) -> None:
     chosen = federate.settings("fedbuff" if buffered else "fedlaw", asked=3, needed=3)
     strategy = BufferedFederation(chosen) if buffered else Federation(chosen)
     with pytest.raises(RunFailed, match=r"12 clients .*client \d+: so it is with work"):
@@ -312,7 +312,7 @@ def test_real_sites_are_pinned_and_their_updates_last() -> None:
 
 
 @pytest.mark.parametrize("buffered", [False, True], ids=["rounds", "buffered"])
-def test_a_site_whose_answers_are_refused_is_asked_once_a_version_and_the_others_go_on(buffered: bool) -> None:
+def test_a_site_with_rejected_results_is_asked_once_per_version_and_the_others_continue(buffered: bool) -> None:
     chosen = federate.settings("fedlaw", asked=5, needed=4, real=True)
     strategy = BufferedFederation(chosen) if buffered else Federation(chosen)
     history = run(
@@ -384,7 +384,7 @@ def test_updates_that_are_too_stale_are_left_out() -> None:
         assert [update["staleness"] for update in updates_of(combine)] == [0]
 
 
-def test_a_buffer_larger_than_there_are_sites_is_combined_with_all_of_them() -> None:
+def test_a_buffer_larger_than_the_number_of_sites_is_combined_with_all_of_them() -> None:
     strategy = BufferedFederation(federate.settings("fedbuff", asked=9, needed=9, real=True))
     history = run(strategy, make_quorum("first"), workers=3)
     assert [row.metrics["counted"] for row in history.rounds()] == [3.0] * 8
@@ -428,7 +428,7 @@ def test_losses_are_weighted_as_updates_are_and_their_spread_is_that_between_cli
     assert summarize_round(3, [sent("a", loss=2e200), sent("b", loss=0.0)], {})["loss_sd"] == 1e200
 
 
-def test_the_quorum_sees_gradients_where_clients_step_by_sgd_and_nothing_where_they_do_not() -> None:
+def test_the_quorum_gets_gradient_statistics_only_if_clients_use_sgd() -> None:
     combined = {"sum_norm2": 8.0, "mean_norm2": 2.0}
     signals = compute_gradient_signals([sent("a", reach=0.5), sent("b", reach=1.5)], combined)
     assert signals == {"loss": 2.0, "k": 2.0, "sum_norm2": 8.0, "norm2": 2.0, "learning_rate": 1.0}

@@ -38,7 +38,7 @@ def test_every_source_is_tried_once_in_order_of_its_score(scores: dict[int, floa
 
 
 @given(scores=scores, accept=st.lists(st.booleans(), min_size=7, max_size=7))
-def test_what_comes_next_was_among_the_speculations(scores: dict[int, float], accept: list[bool]) -> None:
+def test_the_next_candidate_was_among_the_speculated_ones(scores: dict[int, float], accept: list[bool]) -> None:
     soup = GreedySoup.begin(scores)
     for taken in accept:
         if soup.next is None:

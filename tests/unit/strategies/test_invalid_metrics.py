@@ -56,7 +56,7 @@ def odd(case: Case, seed: int) -> Case:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("name", SOME)
-def test_a_run_comes_to_its_end_or_fails_in_a_sentence(name: str, seed: int) -> None:
+def test_a_run_finishes_or_fails_with_a_one_line_error(name: str, seed: int) -> None:
     case, values = odd(CASES[name], seed), MemoryValues()
     core = CheckedCore(case.strategy(), case.quorum(), seed=seed)
     pool = VirtualPool(4, execute(case.kinds, values, seed), seed=seed, latency=Latency())

@@ -92,7 +92,7 @@ def test_the_outcome_depends_on_neither_the_order_of_answers_nor_the_workers(see
 
 
 @pytest.mark.parametrize("recipe", ALL)
-def test_each_recipe_alone_comes_to_a_model(recipe: str) -> None:
+def test_each_recipe_alone_yields_a_model(recipe: str) -> None:
     play = Play(strategy(recipe)).to_end()
     model = play.merging.model
     assert model is not None
@@ -114,7 +114,7 @@ def test_the_chosen_candidate_is_the_best_and_of_equals_the_first() -> None:
 @pytest.mark.parametrize(
     "recipes", [*permutations(("greedy_soup", "ensemble", "uniform")), ("ensemble", "greedy_soup")]
 )
-def test_of_equals_the_one_named_first_is_chosen(recipes: tuple[str, ...]) -> None:
+def test_the_first_candidate_wins_a_tie(recipes: tuple[str, ...]) -> None:
     def evaluate(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
         return {}, {"loss": 0.5, "samples": float(params["count"])}
 
@@ -124,9 +124,7 @@ def test_of_equals_the_one_named_first_is_chosen(recipes: tuple[str, ...]) -> No
 
 
 @pytest.mark.parametrize(("cross_fitted", "recipe"), [(9.0, "uniform"), (-1.0, "ensemble")])
-def test_what_is_fitted_to_validation_data_is_judged_by_what_it_is_worth_on_others(
-    cross_fitted: float, recipe: str
-) -> None:
+def test_a_candidate_fitted_to_validation_data_is_scored_by_cross_validation(cross_fitted: float, recipe: str) -> None:
     def ensemble(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
         outputs, metrics = KINDS["ensemble"](inputs, params, seed, work_id)
         assert params["cross_fit"]
@@ -143,7 +141,7 @@ def test_what_is_fitted_to_validation_data_is_judged_by_what_it_is_worth_on_othe
 
 
 @pytest.mark.parametrize("most", [0.0, 0.2, 0.5, 0.9])
-def test_the_best_is_chosen_of_those_that_keep_to_the_negative_flips(most: float) -> None:
+def test_the_best_candidate_within_the_negative_flip_limit_is_chosen(most: float) -> None:
     def evaluate(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
         """The further from the base the more."""
         assert params["before"] == {}
@@ -194,7 +192,7 @@ def test_parents_may_start_from_fresh_weights_with_no_common_training() -> None:
     assert {work.inputs["weights"] for work in trials} == {"0.weights"}
 
 
-def test_speculation_asks_only_while_a_worker_is_idle_and_is_told_to_nobody() -> None:
+def test_speculation_uses_only_idle_workers_and_is_not_reported() -> None:
     alone, many = Play(strategy("greedy_soup"), workers=1).to_end(), Play(strategy("greedy_soup"), workers=8).to_end()
     merges = [sum(work.kind == "merge" for work in play.works) for play in (alone, many)]
     assert merges[0] == 3  # four parents: one best, three to try
@@ -202,7 +200,7 @@ def test_speculation_asks_only_while_a_worker_is_idle_and_is_told_to_nobody() ->
     assert [entry.label for entry in many.merging.candidates] == [entry.label for entry in alone.merging.candidates]
 
 
-def test_an_evaluation_that_fails_is_asked_again_and_ends_the_run_at_last() -> None:
+def test_a_failing_evaluation_is_retried_and_finally_fails_the_run() -> None:
     play = Play(strategy("uniform"))
     failed: list[int] = []
 
@@ -226,7 +224,7 @@ def test_a_merge_that_fails_for_good_ends_the_run() -> None:
         play.to_end()
 
 
-def test_a_metric_that_the_task_does_not_have_ends_the_run_with_those_it_has() -> None:
+def test_an_unknown_metric_fails_the_run_and_lists_the_known_ones() -> None:
     merging = strategy("uniform")
     merging.settings = MergingSettings([MethodChoice("uniform")], parents=merging.settings.parents, metric="accuracy")
     with pytest.raises(RunFailed, match=r"merge.metric.*'accuracy'.* loss"):
@@ -242,7 +240,7 @@ def test_without_validation_data_nothing_can_be_chosen() -> None:
         Play(strategy("uniform"), kinds={**KINDS, "init": blind}).to_end()
 
 
-def test_without_test_data_the_run_ends_with_what_validation_says() -> None:
+def test_without_test_data_the_run_reports_validation_metrics() -> None:
     def untested(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
         outputs, metrics = KINDS["init"](inputs, params, seed, work_id)
         return outputs, {**metrics, "test_samples": 0.0}
@@ -251,7 +249,7 @@ def test_without_test_data_the_run_ends_with_what_validation_says() -> None:
     assert not any(name.startswith("test_") for name in play.rows[-1].metrics)
 
 
-def test_given_sources_are_held_until_they_are_taken_in_and_each_keeps_its_own_arguments() -> None:
+def test_given_sources_are_held_until_loaded_and_keep_their_own_arguments() -> None:
     arguments: list[Mapping[str, Any]] = [{"width": 1}, {"width": 2}]
     merging = Merging(
         MergingSettings(
@@ -272,7 +270,7 @@ def test_given_sources_are_held_until_they_are_taken_in_and_each_keeps_its_own_a
 
 
 @given(seed=st.integers(0, 2**32))
-def test_its_state_can_be_saved_and_loaded_at_any_moment(seed: int) -> None:
+def test_the_state_can_be_saved_and_restored_at_any_time(seed: int) -> None:
     play = Play(strategy(*ALL), seed)
     original_tell = play.merging.tell
 
@@ -289,7 +287,7 @@ def test_its_state_can_be_saved_and_loaded_at_any_moment(seed: int) -> None:
 
 
 @given(seed=st.integers(0, 2**32), workers=st.integers(1, 9))
-def test_of_a_search_all_are_judged_on_a_part_and_the_best_on_all(seed: int, workers: int) -> None:
+def test_a_search_scores_all_candidates_on_a_subset_and_the_best_on_all_data(seed: int, workers: int) -> None:
     """5,000 samples of validation data: ten candidates on 1,667 of them, three on all."""
 
     def init(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
@@ -317,7 +315,7 @@ def test_of_a_search_all_are_judged_on_a_part_and_the_best_on_all(seed: int, wor
     ("trials", "samples", "rounds"),
     [(30, 5000, [556, 1667, 5000]), (30, 1400, [1400]), (30, 4000, [1334, 4000]), (10, 50_000, [16_667, 50_000])],
 )
-def test_rounds_have_enough_samples_to_tell_and_enough_finalists(trials: int, samples: int, rounds: list[int]) -> None:
+def test_rounds_have_enough_samples_and_finalists(trials: int, samples: int, rounds: list[int]) -> None:
     space, _ = build_option_space({"alpha": {"float": [0.0, 1.0]}})
     assert OptionSearch(space, trials, 0).rounds(samples) == rounds
     assert OptionSearch(space, trials, 0, successive_halving=False).rounds(samples) == [samples]

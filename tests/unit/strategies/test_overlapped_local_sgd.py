@@ -68,7 +68,7 @@ def blocks_of(completed: WorkResult) -> list[tuple[int, int]]:
     return blocks[: int(completed.result.metrics["steps"])]
 
 
-def test_the_weights_are_those_of_a_plain_loop_in_which_workers_are_a_round_ahead() -> None:
+def test_weights_equal_a_plain_loop_with_one_round_of_staleness() -> None:
     run, context, model = Run(optimizer=SGD), Context(Digits(), seed=0), Digits().model()
     shared = torch.nn.Parameter(run.values.get(run.of("init")[0].result.outputs["weights"])[PARAMETERS].clone())
     outer = torch.optim.SGD([shared], lr=0.5, momentum=0.9, nesterov=True)
@@ -113,7 +113,7 @@ def test_a_round_takes_as_long_as_the_slower_of_steps_and_exchange_and_no_bit_de
     assert torch.equal(hidden.weights, too_long.weights)
 
 
-def test_weights_are_on_their_way_to_a_worker_before_the_steps_that_begin_with_them() -> None:
+def test_weights_are_prefetched_before_the_steps_that_use_them() -> None:
     run = Run()
     sent_s = {
         (completed.result.worker, completed.work.inputs["weights"]): completed.dispatched_s
@@ -124,7 +124,7 @@ def test_weights_are_on_their_way_to_a_worker_before_the_steps_that_begin_with_t
 
 
 @pytest.mark.parametrize("quorum", ["bell", "full"])
-def test_every_block_is_in_the_model_once_though_ways_are_lost_while_they_travel(quorum: str) -> None:
+def test_every_block_is_applied_once_although_pseudo_gradients_are_lost_in_transit(quorum: str) -> None:
     run = Run(faults=Faults(crash=0.12), slower=3, quorum=quorum, min_workers=1)
     assert any(completed.work.kind == SEND and completed.result.failure for completed in run.told)
     steps = {f"gradient.{completed.work.id}": completed for completed in run.of("local_steps")}
@@ -140,6 +140,6 @@ def test_a_worker_that_can_still_receive_has_diverged_all_the_same() -> None:
 
 
 @pytest.mark.parametrize("state", [{"local_steps": STEPS}, {"local_steps": 1, "compression": "int4"}])
-def test_also_without_overlap_no_bit_depends_on_who_is_faster_where_all_are_waited_for(state: Any) -> None:
+def test_without_overlap_a_full_quorums_weights_do_not_depend_on_worker_speed(state: Any) -> None:
     one, other = (Run(slower=slower, overlap=False, **state) for slower in (0.5, 2))
     assert torch.equal(one.weights, other.weights)

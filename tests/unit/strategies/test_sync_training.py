@@ -78,7 +78,7 @@ class Run:
         return self.values.get(ref)["w"]
 
 
-def test_late_gradients_are_interrupted_and_their_workers_start_anew_at_once() -> None:
+def test_late_gradients_are_interrupted_and_their_workers_restart_at_once() -> None:
     dropped, interrupted = Run(strategy(), "static", k=3), Run(strategy(late=Late.INTERRUPT), "static", k=3)
     assert Cause.CANCELLED not in dropped.failures
     assert interrupted.failures.count(Cause.CANCELLED) > 5
@@ -115,7 +115,7 @@ def test_local_steps_use_their_blocks_and_keep_each_workers_memory() -> None:
     assert len(latest) >= len(asked) - 4
 
 
-def test_at_the_bell_everybody_answers_with_the_steps_that_it_has() -> None:
+def test_at_the_bell_every_worker_returns_its_steps_so_far() -> None:
     """The fourth is six times slower, and delays nobody."""
     outer = {"name": "sgd", "lr": 0.7}
     run = Run(strategy(local=LocalSteps(12, outer), epochs=20), "bell")
@@ -135,7 +135,7 @@ def test_a_bell_for_all_is_full_bit_for_bit() -> None:
     assert run.rows == full.rows
 
 
-def test_the_model_is_the_average_when_there_is_one() -> None:
+def test_the_final_model_is_the_weight_average_if_enabled() -> None:
     plain, averaged = Run(strategy()), Run(strategy(ema=0.9))
     assert averaged.of("loss") == plain.of("loss")  # training goes its way
     assert plain.strategy.model is not None
@@ -165,7 +165,7 @@ def test_early_stopping_ends_the_run_with_its_best_version() -> None:
     assert "best" in run.strategy.checkpoints
 
 
-def test_an_average_is_judged_once_however_often_evaluations_are_due() -> None:
+def test_an_average_is_evaluated_once_however_often_evaluation_is_due() -> None:
     stopping = EarlyStopping(2, 0.0)
     run = Run(
         strategy(lawa=Lawa(2, {"rounds": 6}), best=("loss", "min"), stopping=stopping, evaluate_every={"rounds": 1})
@@ -183,12 +183,12 @@ def test_without_patience_the_last_version_is_validated_too_and_may_be_the_best(
     assert run.strategy.checkpoints["best"] == run.strategy.model
 
 
-def test_a_metric_that_the_task_does_not_have_ends_the_run_with_those_that_it_has() -> None:
+def test_an_unknown_metric_fails_the_run_and_lists_the_known_ones() -> None:
     with pytest.raises(RunFailed, match=r"'f1'.* loss"):
         Run(strategy(best=("f1", "max"), evaluate_every={"rounds": 3}))
 
 
-def test_epochs_and_intervals_end_on_their_block_whatever_rounding_makes_of_them() -> None:
+def test_epochs_and_intervals_end_on_their_block_despite_rounding() -> None:
     """1.1 · 50 and 3 · 0.1 · 50 are above 55 and 15 in floats."""
     training = strategy(epochs=1.1, checkpoints=Checkpoints({"epochs": 0.1}, 99))
     run = Run(training, train_samples=500, workers=1)
@@ -206,7 +206,7 @@ def test_the_newest_checkpoints_at_intervals_are_kept() -> None:
 @given(
     values=st.lists(st.floats(allow_nan=True, allow_infinity=True), min_size=1), mode=st.sampled_from(["max", "min"])
 )
-def test_the_best_is_the_best_of_the_finite_ones(values: list[float], mode: Any) -> None:
+def test_the_best_ignores_non_finite_values(values: list[float], mode: Any) -> None:
     best = Best()
     for step, value in enumerate(values):
         best.observe(value, step, Ref(f"{step}.weights"), mode, 0.0)
@@ -282,7 +282,7 @@ def test_a_schedule_in_parts_of_the_training_ends_with_it_however_many_rounds_it
         assert asked[0]["schedule"]["schedulers"][0]["T_max"] == 3 * steps // 4  # type: ignore[index, call-overload]
 
 
-def test_on_a_plateau_the_next_steps_are_those_of_the_lower_learning_rate() -> None:
+def test_a_plateau_lowers_the_learning_rate_of_the_next_steps() -> None:
     run = Run(strategy(learning_rate=LearningRate(plateau=PLATEAU), evaluate_every={"rounds": 2}))
     plateau, expected = Plateau(), []
     for row in run.rows:
@@ -296,7 +296,7 @@ def test_on_a_plateau_the_next_steps_are_those_of_the_lower_learning_rate() -> N
 
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("workers", [2, 3])
-def test_a_run_ends_though_whoever_has_its_last_blocks_is_too_late_in_every_round(overlap: bool, workers: int) -> None:
+def test_a_run_ends_although_the_worker_with_its_last_blocks_is_always_late(overlap: bool, workers: int) -> None:
     training = strategy(local=LocalSteps(2, {"name": "sgd", "lr": 0.7}), overlap=overlap, epochs=1)
     core, execute = (
         CheckedCore(training, make_quorum("bell", part=0.1), workers=workers),

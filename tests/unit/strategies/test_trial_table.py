@@ -27,7 +27,7 @@ def rank(kept: TrialCheckpoint) -> tuple[float, float, int]:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(1, 200))
-def test_what_is_needed_and_the_best_are_kept_and_little_else(seed: int, count: int, segments: int) -> None:
+def test_only_needed_and_best_checkpoints_are_retained(seed: int, count: int, segments: int) -> None:
     random, table = Random(seed), TrialTable()
     ever: dict[Checkpoint, TrialCheckpoint] = {}
     needed: set[Checkpoint] = set()

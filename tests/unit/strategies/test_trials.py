@@ -100,7 +100,7 @@ class Run:
 
 
 @pytest.mark.parametrize("method", sorted(SEARCHERS))
-def test_it_chooses_the_best_tests_it_once_and_leaves_it_as_the_model(method: str) -> None:
+def test_the_best_trial_is_tested_once_and_becomes_the_model(method: str) -> None:
     run = Run(method).go()
     chosen = run.trials.chosen
     best = max(run.trials.table.trials.values(), key=lambda trial: trial.score)
@@ -116,7 +116,7 @@ def test_it_chooses_the_best_tests_it_once_and_leaves_it_as_the_model(method: st
 
 @pytest.mark.parametrize("method", sorted(SEARCHERS))
 @pytest.mark.slow
-def test_a_search_comes_to_the_same_if_nobody_puts_out_weights_in_vain(method: str) -> None:
+def test_skipping_unneeded_weight_outputs_does_not_change_the_search(method: str) -> None:
     if method == "gp":
         pytest.importorskip("torch")  # Optuna's process is made of it, and .ci/other_pythons has none
     settings = replace(SETTINGS, trials=60)
@@ -143,12 +143,12 @@ def test_no_configuration_is_confirmed_twice(method: str, monkeypatch: pytest.Mo
         assert confirmed == sorted(tried, reverse=True)[:3]
 
 
-def test_trials_whose_very_first_loss_is_no_number_are_not_told_to_learn_more_slowly() -> None:
+def test_nan_in_the_first_loss_does_not_suggest_a_lower_learning_rate() -> None:
     with pytest.raises(RunFailed, match=r"NaN or Inf .*first batch"):
         Run(metrics=lambda work: {}).go()
 
 
-def test_each_work_goes_on_where_the_one_before_ended_and_none_is_longer_than_asked() -> None:
+def test_each_segment_continues_the_previous_one_and_respects_the_length_limit() -> None:
     run = Run("random", replace(SETTINGS, plan=replace(PLAN, every=2.0), top=0)).go()
     of_one = [work for work in run.of("trial") if work.params["number"] == 4]
     spans = [(work.params["start"], work.params["end"]) for work in of_one]
@@ -198,7 +198,7 @@ def test_without_confirmation_the_best_trials_own_weights_are_the_model() -> Non
     assert all(int(str(work.params["number"])) < 9 for work in run.of("trial"))
 
 
-def test_less_is_better_where_the_spec_says_so() -> None:
+def test_mode_min_selects_the_lowest_value() -> None:
     run = Run("random", replace(SETTINGS, plan=replace(PLAN, mode="min"))).go()
     rates = [float(str(trial.config["optimizer.lr"])) for trial in run.trials.table.trials.values()]
     assert run.trials.chosen.config["optimizer.lr"] == min(rates)
@@ -206,18 +206,18 @@ def test_less_is_better_where_the_spec_says_so() -> None:
     assert best == sorted(best, reverse=True)
 
 
-def test_without_test_data_it_ends_with_the_choice() -> None:
+def test_without_test_data_the_search_ends_at_selection() -> None:
     run = Run(test_samples=0.0).go()
     assert not run.of("evaluate")
     assert "chosen_trial" in run.rows[-1].metrics
 
 
-def test_what_is_held_at_once_is_bounded_by_what_may_go_on_and_what_is_kept() -> None:
+def test_held_checkpoints_are_bounded_by_resumable_and_kept_trials() -> None:
     run = Run("random", replace(SETTINGS, trials=60, top=0), workers=4).go()
     assert run.most_held <= 2 * 4 + 2 * 4 + 3  # running, their inputs, the three best
 
 
-def test_trials_that_diverge_are_results_and_the_search_goes_on() -> None:
+def test_diverged_trials_are_results_and_the_search_continues() -> None:
     run = Run(metrics=lambda work: {} if rate(work) > 0.5 else by_rate(work)).go()
     trials = run.trials.table.trials.values()
     assert {trial.status for trial in trials} == {Status.DIVERGED, Status.STOPPED, Status.DONE}
@@ -295,12 +295,12 @@ def test_a_trial_whose_model_does_not_fit_is_a_result_even_if_every_worker_had_o
     assert float(str(run.trials.chosen.config["optimizer.lr"])) <= 0.3
 
 
-def test_if_every_trial_diverges_the_run_fails_and_says_what_to_do() -> None:
+def test_if_every_trial_diverges_the_run_fails_with_advice() -> None:
     with pytest.raises(RunFailed, match=r"9 trials.*0 failed.*diverged.*learning rates"):
         Run(metrics=lambda work: {}, samples=20.0).go()
 
 
-def test_if_it_is_the_metric_that_is_no_number_the_run_says_so() -> None:
+def test_a_nan_metric_is_reported_as_such() -> None:
     class NoNumber(Run):
         def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
             outputs, metrics = super().execute(work)
@@ -316,7 +316,7 @@ def test_if_every_confirming_run_diverges_the_best_trial_itself_is_chosen() -> N
     assert run.trials.chosen.trial == run.trials.table.best(1)[0].trial
 
 
-def test_a_metric_that_the_task_does_not_have_ends_the_run_and_names_those_it_has() -> None:
+def test_an_unknown_metric_fails_the_run_and_lists_the_known_ones() -> None:
     with pytest.raises(RunFailed, match=r"search.metric.*'score'.*accuracy, loss"):
         Run(metrics=lambda work: {"validation_loss": 1.0, "validation_accuracy": 0.5}).go()
 
@@ -330,7 +330,7 @@ WEIGHED = replace(SETTINGS, trials=40, plan=replace(PLAN, objectives={"parameter
 
 
 @pytest.mark.parametrize("method", ["random", "nsga2", "tpe"])
-def test_with_several_objectives_what_none_dominates_is_kept_first(method: str) -> None:
+def test_with_several_objectives_nondominated_trials_are_kept_first(method: str) -> None:
     run = Run(method, WEIGHED, metrics=by_rate_and_size).go()
     table = run.trials.table
     done = {number: (trial.score, -trial.others["parameters"]) for number, trial in table.trials.items()}
@@ -340,17 +340,17 @@ def test_with_several_objectives_what_none_dominates_is_kept_first(method: str) 
     assert run.trials.chosen.trial == max(front, key=lambda number: done[number])
 
 
-def test_a_trial_without_one_of_its_objectives_says_which() -> None:
+def test_a_missing_objective_is_named() -> None:
     with pytest.raises(RunFailed, match=r"search.objectives.*'parameters'.*score"):
         Run("random", WEIGHED).go()
 
 
-def test_a_trial_goes_on_where_its_checkpoint_is_warm_if_it_can() -> None:
+def test_a_trial_prefers_the_worker_that_has_its_checkpoint() -> None:
     run = Run(settings=replace(SETTINGS, plan=replace(PLAN, every=1.0)), workers=1).go()
     assert all(work.place.prefer for work in run.of("trial") if work.inputs)
 
 
-def test_a_work_is_given_up_only_after_a_time_that_grows_with_its_epochs_and_the_slowest_so_far() -> None:
+def test_the_work_timeout_grows_with_the_epochs_and_the_slowest_time_so_far() -> None:
     chains, plan = SegmentQueue(), replace(PLAN, every=4.0)
     for key, end in enumerate((1.0, 8.0, 1.0)):
         chains.begin(TrainingSegment(key, key, {}, end))
@@ -363,7 +363,7 @@ def test_a_work_is_given_up_only_after_a_time_that_grows_with_its_epochs_and_the
 
 
 @pytest.mark.parametrize("method", ["random", "asha", "successive_halving", "pbt"])
-def test_after_its_budget_nobody_trains_on_and_the_best_is_confirmed_all_the_same(method: str) -> None:
+def test_training_stops_at_the_budget_and_the_best_is_still_confirmed(method: str) -> None:
     settings = replace(SETTINGS, trials=200, budget_s=20.0, plan=replace(PLAN, every=3.0))
     run = Run(method, settings).go()
     searching = [
@@ -392,7 +392,7 @@ def test_a_budget_of_steps_or_gpu_seconds_is_of_all_trials_together(limit: dict[
     assert run.trials.chosen.confirmed
 
 
-def test_a_search_is_over_after_so_many_trials_without_a_better_one() -> None:
+def test_a_search_ends_after_its_patience_without_improvement() -> None:
     run = Run("random", replace(SETTINGS, trials=200, patience=12), workers=1).go()
     trials = run.trials.table.trials
     best = max(trials, key=lambda number: trials[number].score)

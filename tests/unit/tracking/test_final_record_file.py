@@ -65,7 +65,7 @@ def rooted(final: FinalRecord, folder: Path) -> FinalRecord:
 
 
 @given(final=finals)
-def test_it_comes_back_as_it_was_from_wherever_the_folder_lies(final: FinalRecord, folder: Path) -> None:
+def test_the_record_round_trips_after_its_folder_moves(final: FinalRecord, folder: Path) -> None:
     save_final(folder, rooted(final, folder))
     assert load_final(folder) == rooted(final, folder)
     moved = folder.with_name("moved")
@@ -87,7 +87,7 @@ def test_files_of_a_run_beside_it_move_with_it(tmp_path: Path) -> None:
     assert kept.model.example == Path("/elsewhere")
 
 
-def test_files_elsewhere_stay_where_they_are(tmp_path: Path) -> None:
+def test_external_files_keep_their_paths(tmp_path: Path) -> None:
     save_final(tmp_path, FinalRecord("done", artifacts=Path("/elsewhere/results")))
     kept = load_final(tmp_path)
     assert kept is not None
@@ -95,7 +95,7 @@ def test_files_elsewhere_stay_where_they_are(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\x81", b"\xa4done"])
-def test_no_file_or_a_broken_one_is_none(tmp_path: Path, content: bytes | None) -> None:
+def test_a_missing_or_broken_file_reads_as_none(tmp_path: Path, content: bytes | None) -> None:
     if content is not None:
         (tmp_path / FILE).write_bytes(content)
     assert load_final(tmp_path) is None

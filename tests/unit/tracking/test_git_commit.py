@@ -22,6 +22,6 @@ def test_a_commit_is_named_and_its_dirt_too(tmp_path: Path) -> None:
     assert get_git_commit(tmp_path) == clean + "-dirty"
 
 
-def test_outside_of_git_there_is_none(tmp_path: Path) -> None:
+def test_outside_git_there_is_no_commit(tmp_path: Path) -> None:
     assert get_git_commit(tmp_path) == ""
     assert get_git_commit(tmp_path / "missing") == ""

@@ -38,7 +38,7 @@ def summary_of(history: History) -> Summary:
 
 
 @given(histories)
-def test_every_row_of_a_run_goes_on_record_once(history: History) -> None:
+def test_every_row_of_a_run_is_logged_once(history: History) -> None:
     gleaner = EntrySampler()
     entries = [entry for seen in history if (entry := gleaner.sample_entry(*seen))]
     assert [row for entry in entries for row in entry.rows] == [row for _, actions in history for row in actions.rows]
@@ -55,7 +55,7 @@ def test_a_tracker_that_starts_anywhere_records_nothing_that_differs(history: Hi
 
 
 @given(histories)
-def test_the_wasted_share_is_that_of_results_nobody_was_told_of(history: History) -> None:
+def test_the_wasted_share_counts_undelivered_results(history: History) -> None:
     shares = [point.value for point in expected_points(history) if point.key == "wasted_share"]
     assert len(shares) == sum(len(actions.closed) for _, actions in history) - 1  # none before the first
     assert all(0 <= share < 1 for share in shares)
@@ -91,12 +91,12 @@ def test_late_and_failed_results_are_wasted() -> None:
     assert (entry.results, entry.useful) == (4, 2)
 
 
-def test_a_wake_without_figures_leaves_no_entry() -> None:
+def test_a_batch_without_metrics_gives_no_entry() -> None:
     assert EntrySampler().sample_entry(EventBatch(1.0, (result(0),)), Actions((), (), told=[make_result(0)])) is None
 
 
 @given(histories)
-def test_the_spans_of_a_run_have_all_answers_until_the_last_of_them(history: History) -> None:
+def test_spans_cover_all_results_up_to_the_last(history: History) -> None:
     gleaner, summary, counted = EntrySampler(), Summary(), None
     trips = late = failures = 0
     for batch, actions in history:
@@ -116,7 +116,7 @@ def test_the_spans_of_a_run_have_all_answers_until_the_last_of_them(history: His
 
 
 @given(st.lists(st.floats(0.001, 2.0), min_size=1, max_size=60), st.integers(0, 60))
-def test_of_quick_rounds_the_first_of_each_half_second_is_on_record_wherever_one_starts_to_look(
+def test_fast_rounds_are_sampled_each_half_second_regardless_of_where_observation_starts(
     durations_s: list[float], start: int
 ) -> None:
     history, now_s = [], 0.0
@@ -136,7 +136,7 @@ def test_of_quick_rounds_the_first_of_each_half_second_is_on_record_wherever_one
     assert set(expected_points(history[start:])) <= set(expected_points(history))
 
 
-def test_what_is_no_round_is_on_record_however_quick_the_rounds() -> None:
+def test_entries_other_than_rounds_are_never_sampled_out() -> None:
     gleaner = EntrySampler()
     rows = [Row(7000, {"loss": 1.0}), Row(6999, {"test_accuracy": 0.9})]
     entry = gleaner.sample_entry(EventBatch(9.1, ()), Actions((), (), rows=rows, closed=[closed_round(7000, 9.0, 9.1)]))
@@ -145,7 +145,7 @@ def test_what_is_no_round_is_on_record_however_quick_the_rounds() -> None:
 
 
 @given(st.lists(st.floats(0.001, 2.0), min_size=1, max_size=60), st.integers(0, 60))
-def test_of_quick_trials_those_of_one_moment_in_each_half_second_are_on_record_and_what_is_chosen_always(
+def test_fast_trials_are_sampled_each_half_second_and_the_chosen_one_is_always_logged(
     durations_s: list[float], start: int
 ) -> None:
     history, now_s = [], 0.0

@@ -23,6 +23,6 @@ def test_an_accepted_name_stays_as_it_is(name: str) -> None:
     assert sanitize_name(sanitize_name(name)) == sanitize_name(name)
 
 
-def test_ordinary_names_stay_as_they_are() -> None:
+def test_ordinary_names_are_unchanged() -> None:
     for name in ("loss", "test_accuracy", "layers/0.norm", "top-5 error", "a:b", "lambda.client-3", "trial-17"):
         assert sanitize_name(name) == name

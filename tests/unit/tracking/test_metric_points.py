@@ -15,7 +15,7 @@ times = st.floats(0, 1e8)
 
 
 @given(st.builds(Entry, times, st.lists(rows, max_size=4), st.just(()), st.just(0), st.just(0), st.none()))
-def test_each_figure_becomes_one_point_at_the_time_of_its_wake(entry: Entry) -> None:
+def test_each_metric_becomes_one_point_at_its_batchs_time(entry: Entry) -> None:
     points = list(make_points(entry, STARTED_MS))
     assert [point.step for point in points] == [row.step for row in entry.rows for _ in row.metrics]
     assert all(abs(point.timestamp_ms - STARTED_MS - entry.now_s * 1000) <= 1 for point in points)
@@ -28,7 +28,7 @@ def test_the_same_entry_gives_the_same_points(entry: Entry) -> None:
     assert repr(list(make_points(entry, STARTED_MS))) == repr(list(make_points(entry, STARTED_MS)))
 
 
-def test_a_closed_round_adds_its_own_figures() -> None:
+def test_a_closed_round_adds_its_own_metrics() -> None:
     entry = Entry(3.0, [Row(5, {"loss": 0.5, "samples": 96.0})], [closed_round(5, 1.0, 3.0)], results=4, useful=3)
     figures = {point.key: point for point in make_points(entry, STARTED_MS)}
     assert figures["loss"] == Point("loss", 0.5, STARTED_MS + 3000, 5)
@@ -74,7 +74,7 @@ def test_a_span_becomes_quantiles_of_all_workers_and_of_each() -> None:
     }
 
 
-def test_of_many_workers_only_what_they_are_together_is_recorded() -> None:
+def test_many_workers_are_logged_only_in_aggregate() -> None:
     workers = [WorkerSpan(f"worker-{number}", [1.0], 1) for number in range(100)]
     keys = {point.key for point in make_points(Entry(10.0, [], [], 0, 0, Span(70, workers, {})), STARTED_MS)}
     assert keys == {"round_trip_p50_s/all", "round_trip_p90_s/all", "round_trip_p99_s/all", "late_share/all"}

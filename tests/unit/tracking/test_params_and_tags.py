@@ -43,7 +43,7 @@ def test_a_long_value_is_cut() -> None:
     assert len(make_params({"text": "x" * 10_000})["text"]) == 5000
 
 
-def test_tags_tell_commit_and_dirt_and_environment() -> None:
+def test_tags_have_the_commit_dirty_flag_and_environment() -> None:
     about = make_tags(started())
     for name, value in about.items():
         _validate_tag(name, value)

@@ -10,7 +10,7 @@ from ripieno.orchestrator.tracking.run_id_file import FILE, load_identity, save_
 URI = "postgresql://me:secret@db/mlflow"
 
 
-def test_it_is_kept_by_tracking_uri(tmp_path: Path) -> None:
+def test_the_id_is_stored_per_tracking_uri(tmp_path: Path) -> None:
     save_identity(tmp_path, URI, "abc")
     assert load_identity(tmp_path, URI) == "abc"
     assert load_identity(tmp_path, "http://elsewhere") == ""
@@ -19,7 +19,7 @@ def test_it_is_kept_by_tracking_uri(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [None, "", "{", '{"run_id"', "{}", "null", "[]", f'{{"uri": "{redact_credentials(URI)}"}}']
 )
-def test_no_file_or_a_broken_one_is_no_identity(tmp_path: Path, content: str | None) -> None:
+def test_a_missing_or_broken_file_gives_no_id(tmp_path: Path, content: str | None) -> None:
     if content is not None:
         (tmp_path / FILE).write_text(content)
     assert load_identity(tmp_path, URI) == ""

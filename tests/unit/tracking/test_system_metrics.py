@@ -29,7 +29,7 @@ def test_processor_memory_disk_and_network_are_seen_under_mlflows_names() -> Non
         assert point.value >= 0
 
 
-def test_what_the_writer_puts_in_comes_out_in_order_until_the_line_has_ended() -> None:
+def test_the_writers_own_items_are_delivered_in_order_until_the_connection_ends() -> None:
     ours, theirs = socket.socketpair()
     inbox = Inbox(theirs.makefile("rb"))
     inbox.put(SystemMetrics([POINT]))

@@ -154,7 +154,7 @@ def test_a_file_stays_inside_the_run_s_folder(folder, name):
 
 
 @pytest.mark.parametrize("value", ["high", None, torch.ones(2)])
-def test_a_metric_that_is_no_number_is_named(folder, value):
+def test_a_non_numeric_metric_is_named(folder, value):
     with pytest.raises(TypeError, match="'f1'"):
         log_metrics({"f1": value})
 

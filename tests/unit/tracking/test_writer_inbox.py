@@ -18,14 +18,14 @@ def all_of(inbox: Inbox) -> list[Message]:
     return [message for batch in iter(inbox.take, []) for message in batch]
 
 
-def test_messages_come_in_order_and_then_none() -> None:
+def test_messages_arrive_in_order_followed_by_none() -> None:
     messages: list[Message] = [Report([str(number)], "") for number in range(50)]
     inbox = Inbox(make_stream(*messages))
     assert all_of(inbox) == messages
     assert inbox.take() == []
 
 
-def test_after_a_goodbye_without_time_there_is_no_patience() -> None:
+def test_a_goodbye_without_a_timeout_leaves_no_time_to_wait() -> None:
     inbox = Inbox(make_stream(Goodbye(FinalRecord("done"), 0.0)))
     all_of(inbox)
     assert not inbox.pause(60.0)
@@ -37,7 +37,7 @@ def test_after_a_goodbye_with_time_a_pause_is_short() -> None:
     assert inbox.pause(60.0)
 
 
-def test_while_the_line_is_open_a_pause_ends_by_itself() -> None:
+def test_a_pause_ends_by_itself_while_the_connection_is_open() -> None:
     read, write = os.pipe()
     with os.fdopen(read, "rb") as stream, os.fdopen(write, "wb") as line:
         inbox = Inbox(stream)
@@ -49,7 +49,7 @@ def test_while_the_line_is_open_a_pause_ends_by_itself() -> None:
         assert inbox.take() == []
 
 
-def test_the_process_that_writes_builds_none_of_the_models_of_a_spec() -> None:
+def test_the_writer_process_builds_no_spec_models() -> None:
     program = (
         "import sys, ripieno.orchestrator.tracking.writer_process; sys.exit('ripieno.orchestrator.spec' in sys.modules)"
     )

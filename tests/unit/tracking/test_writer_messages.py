@@ -33,7 +33,7 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_a_message_comes_back_as_it_was(message: Message) -> None:
+def test_a_message_round_trips(message: Message) -> None:
     assert parse(read_frame(io.BytesIO(encode_frame(message)))) == message
 
 

@@ -117,7 +117,7 @@ def test_a_small_parameter_keeps_its_precision_beside_a_huge_one():
     assert float(alone(layout, weights, values).gradient[0]) == pytest.approx(1e-12, rel=1e-6)
 
 
-def test_buffers_are_averaged_exactly_and_a_parameter_is_unused_only_if_nobody_used_it():
+def test_buffers_are_averaged_exactly_and_a_parameter_is_unused_only_if_unused_everywhere():
     layout, weights = make_layout()
     values = draw_gradients(weights, 2)
     values[0]["unused"], values[1]["unused"] = torch.tensor([0, 2]), torch.tensor([2, 4])
@@ -129,7 +129,7 @@ def test_buffers_are_averaged_exactly_and_a_parameter_is_unused_only_if_nobody_u
 
 @pytest.mark.parametrize("one_hop_members", [16, 0])
 @pytest.mark.parametrize("holders", [[[0], [1], [2]], [[], [2, 0], [1]], [[], [0], []]])
-def test_every_member_gets_the_bits_of_one_process_whoever_holds_the_gradients(holders, one_hop_members, monkeypatch):
+def test_every_member_gets_the_single_process_bits_for_any_gradient_placement(holders, one_hop_members, monkeypatch):
     monkeypatch.setattr(process_group, "ONE_HOP_MEMBERS", one_hop_members)  # 0: as large groups and NCCL do it
     layout, weights = make_layout()
     values = draw_gradients(weights, sum(map(len, holders)))

@@ -135,14 +135,14 @@ def pixels(tmp_path: Path) -> Path:
     return tmp_path / "data.arrow"
 
 
-def test_columns_come_in_the_order_asked_for_and_pass_the_transform(pixels: Path) -> None:
+def test_columns_are_in_the_requested_order_and_transformed(pixels: Path) -> None:
     labels, images = ArrowData(pixels, ("label", "pixels"), lambda y, x: (y + 1, x / 255)).batch_of(torch.arange(3))
     assert labels.tolist() == [1, 2, 1]
     assert images.dtype == torch.float32
     assert images.shape == (3, 784)
 
 
-def test_rows_that_are_not_there_raise_and_negative_ones_count_from_the_end(pixels: Path) -> None:
+def test_out_of_range_rows_raise_and_negative_ones_count_from_the_end(pixels: Path) -> None:
     dataset = ArrowData(pixels, ("label",))
     assert dataset[-1][0] == dataset[999][0]
     assert sum(1 for _ in dataset) == 1_000
@@ -158,7 +158,7 @@ def test_a_fixed_shape_tensor_keeps_its_shape(tmp_path: Path) -> None:
     assert torch.equal(batch, torch.from_numpy(values[[3, 0]]))
 
 
-def test_its_labels_are_the_last_column_and_partition_by_class(pixels: Path) -> None:
+def test_labels_are_the_last_column_and_partition_by_class(pixels: Path) -> None:
     dataset = ArrowData(pixels, ("pixels", "label"))
     assert torch.equal(read_labels(dataset), torch.arange(1_000) % 2)
     assert sorted(torch.cat(partition(Dirichlet(clients=3, seed=0, alpha=0.5), dataset)).tolist()) == list(range(1_000))
@@ -166,7 +166,7 @@ def test_its_labels_are_the_last_column_and_partition_by_class(pixels: Path) -> 
         read_labels(ArrowData(pixels, ("label", "pixels")))
 
 
-def test_it_is_pickled_as_its_arguments(pixels: Path) -> None:
+def test_the_dataset_is_pickled_as_its_arguments(pixels: Path) -> None:
     encoded = pickle.dumps(ArrowData(pixels, ("pixels", "label")))
     assert len(encoded) < 1_000
     assert torch.equal(pickle.loads(encoded).batch_of(torch.tensor([7]))[0], ArrowData(pixels)[7][0][None])
@@ -225,7 +225,7 @@ def test_workers_that_start_together_convert_once_and_a_changed_file_again(tmp_p
     assert not path.exists()
 
 
-def test_a_conversion_that_was_killed_is_done_anew(tmp_path: Path) -> None:
+def test_a_killed_conversion_is_redone(tmp_path: Path) -> None:
     source, cache = tmp_path / "x.parquet", tmp_path / "cache"
     parquet(pa.table({"x": [1, 2]}), source, 1)
     whole = convert(source, cache)
@@ -397,12 +397,12 @@ def test_images_are_read_as_pillow_reads_them(tmp_path: Path, mode: str, kind: s
         ArrowData(tmp_path)[1]
 
 
-def test_a_missing_column_is_told_with_the_nearest_name(pixels: Path) -> None:
+def test_a_missing_column_suggests_the_nearest_name(pixels: Path) -> None:
     with pytest.raises(DataInvalid, match=r"data\.arrow: has no column 'lable'; did you mean 'label'\?"):
         ArrowData(pixels, ("pixels", "lable"))
 
 
-def test_a_column_says_whose_each_row_is(tmp_path: Path) -> None:
+def test_a_column_assigns_rows_to_clients(tmp_path: Path) -> None:
     arrow_file(
         pa.table({"x": [1, 2, 3], "writer": ["ada", "bob", "ada"], "pen": ["red", None, "blue"]}),
         tmp_path / "a.arrow",
@@ -452,7 +452,7 @@ def test_a_folder_of_hugging_face_is_read_as_it_was_shuffled_and_sharded() -> No
     assert label.tolist() == [row % 3 for row in rows]
 
 
-def test_a_folder_of_splits_asks_for_one() -> None:
+def test_a_folder_of_splits_requires_choosing_one() -> None:
     with pytest.raises(DataInvalid, match=r"train, test.*splits/train"):
         ArrowData(HUGGING_FACE / "splits")
     assert ArrowData(HUGGING_FACE / "splits" / "test", ("label",)).labels.tolist() == [2, 0, 1, 2]

@@ -46,7 +46,7 @@ def shared() -> Tensors:
     return decode(b"".join(encode(outputs["shared"])))  # writing to it would end the process
 
 
-def test_it_is_a_plain_loop_of_training_and_an_evaluation() -> None:
+def test_a_candidate_equals_a_plain_training_loop_and_an_evaluation() -> None:
     context = Context(Digits(), seed=3)
     metrics = candidate(context, model={"architecture": "mlp"}, optimizer=SGD, clip_norm=1.0, block=15)
     torch.manual_seed(derive_seed(3, "candidate", 4))
@@ -80,7 +80,7 @@ def test_equal_questions_get_equal_answers_whatever_their_work_id(architecture: 
     assert candidate(context, model=model, epoch=9) != first
 
 
-def test_what_is_shared_is_the_same_before_and_after(shared: Tensors) -> None:
+def test_shared_weights_are_unchanged(shared: Tensors) -> None:
     context = Context(Searched(), seed=3)
     before = fingerprint(shared)
     for optimizer in (SGD, ADAMW, {"name": "sgd", "lr": 1e30}):
@@ -102,7 +102,7 @@ def test_shared_weights_are_where_it_begins(shared: Tensors) -> None:
     assert warm["validation_loss"] == pytest.approx(expected["loss"], abs=1e-6)
 
 
-def test_one_that_diverges_says_so_and_has_no_metrics() -> None:
+def test_a_diverged_candidate_is_flagged_and_has_no_metrics() -> None:
     metrics = candidate(Context(Digits(), seed=3), optimizer={"name": "sgd", "lr": 1e30})
     assert metrics["diverged"] == 1
     assert metrics["steps"] < 20
@@ -122,7 +122,7 @@ def test_the_metric_that_is_chosen_by_is_divergence_too_if_it_is_not_finite() ->
     assert candidate(context, steps=1, metric="accuracy")["diverged"] == 0
 
 
-def test_validation_is_on_the_samples_that_are_asked_for() -> None:
+def test_validation_uses_the_requested_samples() -> None:
     context = Context(Digits(), seed=3)
     parts = [candidate(context, start=start, count=50)["validation_accuracy"] for start in (0, 50, 100, 150)]
     assert candidate(context)["validation_accuracy"] == pytest.approx(sum(parts) / 4)
@@ -158,7 +158,7 @@ def test_the_examples_task_is_shared_unchanged() -> None:
         assert 0 <= tried["validation_accuracy"] <= 1
 
 
-def test_it_says_what_its_model_costs_where_that_is_asked_and_learns_the_same() -> None:
+def test_requested_costs_are_reported_without_changing_training() -> None:
     context = Context(Digits(), seed=3)
     costs = ("parameters", "flops", "latency_s")
     metrics = dict(candidate(context, model={"architecture": "mlp"}, costs=costs))
@@ -168,7 +168,7 @@ def test_it_says_what_its_model_costs_where_that_is_asked_and_learns_the_same() 
     assert metrics == candidate(context, model={"architecture": "mlp"})
 
 
-def test_a_group_has_the_weights_that_it_would_have_if_there_were_no_others(shared: Tensors) -> None:
+def test_a_groups_weights_are_independent_of_other_groups(shared: Tensors) -> None:
     context = Context(Searched(), seed=3)
 
     def trained_twice(models: list[Any], **more: Any) -> Tensors:

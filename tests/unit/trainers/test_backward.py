@@ -110,7 +110,7 @@ def test_local_steps_are_a_plain_loop(optimizer: dict[str, Any]) -> None:
     assert metrics["samples"] == 100
 
 
-def test_stopped_local_steps_are_as_many_that_were_asked_for() -> None:
+def test_interrupted_local_steps_equal_a_request_for_that_many() -> None:
     training, checks = Training("mlp"), count(1)
     context = replace(training.context.for_work(9), interrupted=lambda: next(checks) > 3)
     params: Any = {"blocks": [[0, 2, 2], [1, 0, 3]], "batch_size": 20, "optimizer": ADAMW}
@@ -127,7 +127,7 @@ def test_stopped_local_steps_are_as_many_that_were_asked_for() -> None:
         run_kind("local_steps", inputs, {**params, "stop_after": 5}, replace(context, interrupted=lambda: True))
 
 
-def test_the_inner_optimizer_goes_on_where_it_was() -> None:
+def test_the_inner_optimizer_keeps_its_state() -> None:
     training = Training("mlp")
     ten, _ = steps(training, SGD, 10)
     first, _ = steps(training, SGD, 5)
@@ -176,7 +176,7 @@ def test_a_range_test_is_not_ended_by_gradients_that_overflow_in_float16(loss_sc
 
 
 @pytest.mark.parametrize("reduce", [torch.sum, lambda inputs: inputs.sum().reshape(1), lambda inputs: 2 * inputs])
-def test_a_loss_is_run_back_as_torch_does_it_and_one_that_is_no_number_is_refused_as_there(
+def test_backward_matches_torch_including_the_error_for_a_non_scalar_loss(
     reduce: Any,
 ) -> None:
     found = []

@@ -67,7 +67,7 @@ def test_every_sample_is_exactly_one_clients_and_each_has_the_minimum(case: tupl
     assert all(part.tolist() == sorted(part.tolist()) and part.dtype == torch.int64 for part in parts)
 
 
-def test_who_has_most_gives_and_of_equals_the_first() -> None:
+def test_the_largest_client_donates_samples_and_the_first_wins_a_tie() -> None:
     random = np.random.default_rng(0)
     sizes = random.integers(0, 12, 200)
     sizes[:3] = 40
@@ -148,7 +148,7 @@ def test_other_seeds_give_other_parts() -> None:
 
 
 @pytest.mark.parametrize("description", [Iid(11, 0), Iid(5, 0, minimum=3), Dirichlet(4, 0, alpha=1.0, minimum=3)])
-def test_too_few_samples_are_refused_with_what_would_do(description: Partition) -> None:
+def test_too_few_samples_are_rejected_with_what_would_work(description: Partition) -> None:
     with pytest.raises(PartitionImpossible, match="there are 10") as raised:
         partition(description, labelled([0] * 10))
     assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
@@ -174,7 +174,7 @@ class Owned(Listed):
         return ("ada", "charles", "bob")[self.samples[index] % 3]
 
 
-def test_a_natural_partition_gives_everybody_their_own_in_order_of_their_names() -> None:
+def test_a_natural_partition_groups_samples_by_sorted_client_id() -> None:
     dataset = Owned([0, 1, 2, 2, 0, 4])
     expected = [[0, 4], [2, 3], [1, 5]]
     assert [part.tolist() for part in partition(Natural(3), dataset)] == expected
@@ -183,7 +183,7 @@ def test_a_natural_partition_gives_everybody_their_own_in_order_of_their_names()
     assert [part.tolist() for part in partition(Natural(2), Subset(dataset, [1, 5, 2]))] == [[2], [0, 1]]
 
 
-def test_data_that_name_nobody_or_others_cannot_be_parted_naturally() -> None:
+def test_a_natural_partition_needs_matching_client_ids() -> None:
     with pytest.raises(ClientIdsMissing, match=r"`clients`.*`client_of`"):
         partition(Natural(2), Listed([1, 2]))
     with pytest.raises(ClientIdsMissing, match=r"3 clients.* 20"):
@@ -220,7 +220,7 @@ UNLABELLED = {
 
 
 @pytest.mark.parametrize("dataset", UNLABELLED.values(), ids=list(UNLABELLED))
-def test_no_class_can_be_made_of(dataset: Dataset[Any]) -> None:
+def test_targets_that_are_not_classes_are_rejected(dataset: Dataset[Any]) -> None:
     with pytest.raises(LabelsMissing, match="`labels`"):
         read_labels(dataset)
     assert len(partition(Iid(2, 0), dataset)) == 2  # which needs none
@@ -241,5 +241,5 @@ def test_a_balanced_draw_takes_no_class_more_than_once_beyond_another(
     assert torch.equal(indices, sample_balanced(torch.tensor(labels), samples, seed))
 
 
-def test_where_more_are_to_be_drawn_than_there_are_all_of_them_are() -> None:
+def test_drawing_more_samples_than_exist_takes_all() -> None:
     assert sample_balanced(torch.tensor([0, 1, 2]), 4, seed=0).tolist() == [0, 1, 2]

@@ -16,7 +16,7 @@ from ripieno.trainers.compression.low_rank_shapes import count_encoded_elements,
 
 
 @pytest.mark.parametrize(("name", "most"), [("int8", 0.27), ("int4", 0.14), ("top_k", 0.03), ("subspace", 0.03)])
-def test_a_million_numbers_need_so_few_of_their_bytes(name: str, most: float) -> None:
+def test_compressed_size_of_a_million_elements(name: str, most: float) -> None:
     codes = describe_codes(make_codec({"name": name}), 1_000_001)
     assert sum(code.nbytes for code in codes.values()) <= most * 4_000_004
 
@@ -39,7 +39,7 @@ def test_matrices_are_all_numbers_once_and_within_the_budget(shapes: Shapes, mor
     assert cost <= count_encoded_elements(size, fraction)
 
 
-def test_a_matrix_of_few_directions_goes_whole() -> None:
+def test_a_low_rank_matrix_is_encoded_without_loss() -> None:
     """As the gradients of wide layers nearly are."""
     shapes = ((300, 200), (300,), (200, 300))
     codec = make_codec({"name": "subspace"}).fitted(lambda: shapes)

@@ -74,7 +74,7 @@ def test_a_flipped_bit_is_refused_or_changes_nothing(file: Path, data: st.DataOb
     ],
     ids=["too short", "too long", "empty", "enormous", "dimensions", "type", "no gzip"],
 )
-def test_a_file_that_is_not_what_it_says_is_refused(file: Path, content: bytes, message: str) -> None:
+def test_a_file_that_contradicts_its_header_is_rejected(file: Path, content: bytes, message: str) -> None:
     file.write_bytes(content)
     with pytest.raises(DataInvalid) as raised:
         read_idx(file, dimensions=2)

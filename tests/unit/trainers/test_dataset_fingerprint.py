@@ -39,7 +39,7 @@ def of(dataset: Dataset[Any], samples: int = 20) -> float:
     return found
 
 
-def test_equal_data_have_equal_numbers_also_where_they_are_drawn_from_the_global_generators() -> None:
+def test_equal_data_have_equal_fingerprints_even_with_global_rng_transforms() -> None:
     assert of(TensorDataset(X, Y)) == of(TensorDataset(X.clone(), Y.clone()))
     ids = {"even": 1, "odd": 2}
     assert of(Words(ids, noise=True)) == of(Words(dict(ids), noise=True))
@@ -59,13 +59,13 @@ def test_another_order_and_other_contents_have_another(other: Dataset[Any]) -> N
     assert of(other) != pytest.approx(of(TensorDataset(X, Y)), rel=1e-5)
 
 
-def test_so_have_words_that_were_numbered_otherwise_and_a_copy_that_misses_samples() -> None:
+def test_a_different_vocabulary_or_missing_samples_change_the_fingerprint() -> None:
     one = of(Words({"even": 1, "odd": 2}))
     assert of(Words({"even": 2, "odd": 1})) != pytest.approx(one, rel=1e-5)
     assert of(TensorDataset(X, Y), 19) != pytest.approx(of(TensorDataset(X, Y)), rel=1e-5)
 
 
-def test_data_that_never_come_out_the_same_say_nothing() -> None:
+def test_nondeterministic_data_have_no_fingerprint() -> None:
     assert fingerprint_dataset(partial(load_batch, Words({"even": 1, "odd": 2}, clock=True)), 20, 3) is None
 
 
@@ -74,7 +74,7 @@ def test_nan_and_infinities_are_numbers_too() -> None:
     assert of(TensorDataset(strange), 3) == of(TensorDataset(strange.clone()), 3)
 
 
-def test_it_is_told_when_a_worker_gets_ready_where_all_should_have_the_same() -> None:
+def test_warm_up_reports_the_fingerprint_if_all_workers_should_have_the_same_data() -> None:
     training = Training("mlp")
     params = {"splits": ["train", "validation"]}
     _, metrics = run_kind("prepare", {}, {**params, "same_data": True}, training.context.for_work(-1))

@@ -30,7 +30,7 @@ def normal(size: int, seed: int, dtype: torch.dtype = torch.float32) -> Tensor:
     st.integers(1, 10**6),
     st.sampled_from([torch.float32, torch.float64, torch.bfloat16, torch.float16]),
 )
-def test_a_single_tensor_comes_through_bit_for_bit(numbers: list[float], samples: int, dtype: torch.dtype) -> None:
+def test_a_single_tensor_is_returned_bit_for_bit(numbers: list[float], samples: int, dtype: torch.dtype) -> None:
     tensor = torch.tensor(numbers).to(dtype)
     mean = weighted_mean([tensor], [samples])
     assert mean.dtype == dtype

@@ -13,7 +13,7 @@ from ripieno.trainers.data.digits import TEST, VALIDATION
 
 
 @pytest.mark.parametrize("split", Split)
-def test_they_are_those_that_scikit_learn_loads_and_divides(split: Split) -> None:
+def test_the_digits_equal_scikit_learns_data_and_split(split: Split) -> None:
     data = load_digits()
     rest, test = train_test_split(range(len(data.target)), test_size=TEST, random_state=0, stratify=data.target)
     train, validation = train_test_split(rest, test_size=VALIDATION, random_state=0, stratify=data.target[rest])

@@ -34,7 +34,7 @@ def test_the_blocks_of_an_epoch_hold_each_sample_once(samples: int, batch_size: 
 
 
 @given(samples_, batch_sizes)
-def test_what_drop_last_leaves_out_fills_no_batch(samples: int, batch_size: int) -> None:
+def test_drop_last_drops_less_than_a_batch(samples: int, batch_size: int) -> None:
     order = make_permutation(samples, 0, 0)
     used = truncate_order(order, batch_size, drop_last=True)
     assert torch.equal(truncate_order(order, batch_size, drop_last=False), order)

@@ -84,7 +84,7 @@ def test_a_kept_call_is_the_tasks_own(style: str, tmp_path: Path) -> None:
     assert torch.equal(Net()(*kept.args, **kept.kwargs), received[0])
 
 
-def test_where_only_a_part_is_called_the_model_is_taken_to_want_the_first_tensor() -> None:
+def test_if_only_a_submodule_is_called_the_model_takes_the_first_tensor() -> None:
     noted = record_call(Calls(lambda model, batch: batch[0].sum()), Net(), (IMAGE, TOKENS))
     assert torch.equal(noted.args[0], IMAGE)
 
@@ -107,7 +107,7 @@ def test_why_a_call_is_not_known_is_kept_in_its_place(
         load_call(tmp_path / "example")
 
 
-def test_a_file_of_tensors_alone_says_that_nobody_noted_it(tmp_path: Path) -> None:
+def test_a_file_with_only_tensors_reports_that_no_call_was_recorded(tmp_path: Path) -> None:
     save_file({"input": IMAGE}, tmp_path / "example")
     with pytest.raises(CallUnknown, match="not recorded"):
         load_call(tmp_path / "example")

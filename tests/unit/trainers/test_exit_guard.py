@@ -18,7 +18,7 @@ class Panic(BaseException):
 
 
 @pytest.mark.parametrize("raised", ["SystemExit(3)", "SystemExit", "KeyboardInterrupt", "Panic('oops')"])
-def test_what_the_users_code_raises_ends_no_process(raised: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exceptions_in_user_code_do_not_exit_the_process(raised: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signal, "getsignal", lambda _: end_command)
     with pytest.raises(BaseException) as caught:  # noqa: PT011
         exec(f"raise {raised}", {"Panic": Panic, "__name__": "task"})
@@ -73,7 +73,7 @@ def raises() -> None:
 
 
 @pytest.mark.parametrize(("ending", "status"), [(returns, 0), (exits, 3), (raises, 1)])
-def test_a_fork_that_comes_back_to_us_ends_there(ending: Callable[[], None], status: int) -> None:
+def test_a_forked_child_that_returns_from_user_code_exits(ending: Callable[[], None], status: int) -> None:
     with intercept_exits():
         pid = os.fork()
         if pid == 0:

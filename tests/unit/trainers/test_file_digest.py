@@ -13,7 +13,7 @@ def finished(file: Path) -> str | None:
     return digest.finish()
 
 
-def test_a_digest_that_was_begun_is_that_of_the_whole_file(tmp_path: Path) -> None:
+def test_a_background_digest_covers_the_whole_file(tmp_path: Path) -> None:
     file = tmp_path / "a.safetensors"
     content = bytes(range(256)) * (PART_BYTES // 256) + b"end"
     file.write_bytes(content)
@@ -21,7 +21,7 @@ def test_a_digest_that_was_begun_is_that_of_the_whole_file(tmp_path: Path) -> No
     assert finished(file) == sha256(content).hexdigest()
 
 
-def test_a_file_that_changes_after_it_was_begun_is_read_anew(tmp_path: Path) -> None:
+def test_a_file_changed_during_its_digest_is_reread(tmp_path: Path) -> None:
     file = tmp_path / "a.safetensors"
     file.write_bytes(b"before")
     start_background_digest([str(file)])

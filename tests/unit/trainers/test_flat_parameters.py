@@ -30,7 +30,7 @@ class Tied(nn.Module):
         return outputs
 
 
-def test_tied_parameters_lie_in_the_buffer_once() -> None:
+def test_tied_parameters_are_stored_once() -> None:
     flat = FlatModel(Tied(), CPU)
     assert flat.layout.size == 28
     assert flat.weights().keys() == {PARAMETERS, "buffer.scale"}
@@ -140,7 +140,7 @@ def test_mixed_dtypes_are_refused_by_name() -> None:
         Layout.from_module(model)
 
 
-def test_parameters_that_are_no_floating_point_numbers_are_refused_by_name() -> None:
+def test_non_floating_point_parameters_are_rejected_by_name() -> None:
     model = nn.ParameterDict({"waves": nn.Parameter(torch.ones(2, dtype=torch.complex64))})
     with pytest.raises(ModelUnsupported, match=r"waves .*torch\.complex64"):
         Layout.from_module(model)

@@ -56,7 +56,7 @@ def test_a_gpu_is_known_by_whole_words_of_its_name(monkeypatch: pytest.MonkeyPat
     assert [get_peak_flops(torch.device("cuda")) for _ in range(4)] == [312e12, 121e12, 0, 0]
 
 
-def test_where_the_devices_peak_is_known_it_says_what_a_sample_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flops_per_sample_are_reported_if_the_devices_peak_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
     params = {"splits": ["train"], "model": {}, "batch_size": 4, "micro_batch_size": 2}
     _, metrics = run_kind("prepare", {}, params, Context(Words(), 0).for_work(-1))
     assert "operations" not in metrics

@@ -219,7 +219,7 @@ class Unweighable(Tagger):
         return Weighted(model(batch[0]).sum(), float("nan"))
 
 
-def test_a_weight_that_is_none_is_refused_in_a_sentence() -> None:
+def test_an_invalid_weight_is_rejected() -> None:
     task = Unweighable()
     with pytest.raises(MetricsInvalid, match=r"Task\.loss returned a weight of nan"):
         run(task, "gradient", {"weights": first(task)["weights"]}, epoch=0, block=0, batch_size=4)

@@ -68,7 +68,7 @@ def torchs(make: Make, steps: int) -> list[tuple[float, float]]:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_it_is_torchs_own_bit_for_bit_whatever_was_asked_before(case: str) -> None:
+def test_a_schedule_equals_torchs_bit_for_bit_in_any_query_order(case: str) -> None:
     settings, make = CASES[case]
     expected = torchs(make, 50)
     schedule = Schedule(settings, SGD)
@@ -102,7 +102,7 @@ def test_the_aggregate_steps_at_the_scheduled_rate_times_the_factor() -> None:
         ({"name": "SequentialLR", "schedulers": [{"name": "Nope"}], "milestones": []}, "'Nope': .*no such schedule"),
     ],
 )
-def test_what_cannot_be_is_said(settings: Mapping[str, Any], message: str) -> None:
+def test_invalid_schedules_are_rejected(settings: Mapping[str, Any], message: str) -> None:
     with pytest.raises(ScheduleInvalid, match=message):
         Schedule(settings, SGD)
 
@@ -110,7 +110,7 @@ def test_what_cannot_be_is_said(settings: Mapping[str, Any], message: str) -> No
 ONE_CYCLE = {"name": "OneCycleLR", "max_lr": 0.5, "total_steps": 10}
 
 
-def test_a_schedule_that_is_over_stays_at_its_end_for_the_steps_that_nobody_foresaw() -> None:
+def test_a_finished_schedule_keeps_its_last_value() -> None:
     schedule = Schedule(ONE_CYCLE, SGD)
     last = schedule.at(10)
     assert schedule.at(11) == schedule.at(500) == last
@@ -166,7 +166,7 @@ BOTH = {**SGD, "groups": [{"match": "bias", **ADAMW}]}
     [(ADAMW, 0.002 / 0.3), (SGD, 0.05 / 0.1), (BOTH, 0.8 * 0.05 / 0.1 + 0.2 * 0.002 / 0.3)],
     ids=["adamw", "sgd", "sgd, and adamw for a fifth"],
 )
-def test_what_an_optimizer_does_to_a_steady_gradient_is_its_effective_learning_rate(
+def test_the_effective_learning_rate_is_the_step_on_a_constant_gradient(
     settings: dict[str, Any], expected: float
 ) -> None:
     """On a loss that is linear the weights move by it times the gradient, step after step."""

@@ -69,7 +69,7 @@ def test_the_closed_form_is_the_gradient_that_autograd_finds(seed: int, samples:
 
 
 @given(st.integers(0, 10**6), samples_of, st.sampled_from([torch.float32, torch.float64]))
-def test_it_starts_at_the_mean_weighted_by_samples(seed: int, samples: list[float], dtype: torch.dtype) -> None:
+def test_coefficients_start_at_the_sample_weighted_mean(seed: int, samples: list[float], dtype: torch.dtype) -> None:
     weights = models(seed, len(samples), dtype)
     shares = FedLawCombination(weights, samples)
     combined = shares.combine(shares.start())
@@ -91,7 +91,7 @@ def test_the_shares_are_a_distribution_and_the_scale_stays_within_its_limit(
 
 
 @given(st.integers(0, 10**6), samples_of, st.floats(0.001, 3.0), st.sampled_from(Keep), st.integers(0, 9))
-def test_what_is_kept_is_never_worse_than_the_start(
+def test_the_result_is_never_worse_than_the_start(
     seed: int, samples: list[float], lr: float, keep: Keep, steps: int
 ) -> None:
     batch = normal(seed + 1, SIZE)
@@ -111,7 +111,7 @@ def test_what_is_kept_is_never_worse_than_the_start(
 
 
 @pytest.mark.parametrize("which", get_args(Learn))
-def test_what_is_not_learnt_stays_as_it_started(which: Learn) -> None:
+def test_fixed_coefficients_keep_their_initial_values(which: Learn) -> None:
     batch, samples = normal(1, SIZE), [3.0, 1.0, 2.0]
     shares = FedLawCombination(models(0, 3), samples, learn=which)
     learned = learn_coefficients(shares, Curved(batch), repeat(batch, 5), CoefficientSettings())

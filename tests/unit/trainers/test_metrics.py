@@ -108,7 +108,7 @@ def evaluated(task: Task, batch: int, parts: int) -> Mapping[str, float]:
 
 
 @pytest.mark.parametrize(("batch", "parts"), [(61, 1), (1, 1), (2, 7), (10, 3), (13, 61)])
-def test_figures_are_scikit_learns_of_the_whole_split(batch: int, parts: int) -> None:
+def test_whole_split_metrics_equal_scikit_learns(batch: int, parts: int) -> None:
     context = Context(Screening(), 2)
     model = context.model({})
     model.load(weights())
@@ -149,14 +149,14 @@ def test_an_evaluation_in_half_precision_is_near() -> None:
     assert half["loss"] == pytest.approx(exact["loss"], rel=0.02)
 
 
-def test_a_figure_that_only_some_batches_have_is_a_mean_over_those() -> None:
+def test_a_metric_in_only_some_batches_is_averaged_over_those() -> None:
     assert evaluated(Screening(), 30, 1)["of_many"] == 30  # 30, 30 and 1
     assert "of_many" not in evaluated(Screening(), 3, 1)
     assert evaluated(Screening(), 1, 1)["rare_first"] == 1
     assert "rare_first" not in evaluated(Screening(), 61, 1)
 
 
-def test_trials_and_candidates_have_the_figures_of_the_whole_split() -> None:
+def test_trials_and_candidates_report_whole_split_metrics() -> None:
     whole = evaluated(Screening(), 250, 1)
     params = {"number": 1, "start": 0.0, "end": 1.0, "batch_size": 10, "optimizer": {"name": "sgd", "lr": 1e-12}}
     params |= {"clip_norm": None, "validation": 0, "model": {}, "metric": "auc"}
@@ -197,7 +197,7 @@ class Returning(Screening):
         ({"f1": Total("many")}, "'many' as 'f1'.* tensor"),
     ],
 )
-def test_what_cannot_be_counted_is_refused(what: Any, pattern: str) -> None:
+def test_invalid_metric_values_are_rejected(what: Any, pattern: str) -> None:
     task = Returning()
     task.what, task.made = what, {}
     with pytest.raises(MetricsInvalid, match=pattern):
@@ -205,7 +205,7 @@ def test_what_cannot_be_counted_is_refused(what: Any, pattern: str) -> None:
 
 
 @pytest.mark.parametrize("returned", [None, {"auc": "high"}, {"samples": 1.0}])
-def test_a_summary_that_is_no_figures_is_refused(returned: Any) -> None:
+def test_a_summary_that_is_not_a_mapping_of_numbers_is_rejected(returned: Any) -> None:
     task = Returning()
     task.what, task.made = {"loss": 1.0}, returned
     with pytest.raises(MetricsInvalid, match=r"Task\.summary returned"):
@@ -216,7 +216,7 @@ class WithoutSummary(Screening):
     summary = Task.summary
 
 
-def test_a_total_of_which_nobody_makes_a_figure_is_refused() -> None:
+def test_a_total_without_a_summary_is_rejected() -> None:
     with pytest.raises(MetricsInvalid, match=r"'confusion'.*Task\.summary"):
         run_kind(
             "evaluate",
@@ -234,7 +234,7 @@ class NotANumber(Screening):
 
 
 @pytest.mark.parametrize("parts", [1, 3])
-def test_a_ratio_of_sums_that_are_all_zero_is_zero_and_a_mean_over_nothing_is_no_figure(parts: int) -> None:
+def test_a_ratio_of_zero_sums_is_zero_and_an_empty_mean_is_omitted(parts: int) -> None:
     """As scikit-learn's precision, where nothing is found."""
     task = Returning()
     task.what, task.made = {"precision": Weighted.of_sums(0, 0), "loss": Weighted(nan, 0), "rare": None}, {}
@@ -255,7 +255,7 @@ class Textbook(Screening):
 
 @pytest.mark.parametrize("metric", ["perplexity", "auc"])
 @pytest.mark.parametrize("scale", [1e4, 1e38, nan])
-def test_figures_of_outputs_that_are_beyond_arithmetic_are_no_numbers_and_no_mistake(scale: float, metric: str) -> None:
+def test_metrics_of_non_finite_outputs_are_nan_without_an_error(scale: float, metric: str) -> None:
     context = Context(Textbook(), 2)
     large = {name: tensor * scale for name, tensor in weights().items()}
     params = {"model": {}, "split": "test", "start": 0, "count": SAMPLES}
@@ -268,7 +268,7 @@ def test_figures_of_outputs_that_are_beyond_arithmetic_are_no_numbers_and_no_mis
     assert run_kind("trial", {"weights": large}, trial, context)[1]["diverged"] == 1
 
 
-def test_a_part_that_no_summary_can_be_made_of_has_its_means() -> None:
+def test_a_part_that_cannot_be_summarized_keeps_its_means() -> None:
     """Without every class, say: what a search goes by at first."""
     context = Context(NeverSummed(), 2)
     weights_ = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
@@ -281,7 +281,7 @@ def test_a_part_that_no_summary_can_be_made_of_has_its_means() -> None:
 
 
 @pytest.mark.parametrize(("metric", "diverged"), [("loss", 0.0), (None, 0.0), ("odd", 1.0)])
-def test_only_the_figure_that_is_chosen_by_makes_a_trial_diverged(metric: str | None, diverged: float) -> None:
+def test_only_the_selection_metric_marks_a_trial_as_diverged(metric: str | None, diverged: float) -> None:
     params = {"number": 1, "start": 0.0, "end": 1.0, "batch_size": 10, "optimizer": {"name": "sgd", "lr": 0.1}}
     params |= {"clip_norm": None, "validation": 0, "model": {}, "metric": metric}
     outputs, metrics = run_kind("trial", {"weights": weights()}, params, Context(NotANumber(), 2))

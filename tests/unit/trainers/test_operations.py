@@ -59,7 +59,7 @@ def test_an_evaluation_of_drawn_samples_is_of_a_fair_part_of_the_split() -> None
     assert isclose(0.6 * parts[0]["accuracy"] + 0.4 * parts[1]["accuracy"], float(right), rel_tol=1e-6)
 
 
-def test_cosines_are_those_of_what_was_changed() -> None:
+def test_cosines_compare_the_deltas() -> None:
     base, *others = torch.randn(4, 300, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
     inputs = {"base": {PARAMETERS: base}, **{f"source.{i}": {PARAMETERS: other} for i, other in enumerate(others)}}
     context = Context(Digits(), seed=1)
@@ -162,7 +162,7 @@ class Branches(Digits):
 @pytest.mark.parametrize(
     "optimizer", [{**SGD, "weight_decay": 0.1}, {**ADAMW, "weight_decay": 0.1}], ids=["sgd", "adamw"]
 )
-def test_what_no_counted_gradient_used_is_left_alone_and_what_one_used_counts_as_zero_in_the_others(
+def test_parameters_unused_by_all_gradients_are_skipped_and_otherwise_count_as_zero(
     optimizer: dict[str, Any],
 ) -> None:
     training = Training("mlp", optimizer, clip_norm=0.5)
@@ -233,7 +233,7 @@ def test_evaluation_averages_over_samples_and_not_over_batches() -> None:
 
 
 @pytest.mark.parametrize("kind", ["evaluate", "predict"])
-def test_what_is_judged_on_fewer_samples_than_the_run_counted_says_so(kind: str) -> None:
+def test_evaluating_fewer_samples_than_the_run_counted_is_reported(kind: str) -> None:
     training = Training("mlp")
     with pytest.raises(SamplesMissing, match=r"297 .* 300"):
         training.run(kind, {"weights": training.weights}, {"split": "test", "start": 290, "count": 10})
@@ -246,7 +246,7 @@ def test_evaluation_changes_no_buffer_and_leaves_dropout_off() -> None:
     assert metrics[0] == metrics[1]
 
 
-def test_metrics_may_be_called_by_numbers_and_are_named_by_them() -> None:
+def test_numeric_metric_keys_become_names() -> None:
     context = Context(Numbered(), 0)
     weights = run_kind("init", {}, {"model": {}, "optimizer": SGD}, context)[0]["weights"]
     params = {"split": "test", "start": 0, "count": 10, "model": {}}

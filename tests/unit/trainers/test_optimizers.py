@@ -142,7 +142,7 @@ def test_a_parameter_without_a_gradient_is_left_alone_as_the_live_optimizer_leav
         ([{"match": "*.bias", "lr": 1}, {"match": "0.*", "lr": 2}], r"0.bias .*'\*.bias' and '0\.\*'.* lr .* 1 and 2"),
     ],
 )
-def test_a_group_that_cannot_be_is_told(groups: list[dict[str, Any]], pattern: str) -> None:
+def test_an_invalid_parameter_group_is_rejected(groups: list[dict[str, Any]], pattern: str) -> None:
     model = FlatModel(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), torch.device("cpu"))
     with pytest.raises(OptimizerInvalid) as refused:
         model.optimizer({"name": "sgd", "lr": 0.1, "groups": groups})
@@ -212,7 +212,7 @@ def test_one_stepper_serves_any_state_in_any_order() -> None:
 
 
 @pytest.mark.parametrize("name", SUPPORTED)
-def test_what_it_remembers_does_not_depend_on_how_many_cores_step(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_optimizer_state_does_not_depend_on_the_number_of_cores(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A run may be resumed on a larger machine."""
     monkeypatch.setattr(thread_pools, "MIN_ELEMENTS_PER_THREAD", 4)
     model = FlatModel(model_for(name), torch.device("cpu"))
@@ -283,7 +283,7 @@ def test_every_name_is_taken_in_any_case(name: str) -> None:
         ({"name": "tests.support.custom_optimizers:Forgetful"}, r"state_dict.*self\.steps"),
     ],
 )
-def test_what_cannot_work_is_refused_before_anything_starts(given_settings: dict[str, Any], pattern: str) -> None:
+def test_unusable_optimizers_are_rejected_before_start(given_settings: dict[str, Any], pattern: str) -> None:
     with pytest.raises(OptimizerInvalid) as raised:
         check_optimizer(given_settings)
     assert raised.match(pattern)
@@ -302,7 +302,7 @@ def test_a_step_that_raised_leaves_nothing_to_the_next() -> None:
     assert torch.equal(stepped, fresh)
 
 
-def test_gate_and_workers_import_nothing_slow_that_only_few_runs_need() -> None:
+def test_validation_and_workers_do_not_import_slow_optional_modules() -> None:
     """Torch's compiler takes as long as torch itself; the gate tries optimizers, refuses what is not repeatable, and
     steps."""
     tried = (

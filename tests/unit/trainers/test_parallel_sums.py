@@ -38,7 +38,7 @@ def test_sums_are_the_same_bits_on_any_number_of_cores(monkeypatch: pytest.Monke
     assert len(norms) == 1
 
 
-def test_what_goes_wrong_on_another_core_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_on_another_thread_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(thread_pools, "_count_cores", lambda: 2)
     with pytest.raises(RuntimeError, match="size of tensor"):
         weighted_mean(
@@ -48,7 +48,7 @@ def test_what_goes_wrong_on_another_core_is_raised(monkeypatch: pytest.MonkeyPat
 
 
 @given(sizes=st.lists(st.integers(0, 9), max_size=20), more=st.integers(0, 30))
-def test_as_much_is_begun_ahead_as_there_is_room_for(sizes: list[int], more: int) -> None:
+def test_prefetching_fills_the_size_budget(sizes: list[int], more: int) -> None:
     """A mock for the pool counts what was begun, with no thread to wait for."""
     budget, pool = max(sizes, default=0) + more, Mock()
     pool.submit.side_effect = lambda do, item: Mock(result=partial(do, item))

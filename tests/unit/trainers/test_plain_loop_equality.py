@@ -90,7 +90,7 @@ def test_another_work_drops_other_units() -> None:
     assert fingerprint(one) != fingerprint(other)
 
 
-def test_work_that_is_told_whose_chance_it_has_drops_the_same_units() -> None:
+def test_work_given_another_items_rng_id_drops_the_same_units() -> None:
     training = Training("dropout")
     params = {"epoch": 0, "block": 0, "batch_size": 64}
     one, (other, _) = training.gradient(0, 0)[0], training.run("gradient", {"weights": training.weights}, params)

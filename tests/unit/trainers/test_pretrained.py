@@ -30,7 +30,7 @@ def initialize(task: Task, given: Mapping[str, Tensor], **params: Any) -> Mappin
     return context.model({}).layout.to_state_dict(outputs["weights"])
 
 
-def test_what_a_task_leaves_out_is_fresh() -> None:
+def test_tensors_that_a_task_omits_keep_their_initial_values() -> None:
     given = trained(4)
     torch.manual_seed(SEED)
     fresh = Good().model().state_dict()
@@ -48,7 +48,7 @@ def test_a_small_model_may_begin_with_slices_of_a_larger_one() -> None:
     assert torch.equal(ours["2.weight"], larger["2.weight"][:, rows])
 
 
-def test_models_to_be_merged_are_taken_as_they_are() -> None:
+def test_merge_sources_are_loaded_unchanged() -> None:
     given = trained(4)
     ours = initialize(HeadAnew(), given, source=True)
     assert all(torch.equal(tensor, given[name]) for name, tensor in ours.items())

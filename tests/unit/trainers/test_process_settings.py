@@ -81,7 +81,7 @@ def test_an_operation_that_is_not_repeatable_may_not_run() -> None:
     assert torch.are_deterministic_algorithms_enabled()
 
 
-def test_keeping_freed_memory_may_be_asked_more_than_once() -> None:
+def test_keep_freed_memory_can_be_called_repeatedly() -> None:
     keep_freed_memory()
     keep_freed_memory()
 
@@ -104,7 +104,7 @@ def test_seeding_reaches_every_global_generator_and_is_undone(claimed: bool, mon
         assert draws() == after
 
 
-def test_what_the_generators_of_a_users_process_give_is_not_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_users_rng_state_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(randomness, "_claimed", False)
     with seed_rngs(4, torch.device("cpu")):
         undisturbed = [draws() for _ in range(2)]

@@ -22,7 +22,7 @@ def bits(tensor: Tensor) -> list[int]:
 
 
 @given(st.lists(numbers, min_size=1, max_size=20))
-def test_half_precision_is_what_numpy_rounds_to(values: list[float]) -> None:
+def test_half_precision_rounding_equals_numpys(values: list[float]) -> None:
     wide = torch.tensor(values, dtype=torch.float64)
     with np.errstate(over="ignore"):
         expected = torch.from_numpy(wide.numpy().astype(np.float16))

@@ -39,7 +39,7 @@ class Returning(Balanced):
         return self.what
 
 
-def test_an_epoch_is_what_torchs_sampler_draws_and_has_as_many_of_each_class() -> None:
+def test_an_epoch_equals_torchs_sampler_and_balances_classes() -> None:
     order = Context(Balanced(), SEED).order(3)
     torch.manual_seed(derive_seed(SEED, "epoch", 3))
     weights = 1 / CLASSES.bincount()[CLASSES]
@@ -100,7 +100,7 @@ def test_the_orders_of_two_epochs_are_kept_while_one_follows_the_other() -> None
         (range(-1, SAMPLES - 1), "index -1"),
     ],
 )
-def test_what_is_no_epoch_is_refused(what: Any, pattern: str) -> None:
+def test_an_invalid_order_is_rejected(what: Any, pattern: str) -> None:
     task = Returning()
     task.what = what
     with pytest.raises(OrderInvalid, match=pattern):

@@ -106,14 +106,14 @@ def test_trials_share_their_first_weights_and_confirming_runs_have_others() -> N
     assert not any(torch.equal(one, other) for one, other in [(firsts[0], firsts[2]), (firsts[2], firsts[3])])
 
 
-def test_the_same_trial_elsewhere_gives_the_same_bits_whatever_ran_before() -> None:
+def test_a_trial_gives_the_same_bits_in_any_process_and_after_any_work() -> None:
     warm = Context(Digits(), seed=3)
     segment(0, 0.3, context=warm, number=9, model={"architecture": "cnn"})
     segment(0, 0.3, context=warm, number=8)
     assert bits(segment(0, 0.5, context=warm, work_id=7)[0]) == bits(segment(0, 0.5)[0])
 
 
-def test_trials_of_other_numbers_begin_elsewhere_and_see_data_in_another_order() -> None:
+def test_other_trial_numbers_give_other_initial_weights_and_data_orders() -> None:
     assert bits(segment(0, 0.1, number=1)[0]) != bits(segment(0, 0.1, number=2)[0])
 
 
@@ -138,7 +138,7 @@ def test_validation_may_be_on_the_first_samples_only() -> None:
 
 
 @pytest.mark.parametrize(("metric", "mode", "better"), [("accuracy", "max", -0.01), ("loss", "min", 0.01)])
-def test_who_is_beaten_says_how_good_it_is_and_puts_out_nothing(metric: str, mode: str, better: float) -> None:
+def test_an_outperformed_trial_reports_its_score_and_outputs_no_weights(metric: str, mode: str, better: float) -> None:
     outputs, metrics = segment(0, 0.5, metric=metric)
     value = metrics[f"validation_{metric}"]
     for least in (value, value + better):

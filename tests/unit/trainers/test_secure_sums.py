@@ -32,7 +32,7 @@ def hidden(sites: list[str], staying: list[str]) -> tuple[Mapping[str, Party], M
 
 @given(st.sets(st.sampled_from(SITES), max_size=3), st.data())
 @settings(max_examples=20, deadline=None)
-def test_the_sum_is_that_of_all_who_answered(away: set[str], data: st.DataObject) -> None:
+def test_the_sum_covers_all_sites_that_answered(away: set[str], data: st.DataObject) -> None:
     """At each step some leave, and four stay to the end."""
     staying = [site for site in SITES if site not in away]
     parties, numbers, masked = hidden(SITES, staying)
@@ -45,7 +45,7 @@ def test_the_sum_is_that_of_all_who_answered(away: set[str], data: st.DataObject
     assert torch.equal(total, torch.stack([numbers[site] for site in present]).sum(0))
 
 
-def test_what_a_site_sends_is_another_each_time_and_like_chance() -> None:
+def test_masked_values_look_random_and_differ_each_time() -> None:
     zeros = torch.zeros(100_000, dtype=torch.int64)
     parties = {site: Party(site) for site in SITES}
     keys = {site: party.keys for site, party in parties.items()}
@@ -74,7 +74,7 @@ def test_a_sum_is_opened_once_and_for_more_than_half_only() -> None:
         Party("site-0").share_secrets({site: Party(site).keys for site in SITES}, 3)
 
 
-def test_a_site_that_is_asked_again_says_the_same_and_hides_nothing_else() -> None:
+def test_a_repeated_request_gets_the_same_answer_and_masks_nothing_new() -> None:
     """A server that was started anew asks again. Two answers under one key or mask would tell their difference."""
     parties = {site: Party(site) for site in SITES}
     keys = {site: party.keys for site, party in parties.items()}
@@ -92,7 +92,7 @@ def test_a_site_that_is_asked_again_says_the_same_and_hides_nothing_else() -> No
 
 
 @given(st.binary(min_size=32, max_size=32), st.integers(1, 9), st.data())
-def test_as_many_shares_as_the_threshold_tell_a_secret(secret: bytes, threshold: int, data: st.DataObject) -> None:
+def test_a_threshold_of_shares_recovers_the_secret(secret: bytes, threshold: int, data: st.DataObject) -> None:
     shares = dict(enumerate(split_secret(secret, range(1, 10), threshold), 1))
     some = data.draw(st.sets(st.sampled_from(sorted(shares)), min_size=threshold))
     assert combine_shares({point: shares[point] for point in some}, 32) == secret

@@ -39,7 +39,7 @@ class Noted:
         return TensorDataset(torch.arange(100 * part, 100 * part + 50))
 
 
-def test_the_samples_are_those_of_all_parts_one_after_another() -> None:
+def test_samples_are_the_concatenation_of_all_parts() -> None:
     shards = Shards(range(4), Noted().stream, SIZES)
     expected = [100 * part + number for part, size in enumerate(SIZES) for number in range(size)]
     assert [shards[index] for index in range(len(shards))] == expected
@@ -67,7 +67,7 @@ def test_an_epoch_has_every_sample_once_and_reads_every_part_once() -> None:
     assert noted.read[-2:] == before
 
 
-def test_a_part_that_ends_early_is_told_by_its_name() -> None:
+def test_a_part_that_ends_early_is_named() -> None:
     shards = Shards(["a.jsonl", "b.jsonl"], lambda _: iter(range(7)), 8)
     with pytest.raises(DataInvalid, match=r"part 1 \(b\.jsonl\).* 7 .* 8"):
         shards[8]

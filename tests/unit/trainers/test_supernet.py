@@ -124,7 +124,7 @@ def test_a_parameter_is_the_leading_part_of_the_shared_one_and_a_kernel_its_midd
         assert torch.equal(state[f"blocks.{depth}.weight"], shared[f"blocks.{depth}.weight"][:width, :width])
 
 
-def test_a_narrow_network_computes_what_the_wide_one_does_with_its_further_channels_at_zero() -> None:
+def test_a_narrow_network_equals_the_wide_one_with_its_extra_channels_at_zero() -> None:
     wide = flat_model(width=5, depth=2, kernel=5)
     narrow = with_shared(flat_model(width=3, depth=2, kernel=5), shared_of([wide]))
     for name, parameter in wide.module.named_parameters():
@@ -153,7 +153,9 @@ def test_flattened_channels_of_the_examples_networks_are_leading_columns(
 
 
 @given(st.permutations(EVERY), st.integers(1, 4))
-def test_whoever_comes_later_finds_what_is_known_and_brings_the_rest(order: list[dict[str, int]], count: int) -> None:
+def test_a_later_architecture_reuses_known_weights_and_initializes_the_rest(
+    order: list[dict[str, int]], count: int
+) -> None:
     """Against a plain loop over all numbers: each is that of the first architecture that has it, else NaN."""
     models = [flat_model(number, **arguments) for number, arguments in enumerate(order[:count])]
     shared = reduce(grow_supernet, models, {})
@@ -170,7 +172,7 @@ def test_whoever_comes_later_finds_what_is_known_and_brings_the_rest(order: list
 
 
 @given(st.lists(architectures, min_size=1, max_size=4))
-def test_what_no_architecture_has_stays_bit_for_bit_under_momentum_and_decay(chosen: list[dict[str, int]]) -> None:
+def test_unused_elements_are_unchanged_by_momentum_and_weight_decay(chosen: list[dict[str, int]]) -> None:
     shared = drawn()
     parts, used = [], {name: torch.zeros(tensor.shape, dtype=torch.bool) for name, tensor in shared.items()}
     for arguments in chosen:
@@ -186,7 +188,7 @@ def test_what_no_architecture_has_stays_bit_for_bit_under_momentum_and_decay(cho
             assert (after[name][used[name]] != tensor[used[name]]).float().mean() > 0.5
 
 
-def test_each_number_is_the_mean_over_those_that_have_it() -> None:
+def test_each_element_is_averaged_over_the_architectures_that_use_it() -> None:
     shared = drawn()
     models = [flat_model(width=w, depth=1, kernel=3) for w in (2, 3, 5)]
     parts = [
@@ -199,14 +201,14 @@ def test_each_number_is_the_mean_over_those_that_have_it() -> None:
 
 
 @given(architectures)
-def test_an_architectures_own_part_comes_back_bit_for_bit(arguments: dict[str, int]) -> None:
+def test_an_architectures_slice_round_trips_bit_for_bit(arguments: dict[str, int]) -> None:
     shared = drawn()
     outline = SubnetMapping.from_model(flat_model(**arguments))
     assert fingerprint(scatter_subnets(shared, [(outline, extract_subnet(shared, outline))])) == fingerprint(shared)
     assert fingerprint(scatter_subnets(shared, [])) == fingerprint(shared)
 
 
-def test_gradients_are_zero_outside_of_what_was_used() -> None:
+def test_gradients_are_zero_outside_the_used_slices() -> None:
     shared = drawn()
     zeros = {name: torch.zeros_like(tensor) for name, tensor in shared.items()}
     model = with_shared(flat_model(width=2, depth=1, kernel=3), shared)
@@ -230,7 +232,7 @@ def test_gradients_are_zero_outside_of_what_was_used() -> None:
         (nn.Conv2d(1, 2, 3), nn.Conv2d(1, 2, 4)),
     ],
 )
-def test_layers_of_one_name_that_are_not_alike_have_weights_of_their_own(one: nn.Module, other: nn.Module) -> None:
+def test_incompatible_layers_of_the_same_name_have_separate_weights(one: nn.Module, other: nn.Module) -> None:
     models = [FlatModel(module, CPU) for module in (one, other)]
     shared = shared_of(models)
     for model in models:
@@ -302,7 +304,7 @@ class Counting(nn.Linear):
         return super().forward(x)
 
 
-def test_of_several_blocks_only_the_chosen_one_is_computed() -> None:
+def test_only_the_chosen_block_is_computed() -> None:
     blocks = [Counting(3, 3) for _ in range(3)]
     x = torch.randn(2, 3)
     assert torch.equal(Choice(blocks)(x, 1), nn.Linear.forward(blocks[1], x))
@@ -343,7 +345,7 @@ def share(inputs: dict[str, Tensors], context: Context, **params: Any) -> tuple[
     return outputs["shared"], dict(metrics)
 
 
-def test_shared_weights_are_made_from_the_seed_and_the_draw() -> None:
+def test_shared_weights_depend_on_the_seed_and_the_draw() -> None:
     context = Context(Searched(), seed=3)
     made, metrics = share({}, context)
     assert metrics == {"used": 0, "steps": 0}
@@ -353,7 +355,7 @@ def test_shared_weights_are_made_from_the_seed_and_the_draw() -> None:
     assert fingerprint(made) == fingerprint(everything)
 
 
-def test_an_architecture_that_nobody_counted_with_joins_the_others() -> None:
+def test_an_unexpected_architecture_extends_the_shared_weights() -> None:
     context = Context(Searched(), seed=3)
     few, _ = share({}, context, first_models=[EVERY[0]])
     more, metrics = share({"shared": few}, context, models=EVERY[::13])
@@ -364,7 +366,7 @@ def test_an_architecture_that_nobody_counted_with_joins_the_others() -> None:
     }
 
 
-def test_one_step_of_sgd_is_one_along_the_mean_gradient_of_those_that_use_a_number() -> None:
+def test_an_sgd_step_follows_the_mean_gradient_of_each_elements_users() -> None:
     context = Context(Searched(), seed=3)
     made, _ = share({}, context)
     chosen = [EVERY[0], EVERY[13], LARGEST]

@@ -65,7 +65,7 @@ def test_every_form_of_a_table_gives_the_same_values(tmp_path: Path, name: str) 
     separator=st.sampled_from(",;\t|"),
     data=st.data(),
 )
-def test_what_the_csv_module_writes_is_read_back(
+def test_output_of_the_csv_module_is_read_back(
     tmp_path_factory: pytest.TempPathFactory, texts: list[str], separator: str, data: st.DataObject
 ) -> None:
     rows = [{"id": number, "text": text, "x": data.draw(st.floats(-1, 1))} for number, text in enumerate(texts)]

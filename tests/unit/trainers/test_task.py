@@ -72,9 +72,7 @@ NUMBERS = torch.arange(12.0).view(6, 2)
         (Distance(), Between(), {"one": NUMBERS, "other": NUMBERS + 1}),
     ],
 )
-def test_where_accuracy_does_not_fit_the_default_metrics_are_the_loss_alone(
-    task: Digits, model: nn.Module, batch: Any
-) -> None:
+def test_if_accuracy_does_not_apply_the_default_metric_is_the_loss(task: Digits, model: nn.Module, batch: Any) -> None:
     loss = task.loss(model, batch)
     assert isinstance(loss, Tensor)
     assert task.metrics(model, batch) == {"loss": loss.item()}
@@ -99,7 +97,7 @@ class WithoutFiles(FashionMnist):
 
 
 @pytest.mark.parametrize("activation", ACTIVATIONS)
-def test_the_example_falls_back_to_mnist1d_where_there_are_no_files(activation: str) -> None:
+def test_the_example_falls_back_to_mnist1d_without_files(activation: str) -> None:
     task = WithoutFiles()
     signals, _ = load_batch(task.data(Split.VALIDATION), torch.arange(4), torch.device("cpu"))
     assert task.model(width=6, activation=activation)(signals).shape == (4, 10)

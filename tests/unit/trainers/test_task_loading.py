@@ -57,7 +57,7 @@ def test_a_task_is_found_where_python_looks() -> None:
     assert type(load_task("house_of_tasks.good:Complete")).__name__ == "Complete"
 
 
-def test_what_a_task_draws_while_it_is_loaded_is_the_same_in_every_process(folder: Path) -> None:
+def test_random_draws_at_import_are_equal_in_every_process(folder: Path) -> None:
     drawing = """
 import torch
 DRAWN = torch.rand(3)
@@ -96,7 +96,7 @@ def test_the_example_is_a_task() -> None:
         ("house_of_tasks.good:Wanting", "__init__"),
     ],
 )
-def test_what_leads_to_no_task_is_told(given: str, fragment: str) -> None:
+def test_an_invalid_task_path_is_rejected(given: str, fragment: str) -> None:
     with pytest.raises(TaskInvalid) as raised:
         load_task(given)
     assert str(raised.value).startswith(f"task {given!r}: ")

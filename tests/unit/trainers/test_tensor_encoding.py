@@ -50,14 +50,14 @@ def encoded(value: dict[str, Tensor]) -> bytes:
 
 
 @given(values)
-def test_what_goes_in_comes_out_bit_for_bit(value: dict[str, Tensor]) -> None:
+def test_tensors_round_trip_bit_for_bit(value: dict[str, Tensor]) -> None:
     back = decode(encoded(value))
     assert back.keys() == value.keys()
     assert fingerprint(back) == fingerprint(value)
 
 
 @given(values)
-def test_safetensors_reads_what_we_write_and_we_read_what_it_writes(value: dict[str, Tensor]) -> None:
+def test_the_encoding_is_interchangeable_with_safetensors(value: dict[str, Tensor]) -> None:
     assert fingerprint(load(encoded(value))) == fingerprint(value)
     assert fingerprint(decode(save(value))) == fingerprint(value)
 
@@ -99,13 +99,13 @@ def test_any_other_bytes_decode_or_are_damaged_and_nothing_else_happens(
     ],
     ids=["a list", "a hole", "too few", "a negative size", "beyond the end", "no such dtype", "no bytes", "no offsets"],
 )
-def test_a_header_that_lies_is_damage(header: object) -> None:
+def test_an_inconsistent_header_is_rejected(header: object) -> None:
     text = json.dumps(header).encode()
     with pytest.raises(ValueDamaged):
         decode(struct.pack("<Q", len(text)) + text + bytes(8))
 
 
-def test_of_tensors_that_overlap_the_second_is_named() -> None:
+def test_the_second_of_two_overlapping_tensors_is_named() -> None:
     one = {"dtype": "F32", "shape": [1], "data_offsets": [0, 4]}
     text = json.dumps({"a": one, "b": one}).encode()
     with pytest.raises(ValueDamaged, match="'b' spans bytes 0 to 4"):

@@ -54,7 +54,7 @@ def test_a_gradient_after_it_is_the_same_to_the_bit() -> None:
     assert fingerprint(fresh.gradient(0, 0)[0]) == fingerprint(prepared.gradient(0, 0)[0])
 
 
-def test_it_counts_what_it_read_and_does_the_same_only_once() -> None:
+def test_warm_up_reports_sample_counts_and_runs_once() -> None:
     task = Watched()
     context = Context(task, 3)
     params = {**PARAMS, "model": {}, "optimizer": SGD}
@@ -64,13 +64,13 @@ def test_it_counts_what_it_read_and_does_the_same_only_once() -> None:
     assert (task.loaded, task.losses) == ([Split.TRAIN], 1)
 
 
-def test_what_a_module_remembers_of_its_rehearsal_is_thrown_away_with_it() -> None:
+def test_module_state_from_the_warm_up_is_discarded() -> None:
     context = Context(Watched(), 3)
     run_kind("prepare", {}, {**PARAMS, "model": {}}, context.for_work(-1))
     assert context.model({}).module.calls == 0
 
 
-def test_a_rehearsal_that_fails_leaves_that_to_the_work_itself() -> None:
+def test_a_failed_warm_up_leaves_the_error_to_the_real_work() -> None:
     context = Context(Watched(fails=True), 3)
     _, metrics = run_kind("prepare", {}, {**PARAMS, "model": {}}, context.for_work(-1))
     assert metrics["rehearsed"] == 0

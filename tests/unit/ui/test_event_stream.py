@@ -37,7 +37,7 @@ async def first(count: int, events: AsyncIterator[str]) -> Sequence[str]:
     return [await anext(events) for _ in range(count)]
 
 
-def test_each_event_has_what_has_changed_since_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_event_has_only_the_changes_since_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendering, "LOOK_EVERY_S", 0.0)
     monkeypatch.setattr(rendering, "DRAW_EVERY_S", 0.0)
     monkeypatch.setattr(rendering, "IDLE_RATIO", 0.0)
@@ -56,9 +56,7 @@ def test_each_event_has_what_has_changed_since_the_one_before(monkeypatch: pytes
     assert "&#39;some&#39;" in updates[3]["sections"]["problem"]
 
 
-def test_of_many_runs_only_those_are_read_again_that_have_changed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_changed_runs_are_reread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(5):
         make(tmp_path, f"r-{number}", started_s=1_000.0 + number)
     known = RunCache(tmp_path)

@@ -59,7 +59,7 @@ def test_followed_record_by_record_it_has_the_history_of_one_that_is_read_at_onc
     assert read_history(tmp_path / "followed").observer == as_it_was()
 
 
-def test_a_failure_is_no_end_while_nobody_goes_on(tmp_path: Path) -> None:
+def test_a_failure_does_not_end_the_history_before_a_resume(tmp_path: Path) -> None:
     with closing(FileJournal(tmp_path / "followed" / "journal", "followed")) as journal:
         for record in [STARTED, *EVENT_BATCHES[:9], FAILED]:
             journal.append(record)
@@ -67,7 +67,7 @@ def test_a_failure_is_no_end_while_nobody_goes_on(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(list(Verdict)), st.floats(1e-3, 1e3)), min_size=1, max_size=50))
-def test_however_long_a_run_is_no_second_of_its_workers_is_lost(works: list[tuple[Verdict, float]]) -> None:
+def test_worker_time_is_conserved_in_runs_of_any_length(works: list[tuple[Verdict, float]]) -> None:
     timeline, now_s = Timeline(), 0.0
     for verdict, took_s in works:
         timeline.extend_to(now_s + took_s)

@@ -58,7 +58,7 @@ def queue(tmp_path: Path) -> Iterator[Queue]:
         yield queue
 
 
-def test_a_run_without_a_controller_has_its_figures_and_curves(tmp_path: Path) -> None:
+def test_a_run_without_a_controller_shows_metrics_and_curves(tmp_path: Path) -> None:
     run = start(digits_spec(tmp_path, epochs=0.2), open_pool=open_inline_pool)
     with browser(tmp_path) as visit:
         assert f'href="/runs/{run.run}"' in visit.get("/").text
@@ -71,7 +71,7 @@ def test_a_run_without_a_controller_has_its_figures_and_curves(tmp_path: Path) -
     assert "<button" not in page, "nobody could do it"
 
 
-def test_a_search_has_its_best_trials_and_pictures_of_all_before_it_has_left_a_table(tmp_path: Path) -> None:
+def test_a_search_shows_best_trials_and_plots_before_its_table_is_written(tmp_path: Path) -> None:
     search = {"workers": 2, "trials": 4, "epochs": 0.1, "space": {"optimizer.lr": {"log": [0.01, 1.0]}}}
     settings = {"task": "tests.support.digits_task:Digits", "state": str(tmp_path), "tracking": {"enabled": False}}
     run = start(Spec.model_validate({**settings, "search": {**search, "confirm": None}}), open_pool=open_inline_pool)
@@ -87,7 +87,7 @@ def test_a_search_has_its_best_trials_and_pictures_of_all_before_it_has_left_a_t
     assert pages[0] == pages[1]
 
 
-def test_the_page_of_a_run_that_sites_dial_in_to_says_who_is_in_and_who_was_turned_away(tmp_path: Path) -> None:
+def test_the_page_of_a_served_run_lists_connected_and_rejected_sites(tmp_path: Path) -> None:
     federate = {"workers": 3, "clients": "sites", "aggregation": "fedavg"}
     spec = Spec.model_validate({"task": "a:B", "federate": federate, "serve": {"sites": ["a", "b", "c"]}})
     files = RunFolder(tmp_path / "r-1")
@@ -106,7 +106,7 @@ def test_the_page_of_a_run_that_sites_dial_in_to_says_who_is_in_and_who_was_turn
         assert expected in row
 
 
-def test_nothing_that_a_run_is_called_or_says_becomes_markup(tmp_path: Path) -> None:
+def test_run_names_and_messages_are_escaped(tmp_path: Path) -> None:
     make(tmp_path, EVIL, started_s=1.0)
     with browser(tmp_path) as visit:
         for place in ("/", f"/runs/{EVIL}", f"/runs/{EVIL}x"):
@@ -144,7 +144,7 @@ def test_a_name_that_only_leads_here_is_not_answered(tmp_path: Path, host: str) 
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "http://127.0.0.1:8000", "null", None])
-def test_what_the_page_of_another_site_sends_changes_nothing(queue: Queue, origin: str | None) -> None:
+def test_cross_site_requests_change_nothing(queue: Queue, origin: str | None) -> None:
     with browser(queue.state) as visit:
         sent = visit.post("/runs/sweep/cancel", headers={} if origin is None else {"origin": origin})
         assert sent.status_code == 403
@@ -153,7 +153,7 @@ def test_what_the_page_of_another_site_sends_changes_nothing(queue: Queue, origi
         assert queue.get("sweep").wish is DesiredState.CANCEL
 
 
-def test_what_waits_says_why_and_is_hurried_paused_and_gone_on_with(queue: Queue) -> None:
+def test_a_waiting_run_shows_its_reason_and_can_be_prioritized_paused_and_resumed(queue: Queue) -> None:
     get_log_path(queue.folder, "sweep").write_text("x" * 30_000 + "the last word")
     with browser(queue.state) as visit:
         assert WHY in visit.get("/").text
@@ -174,7 +174,7 @@ def test_what_waits_says_why_and_is_hurried_paused_and_gone_on_with(queue: Queue
         assert "&#39;nosuch&#39;" in refused.text
 
 
-def test_whoever_comes_from_elsewhere_has_the_role_that_the_controller_gave_them(queue: Queue) -> None:
+def test_remote_users_have_the_role_that_the_controller_gave_them(queue: Queue) -> None:
     other_url = "http://cluster.example:7302"
     ann = Client(queue.state).admit("ann", "view")
     ben = Client(queue.state).admit("ben", "operate")
@@ -203,7 +203,7 @@ def test_a_user_over_the_rate_limit_stays_signed_in(queue: Queue, monkeypatch: p
         assert visit.post("/runs/sweep/cancel", headers={"origin": at}).status_code == 429
 
 
-def test_while_no_controller_answers_its_runs_are_shown_as_their_files_are(tmp_path: Path) -> None:
+def test_without_a_controller_runs_are_shown_from_their_files(tmp_path: Path) -> None:
     queue = Queue(tmp_path)
     with serve_rpcs(
         queue, Heartbeats(), ServiceSettings("127.0.0.1:0", AdmissionRules({"CPU": 4})), queue.folder / FILE

@@ -36,7 +36,7 @@ def store_of(files: MemoryFiles, **values: bytes) -> tuple[PersistedValues, dict
     return store, {Ref(name): checksum for name in values if (checksum := store.checksum(Ref(name)))}
 
 
-def test_a_file_that_the_record_does_not_vouch_for_is_not_there() -> None:
+def test_a_file_without_a_matching_checksum_counts_as_missing() -> None:
     files = MemoryFiles()
     _, ours = store_of(files, a=b"ours", b=b"other")
     later = PersistedValues(files)
@@ -77,7 +77,7 @@ def test_one_value_copied_over_another_is_noticed() -> None:
     assert bytes(later.read(Ref("a"))) == b"first"
 
 
-def test_retain_also_deletes_what_the_run_does_not_know() -> None:
+def test_retain_also_deletes_unknown_values() -> None:
     files = MemoryFiles()
     store_of(files, a=b"left by an engine that died before it could say so")
     store, _ = store_of(files, b=b"ours")
@@ -102,7 +102,7 @@ def test_a_large_value_is_stored_in_shards(monkeypatch: pytest.MonkeyPatch, size
     assert not files
 
 
-def test_a_value_that_lacks_a_shard_is_not_there_and_is_cleared_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_value_with_a_missing_shard_counts_as_missing_and_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ripieno.orchestrator.values.persistent_store.SHARD_BYTES", 4)
     files = MemoryFiles()
     _, checksums = store_of(files, rewritten=b"0123456789", abandoned=b"9876543210")

@@ -6,7 +6,7 @@ from ripieno.orchestrator.values.garbage_collection_roots import make_reproducib
 WORK = Work(7, 0, "trial", {}, {"number": 3, LEAST: 0.9, "mode": "max"})
 
 
-def test_weights_that_were_good_enough_are_made_again_whatever_another_machine_thinks_of_them() -> None:
+def test_accepted_weights_are_recomputed_even_if_another_machine_would_reject_them() -> None:
     result = Result(7, 1, "w", {"weights": Ref("7.weights")}, {}, 0.0, 0.0)
     assert make_reproducible(WORK, result).params == {"number": 3, "mode": "max"}
     assert make_reproducible(WORK, result._replace(outputs={}, metrics={"beaten": 1.0})) == WORK

@@ -33,7 +33,7 @@ def folder(path: Path) -> Iterator[SharedFolder]:
     folder.close()
 
 
-def test_the_parts_come_back_as_one(folder: SharedFolder) -> None:
+def test_parts_are_read_back_concatenated(folder: SharedFolder) -> None:
     folder.write("1.gradient", [b"ab", bytearray(b"cd"), b"", memoryview(b"ef")])
     assert bytes(folder.read("1.gradient")) == b"abcdef"
     assert folder.size_bytes("1.gradient") == 6
@@ -54,7 +54,7 @@ def test_another_process_reads_what_this_one_wrote(folder: SharedFolder, path: P
     assert folder.names() == ["name"]
 
 
-def test_the_same_bytes_again_are_no_news_and_others_are_refused(folder: SharedFolder) -> None:
+def test_rewriting_equal_bytes_succeeds_and_different_bytes_are_rejected(folder: SharedFolder) -> None:
     folder.write("name", [b"first"])
     folder.write("name", [b"fir", b"st"])
     for others in (b"other", b"firs", b"first!"):
@@ -95,7 +95,7 @@ def test_a_removed_file_is_written_over_by_the_next_of_its_size(folder: SharedFo
         folder.read("old")
 
 
-def test_a_draft_is_computed_where_it_lies(folder: SharedFolder, path: Path) -> None:
+def test_a_draft_is_computed_in_place(folder: SharedFolder, path: Path) -> None:
     for size_bytes in (3, LARGE):
         draft = folder.draft(size_bytes)
         draft.buffer[:] = b"d" * size_bytes
@@ -130,7 +130,7 @@ def test_a_draft_that_is_dropped_leaves_nothing(folder: SharedFolder, path: Path
     assert {entry.name for entry in path.iterdir()} == {".owner", ".spare"}
 
 
-def test_a_draft_comes_second_like_any_other_value(folder: SharedFolder) -> None:
+def test_publishing_a_duplicate_draft_behaves_like_a_duplicate_write(folder: SharedFolder) -> None:
     folder.write("name", [b"first" * LARGE])
     for filling, wrong in ((b"first", False), (b"other", True)):
         draft = folder.draft(5 * LARGE)
@@ -151,7 +151,7 @@ def test_more_files_than_a_process_keeps_mapped_can_be_read(folder: SharedFolder
     assert all(view == value for view, value in zip(views, values, strict=True))
 
 
-def test_what_was_mapped_is_let_go_when_its_file_is_gone(folder: SharedFolder) -> None:
+def test_a_mapping_is_released_when_its_file_is_removed(folder: SharedFolder) -> None:
     def open_files() -> int:
         return len(list(Path("/proc/self/fd").iterdir()))
 
@@ -208,7 +208,7 @@ def test_a_linked_value_is_not_written_over_when_its_first_folder_removes_it(fol
         assert neighbour.read("a") == b"a" * size_bytes
 
 
-def test_who_joins_needs_a_folder(path: Path) -> None:
+def test_joining_requires_an_existing_folder(path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         SharedFolder(path, create=False)
 
@@ -285,7 +285,7 @@ def test_a_folder_is_removed_whole_by_a_process_that_is_to_end_meanwhile(
     assert list(path.parent.iterdir()) == []
 
 
-def test_nothing_is_left_of_a_folder_that_is_written_to_as_it_goes(path: Path) -> None:
+def test_a_folder_closed_during_a_write_leaves_no_files(path: Path) -> None:
     folder, other = SharedFolder(path, create=True), SharedFolder(path, create=False)
     began, ended = Event(), Event()
 
@@ -304,7 +304,7 @@ def test_nothing_is_left_of_a_folder_that_is_written_to_as_it_goes(path: Path) -
     assert list(path.parent.iterdir()) == []
 
 
-def test_too_little_room_is_told_in_numbers(folder: SharedFolder) -> None:
+def test_insufficient_space_is_reported_with_sizes(folder: SharedFolder) -> None:
     folder.require_room(1)
     with pytest.raises(SharedMemoryFull, match=r"1,000,000,000,000 MB.* free.*--shm-size"):
         folder.require_room(10**18)
@@ -356,7 +356,7 @@ def said_on_a_small_disk(program: str, folder: Path) -> list[str]:
     return ran.stdout.splitlines()
 
 
-def test_where_memory_is_short_spares_are_given_up_and_then_it_is_full(tmp_path: Path) -> None:
+def test_spare_files_are_freed_before_memory_is_reported_full(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from ripieno.cluster.shared_memory import SharedFolder, "
         "SharedMemoryFull\n"
@@ -372,7 +372,7 @@ def test_where_memory_is_short_spares_are_given_up_and_then_it_is_full(tmp_path:
     assert names == "['second'] True"
 
 
-def test_values_that_leave_no_room_for_their_heir_are_given_up(tmp_path: Path) -> None:
+def test_inherited_values_are_dropped_if_they_leave_no_space_for_the_new_owner(tmp_path: Path) -> None:
     program = (
         "import os, signal, sys; from pathlib import Path; from ripieno.cluster.shared_memory import SharedFolder\n"
         "path = Path(sys.argv[1]) / 'values'\n"
@@ -385,7 +385,7 @@ def test_values_that_leave_no_room_for_their_heir_are_given_up(tmp_path: Path) -
     assert said_on_a_small_disk(program, tmp_path) == ["True []"]
 
 
-def test_full_is_full_though_there_is_room_by_the_time_that_one_looks(
+def test_a_full_folder_is_reported_even_if_space_is_freed_meanwhile(
     folder: SharedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another process took it, and let go of it again: the system's refusal stands for that."""
@@ -399,7 +399,7 @@ def test_full_is_full_though_there_is_room_by_the_time_that_one_looks(
     assert not list(folder.path.glob(f".{os.getpid()}-*"))
 
 
-def test_what_a_dead_process_was_writing_can_be_freed(folder: SharedFolder, path: Path) -> None:
+def test_unfinished_writes_of_a_dead_process_can_be_freed(folder: SharedFolder, path: Path) -> None:
     program = (
         "import os, signal, sys; from pathlib import Path; from ripieno.cluster.shared_memory import SharedFolder\n"
         "folder = SharedFolder(Path(sys.argv[1]), create=False, writer='abc')\n"
@@ -416,7 +416,7 @@ def test_what_a_dead_process_was_writing_can_be_freed(folder: SharedFolder, path
     assert folder.names() == ["mine", "there"]
 
 
-def test_a_folder_that_is_reaped_while_it_is_made_is_made_again(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_reaped_during_creation_is_recreated(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     flock, reaped = fcntl.flock, list[Path]()
 
     def late(descriptor: int, operation: int) -> None:

@@ -75,14 +75,14 @@ def test_a_users_traceback_begins_in_the_users_code(failing: Callable[[Work], ob
     assert "in model" in first
 
 
-def test_a_missing_input_is_no_fault_of_the_user(failing: Callable[[Work], object]) -> None:
+def test_a_missing_input_is_not_a_user_error(failing: Callable[[Work], object]) -> None:
     with pytest.raises(WorkFailed) as raised:
         failing(Work(5, 0, "evaluate", {"weights": Ref("4.weights")}, {}))
     assert raised.value.failure.cause is Cause.BAD_REPLY
 
 
 @pytest.mark.parametrize("how", ["strict", "warn"])
-def test_a_value_that_comes_out_otherwise_is_a_fault_only_where_work_is_repeatable(
+def test_a_differing_value_is_a_fault_only_for_deterministic_work(
     how: Determinism,
 ) -> None:
     values, before = MemoryValues(), get_determinism()
@@ -102,7 +102,7 @@ def test_a_value_that_comes_out_otherwise_is_a_fault_only_where_work_is_repeatab
     assert torch.equal(values.get(Ref("3.out"))["x"], first["x"])
 
 
-def test_what_a_user_raises_can_be_sent_whatever_is_in_it() -> None:
+def test_any_user_exception_can_be_sent() -> None:
     failure = classify_error(ValueError("\udcff" + "x" * 10_000_000))
     assert failure.message.startswith("ValueError: \\udcffxxx")
     assert failure.message.endswith("(10,000,013 characters)")
@@ -114,5 +114,5 @@ def test_what_a_user_raises_can_be_sent_whatever_is_in_it() -> None:
     ("raised", "message"),
     [(SystemExit(3), "SystemExit: 3"), (ProcessExit(3), "ProcessExit: os._exit(3) was called")],
 )
-def test_what_would_end_a_process_is_told_like_any_other_exception(raised: BaseException, message: str) -> None:
+def test_exit_requests_are_reported_like_other_exceptions(raised: BaseException, message: str) -> None:
     assert classify_error(raised)[:2] == (Cause.USER_ERROR, message)

@@ -68,7 +68,7 @@ def test_getting_ready_is_as_quick_as_it_is_on_a_slow_worker_too() -> None:
     assert settings.extra_s(Work(0, 0, "gradient", {}, {}), 4.0) > 16
 
 
-def test_a_slow_worker_takes_its_time_and_says_so(server: SessionServer, events: Recorder) -> None:
+def test_a_slowed_worker_sleeps_and_reports_the_time(server: SessionServer, events: Recorder) -> None:
     settings = WorkerSettings(server.endpoint, "worker-0", slow_factor=4.0)
     thread = Thread(target=work_for_engine, args=(settings, lambda folder: execute))
     thread.start()
@@ -84,7 +84,7 @@ def test_a_slow_worker_takes_its_time_and_says_so(server: SessionServer, events:
     assert not thread.is_alive()
 
 
-def test_a_delay_is_of_the_work_and_not_of_who_does_it() -> None:
+def test_a_delay_depends_on_the_work_item_and_not_the_worker() -> None:
     endpoint = SessionCredentials("r-1", "secret", "/s", "/f")
     first, second = (
         WorkerSettings.from_json(WorkerSettings(endpoint, name, delay=Pareto(1.5, 0.3)).to_json())

@@ -153,7 +153,7 @@ def test_clients_end_where_each_would_end_alone(model: str, optimizer: Mapping[s
 
 
 @pytest.mark.parametrize("optimizer", [{**SGD, "lr": 0.01}, {**ADAM, "lr": 0.001, "eps": 1e-4}], ids=["sgd", "adamw"])
-def test_so_do_those_of_large_convolutions(optimizer: Mapping[str, Any]) -> None:
+def test_large_convolutions_match_too(optimizer: Mapping[str, Any]) -> None:
     require_equal(Small(), "large convolutions", settings("large convolutions", optimizer, proximal=0.1))
 
 
@@ -183,7 +183,7 @@ def test_clients_of_a_large_model_end_with_the_bits_that_each_would_have_alone(m
         assert {name: metrics[f"{name}.{client}"] for name in values} == values
 
 
-def test_a_large_model_that_remembers_what_it_has_seen_is_refused_all_the_same() -> None:
+def test_a_large_model_with_running_statistics_is_still_rejected() -> None:
     context = Context(Small(), seed=3)
     with pytest.raises(NotVectorizable, match=r"buffer 1\.passes"):
         together(context, first(context, "large and counting"), settings("large and counting", SGD))
@@ -199,7 +199,7 @@ MORE: Mapping[str, Any] = {
 
 
 @pytest.mark.parametrize("case", MORE)
-def test_so_do_clients(case: str) -> None:
+def test_clients_with_other_settings_match_too(case: str) -> None:
     task, more = MORE[case]
     require_equal(task(), "perceptron", settings("perceptron", ADAM, **more))
 
@@ -213,7 +213,7 @@ def test_dropout_draws_for_each_client_and_from_the_seed() -> None:
 
 
 @pytest.mark.parametrize("model", ["linear", "large"])
-def test_the_sum_of_all_who_can_be_counted_gives_the_mean_that_their_own_weights_give(model: str) -> None:
+def test_the_summed_updates_give_the_weighted_mean_of_the_countable_clients(model: str) -> None:
     context = Context(Exploding(), seed=3)
     weights, request = first(context, model), settings(model, SGD)
     (apart, metrics), (whole, same) = (

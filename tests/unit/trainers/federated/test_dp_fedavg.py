@@ -29,7 +29,7 @@ def sent(*lengths: float) -> list[Update]:
     return updates
 
 
-def test_without_noise_it_is_the_sum_of_the_clipped_updates_by_those_expected() -> None:
+def test_without_noise_the_result_is_the_clipped_sum_over_the_expected_count() -> None:
     combined = compute_private_mean(
         BASE, sent(0.5, 1.0, 30.0), Privacy(clip_norm=1.0, noise_multiplier=0.0, expected=4)
     )
@@ -37,7 +37,7 @@ def test_without_noise_it_is_the_sum_of_the_clipped_updates_by_those_expected() 
     assert combined.metrics == {"clipped": pytest.approx(1 / 3)}
 
 
-def test_the_noise_has_the_deviation_that_was_asked_for_and_is_never_the_same() -> None:
+def test_the_noise_has_the_requested_deviation_and_never_repeats() -> None:
     privacy = Privacy(clip_norm=1.5, noise_multiplier=1.1, expected=20)
     one, other = (compute_private_mean(BASE, sent(0.0), privacy).weights[PARAMETERS] - 1 for _ in range(2))
     assert float(one.std()) == pytest.approx(0.0825, rel=0.02)
@@ -58,7 +58,7 @@ def test_the_bound_follows_the_quantile_of_the_norms() -> None:
     assert combined.metrics["clip_norm"] == pytest.approx(1.5, abs=0.02)
 
 
-def test_updates_and_their_count_together_cost_what_the_noise_multiplier_says() -> None:
+def test_updates_and_their_count_together_spend_the_noise_multipliers_budget() -> None:
     privacy = Privacy(clip_norm=1.0, noise_multiplier=1.0, expected=100, quantile=0.5)
     assert privacy.update_noise_multiplier > 1.0
     assert privacy.update_noise_multiplier**-2 + (2 * privacy.count_deviation) ** -2 == pytest.approx(1.0)
@@ -75,16 +75,14 @@ def test_with_all_clients_in_each_round_epsilon_is_that_of_the_gaussian_mechanis
 @pytest.mark.parametrize(
     ("part", "times", "noise"), [(0.01, 1000, 1.0), (0.1, 100, 1.5), (1.0, 20, 5.0)], ids=["rare", "some", "all"]
 )
-def test_epsilon_is_a_little_above_what_the_distributions_of_the_privacy_loss_come_to(
-    part: float, times: int, noise: float
-) -> None:
+def test_epsilon_is_slightly_above_that_of_privacy_loss_distributions(part: float, times: int, noise: float) -> None:
     """An accountant that works otherwise, and more tightly."""
     accountant = PLDAccountant()
     accountant.compose(PoissonSampledDpEvent(part, GaussianDpEvent(noise)), times)
     assert 1 <= compute_epsilon(part, times, noise, 1e-5) / accountant.get_epsilon(1e-5) < 1.25
 
 
-def test_what_was_told_before_counts_as_if_it_were_told_now() -> None:
+def test_prior_privacy_loss_composes_with_the_current_one() -> None:
     before = (PrivacyEvent(0.1, 20, 1.0), PrivacyEvent(0.1, 10, 1.0))
     assert compute_epsilon(0.1, 20, 1.0, 1e-5, before) == pytest.approx(compute_epsilon(0.1, 50, 1.0, 1e-5))
     assert compute_epsilon(0.1, 20, 1.0, 1e-5, (PrivacyEvent(0.1, 1, 0.0),)) == float("inf")
@@ -92,7 +90,7 @@ def test_what_was_told_before_counts_as_if_it_were_told_now() -> None:
     assert compute_epsilon(0.1, 20, enough, 1e-5, before) <= 5.0 < compute_epsilon(0.1, 20, enough - 0.01, 1e-5, before)
 
 
-def test_so_much_noise_is_just_enough() -> None:
+def test_the_noise_multiplier_found_is_just_enough() -> None:
     enough = find_noise_multiplier(0.1, 50, 2.0, 1e-5)
     assert compute_epsilon(0.1, 50, enough, 1e-5) <= 2.0 < compute_epsilon(0.1, 50, enough - 0.01, 1e-5)
 

@@ -33,7 +33,7 @@ def delta(privacy: SamplePrivacy, batch_size: int = len(SAMPLES)) -> tuple[torch
 
 
 @pytest.mark.parametrize("clip_norm", [1e6, 0.5])
-def test_without_noise_a_step_is_the_mean_of_the_bounded_gradients(clip_norm: float) -> None:
+def test_without_noise_a_step_is_the_mean_of_the_clipped_gradients(clip_norm: float) -> None:
     moved, clipped = delta(SamplePrivacy(clip_norm, 0.0))
     plain = unflatten(ARCHITECTURES["mlp"](), WEIGHTS)
     total, longer = torch.zeros_like(moved), 0
@@ -59,20 +59,20 @@ def test_a_sample_moves_the_sum_by_its_own_gradient_alone_also_where_buffers_lea
     torch.testing.assert_close(total(*range(24)), total(0) + total(*range(1, 24)))
 
 
-def test_the_noise_is_as_large_as_was_asked_for_and_never_the_same() -> None:
+def test_the_noise_has_the_requested_deviation_and_never_repeats() -> None:
     without, _ = delta(SamplePrivacy(1.5, 0.0))
     one, other = (delta(SamplePrivacy(1.5, 2.0))[0] - without for _ in range(2))
     assert float(one.std()) == pytest.approx(2.0 * 1.5 / len(SAMPLES), rel=0.05)
     assert abs(float(torch.corrcoef(torch.stack([one, other]))[0, 1])) < 0.1
 
 
-def test_samples_join_a_step_by_a_chance_of_their_own() -> None:
+def test_samples_are_poisson_sampled() -> None:
     """Each gradient is cut to 1, so that no step is longer than the samples in it: 10 of 40 in the mean."""
     lengths = [float(delta(SamplePrivacy(1e-3, 0.0), batch_size=10)[0].norm()) for _ in range(20)]
     assert len(set(lengths)) > 1
 
 
-def test_a_client_whose_samples_have_told_enough_takes_no_more_part() -> None:
+def test_a_client_that_has_spent_its_budget_stops_participating() -> None:
     params = {
         "client": "a",
         "simulated": None,
@@ -88,7 +88,7 @@ def test_a_client_whose_samples_have_told_enough_takes_no_more_part() -> None:
         run_kind("local_update", {"weights": WEIGHTS}, params, CONTEXT)
 
 
-def test_what_may_be_told_is_held_against_all_steps_that_would_be_taken() -> None:
+def test_the_budget_is_checked_against_all_planned_steps() -> None:
     """One sample more than fill a batch are two steps here, though they would be one ordinary batch."""
     samples = CONTEXT.samples(Split.TRAIN)
     rate, steps = compute_sampling(samples, samples - 1, 1)
@@ -124,7 +124,7 @@ class Counted(Digits):
         return Counting()
 
 
-def test_what_a_client_sends_has_the_buffers_that_it_was_given() -> None:
+def test_a_client_returns_its_buffers_unchanged() -> None:
     context = Context(Counted(), 0)
     weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
     params = {

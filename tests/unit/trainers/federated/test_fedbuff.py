@@ -66,7 +66,7 @@ def test_a_staleness_of_three_halves_the_step() -> None:
     torch.testing.assert_close(half, whole / 2, rtol=1e-12, atol=1e-12)
 
 
-def test_it_says_how_stale_its_buffer_was() -> None:
+def test_the_buffers_staleness_is_reported() -> None:
     weights = flat(0)
     updates = [Update(number, str(number), 5.0, flat(number), flat(9), number) for number in (0, 1, 5)]
     metrics = make_rule({"name": "fedbuff"}).combine(Cohort(weights, updates, 3), NO_PROXY).metrics

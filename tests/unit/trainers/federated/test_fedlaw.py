@@ -86,7 +86,7 @@ def test_zero_epochs_on_the_server_are_federated_averaging_bit_for_bit(rule: dic
     st.floats(0.001, 2.0),
     st.sampled_from([1.0, -1.0]),
 )
-def test_what_is_kept_is_never_worse_on_the_proxy_than_federated_averaging(
+def test_the_result_is_never_worse_on_the_proxy_than_fedavg(
     seed: int, samples: list[float], which: Learn, lr: float, sign: float
 ) -> None:
     cohort = cohort_of([normal(seed + number) for number in range(len(samples))], samples)
@@ -105,14 +105,14 @@ def test_what_is_kept_is_never_worse_on_the_proxy_than_federated_averaging(
         assert combined.metrics["gamma"] == 1.0
 
 
-def test_learning_that_leads_nowhere_gives_way_to_federated_averaging() -> None:
+def test_unsuccessful_learning_falls_back_to_fedavg() -> None:
     cohort = cohort_of([normal(number) for number in range(3)], [1.0, 2.0, 3.0])
     combined = FedLaw().combine(cohort, NearTarget(normal(9), sign=-1.0))
     assert fingerprint(combined.weights) == fingerprint(average_cohort(cohort))
     assert combined.metrics["gamma"] == 1.0
 
 
-def test_where_accuracy_falls_below_that_before_only_the_shares_are_kept() -> None:
+def test_after_an_accuracy_drop_only_the_client_weights_are_kept() -> None:
     target = normal(5)
     models = [target + 0.1 * normal(1), target + normal(2)]
     cohort = cohort_of(models, [1.0, 1.0])
@@ -130,7 +130,7 @@ def test_where_accuracy_falls_below_that_before_only_the_shares_are_kept() -> No
 
 
 @pytest.mark.parametrize(("accuracy", "guarded"), [(0.75, 0), (0.74, 1)])
-def test_the_guard_passes_over_a_fall_that_may_be_chance(accuracy: float, guarded: int) -> None:
+def test_the_guard_ignores_an_insignificant_drop(accuracy: float, guarded: int) -> None:
     """Of 200 samples 160 were right before; two standard errors of that are 11."""
     cohort = cohort_of([normal(5) + 0.1 * normal(1), normal(5) + normal(2)], [1.0, 1.0])
     accuracies = chain([0.5, 0.5, 0.5, accuracy, 0.8], repeat(0.5))
@@ -141,7 +141,7 @@ def test_an_accuracy_in_per_cent_is_compared_too() -> None:
     assert ProxyScore(0.5, 79.0, 200).is_below(ProxyScore(0.5, 80.0, 200))
 
 
-def test_any_fall_counts_with_a_model_that_was_made_smaller() -> None:
+def test_any_drop_counts_if_the_weights_were_shrunk() -> None:
     accuracies = chain([0.5, 0.5, 0.5, 0.795, 0.8], repeat(0.5))
     combined = FedLaw().combine(cohort_of([normal(5)], [1.0]), NearTarget(0.7 * normal(5), accuracies))
     assert combined.metrics["guarded"] == 1
@@ -156,7 +156,7 @@ def test_the_guard_can_be_left_out() -> None:
 
 
 @pytest.mark.parametrize(("limit", "clamped"), [(0.01, 1.0), (0.7, 0.0)])
-def test_it_says_when_the_scale_is_not_learnt_but_clamped(limit: float, clamped: float) -> None:
+def test_a_clamped_scale_is_reported(limit: float, clamped: float) -> None:
     combined = FedLaw(learn="gamma", limit=limit).combine(cohort_of([normal(0)], [1.0]), NearTarget(1.25 * normal(0)))
     assert combined.metrics["clamped"] == clamped
 
@@ -233,14 +233,14 @@ def test_learning_on_the_proxy_helps_one_sided_clients() -> None:
     assert accuracies["fine_tuning"] > accuracies["fedavg"]
 
 
-def test_fine_tuning_that_ends_in_nan_gives_way_to_federated_averaging() -> None:
+def test_fine_tuning_that_gives_nan_falls_back_to_fedavg() -> None:
     cohort = cohort_of([normal(number) for number in range(3)], [1.0, 2.0, 3.0])
     combined = FineTuning().combine(cohort, NearTarget(normal(9)))
     assert fingerprint(combined.weights) == fingerprint(average_cohort(cohort))
 
 
 @pytest.mark.parametrize("architecture", ["mlp", "batch norm", "dropout"])
-def test_judging_and_learning_on_a_proxy_move_no_buffer_and_draw_no_chance(architecture: str) -> None:
+def test_proxy_evaluation_and_learning_change_no_buffers_or_rng_state(architecture: str) -> None:
     federation = Federation(FEDLAW, architecture=architecture)
     proxy = Proxy(federation.context, federation.arguments, Split.VALIDATION, 60)
     batch = next(proxy.batches(60, 1))
@@ -277,7 +277,7 @@ class _Drawn(torch.utils.data.Dataset[Any]):
         return x + torch.rand(()), y
 
 
-def test_samples_that_are_drawn_anew_are_the_works_and_no_others() -> None:
+def test_resampled_proxy_data_depend_only_on_the_work_item() -> None:
     def combined(before: int) -> str:
         federation = Federation(FEDLAW, clients=2, task=Noisy())
         sent = {}

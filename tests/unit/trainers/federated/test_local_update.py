@@ -33,7 +33,7 @@ def own_samples(federation: Federation, client: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("optimizer", [PLAIN, SGD, ADAMW], ids=["plain", "momentum", "adamw"])
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
-def test_it_equals_the_plain_loop_bit_for_bit(architecture: str, optimizer: dict[str, Any]) -> None:
+def test_a_local_update_equals_the_plain_loop_bit_for_bit(architecture: str, optimizer: dict[str, Any]) -> None:
     federation = Federation(FEDAVG, architecture=architecture, optimizer=optimizer, epochs=3)
     outputs, metrics = federation.local_update(2)
     context = federation.context.for_work(federation.work_id)
@@ -59,7 +59,7 @@ def test_it_equals_the_plain_loop_bit_for_bit(architecture: str, optimizer: dict
     assert metrics["update_norm"] == pytest.approx(moved, rel=1e-9)
 
 
-def test_a_client_that_is_stopped_answers_as_if_it_had_been_asked_for_as_many_steps() -> None:
+def test_an_interrupted_client_equals_one_limited_to_as_many_steps() -> None:
     federation, checks = Federation(FEDAVG), count(1)
     params: dict[str, Any] = {"client": "ann", "simulated": None, "epochs": 2, "batch_size": 64, "optimizer": SGD}
     params |= {"model": federation.arguments}
@@ -80,7 +80,7 @@ def test_federated_averaging_over_one_client_is_its_local_training_bit_for_bit()
 
 
 @pytest.mark.parametrize("control", ["", "scaffold"])
-def test_a_real_site_trains_on_all_that_it_has_and_gives_what_is_declared(control: str) -> None:
+def test_a_site_trains_on_all_its_data_and_matches_the_declared_schema(control: str) -> None:
     federation = Federation(FEDAVG)
     params = {
         "client": "ann", "simulated": None, "epochs": 1, "batch_size": 64, "optimizer": PLAIN, "control": control,
@@ -154,7 +154,7 @@ def test_a_client_that_diverges_is_an_error_with_its_name_that_survives_pickling
     assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
 
 
-def test_a_machine_with_too_few_samples_says_so() -> None:
+def test_a_machine_with_too_few_samples_reports_it() -> None:
     with pytest.raises(PartitionImpossible, match="there are 1,300"):
         Federation(FEDAVG, clients=500).local_update(1)
 
@@ -177,7 +177,7 @@ SGDS = [
 
 @pytest.mark.parametrize("options", SGDS, ids=str)
 @pytest.mark.parametrize("steps", [1, 2, 7])
-def test_effective_steps_are_how_far_sgd_goes_along_a_constant_gradient(options: dict[str, Any], steps: int) -> None:
+def test_effective_steps_measure_sgds_distance_along_a_constant_gradient(options: dict[str, Any], steps: int) -> None:
     parameter = nn.Parameter(torch.zeros(1, dtype=torch.float64))
     optimizer = torch.optim.SGD([parameter], lr=0.1, **options)
     for _ in range(steps):
@@ -186,7 +186,7 @@ def test_effective_steps_are_how_far_sgd_goes_along_a_constant_gradient(options:
     assert -parameter.item() == pytest.approx(0.1 * count_effective_steps({"lr": 0.1, **options}, steps), rel=1e-12)
 
 
-def test_a_momentum_of_nine_tenths_goes_nine_steps_in_four() -> None:
+def test_momentum_of_nine_tenths_makes_four_steps_count_as_nine() -> None:
     assert count_effective_steps({"momentum": 0.9}, 4) == pytest.approx(9.049)
 
 

@@ -37,7 +37,7 @@ def test_the_server_gets_its_own_numbers_back_where_a_client_has_others() -> Non
     assert metrics["update_norm"] == pytest.approx(float((sent.double() - given.double()).norm()))
 
 
-def test_a_client_goes_on_from_its_own_and_is_judged_by_what_it_never_trains_on() -> None:
+def test_a_client_resumes_from_its_personal_layers_and_is_evaluated_on_held_out_data() -> None:
     federation = Federation({"name": "fedavg"})
     first, before = trained(federation, HEAD)
     _, after = trained(federation, HEAD, first["own"])
@@ -49,7 +49,7 @@ def test_a_client_goes_on_from_its_own_and_is_judged_by_what_it_never_trains_on(
     assert len(judges) == 130
 
 
-def test_what_a_client_keeps_and_sends_is_together_what_it_trained() -> None:
+def test_personal_and_sent_parameters_together_are_the_trained_model() -> None:
     federation = Federation({"name": "fedavg"})
     parts, _ = trained(federation, HEAD)
     whole, _ = trained(federation, ["*"])

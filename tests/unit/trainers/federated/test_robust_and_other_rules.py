@@ -58,19 +58,19 @@ def test_median_and_trimmed_mean_are_numpys_and_scipys(numbers: list[list[float]
     ids=lambda rule: str(rule["name"]),
 )
 @pytest.mark.parametrize("far", [50.0, 1e12])
-def test_two_of_nine_cannot_lead_it_astray_however_far_they_go(rule: dict[str, Any], far: float) -> None:
+def test_two_arbitrary_outliers_of_nine_cannot_move_the_result_far(rule: dict[str, Any], far: float) -> None:
     torch.manual_seed(0)
     honest = [0.1 * torch.randn(3, dtype=torch.float64) for _ in range(7)]
     weights = combined(rule, [ZERO + far, ZERO + far, *honest]).weights[PARAMETERS]
     assert weights.norm() < 0.3
 
 
-def test_krum_says_whom_it_kept() -> None:
+def test_krum_reports_the_clients_that_it_kept() -> None:
     found = combined({"name": "krum", "byzantine": 1, "keep": 2}, [ZERO, ZERO + 9, ZERO, ZERO + 1, ZERO + 1])
     assert found.metrics == {"kept.1": 1, "kept.2": 0, "kept.3": 1, "kept.4": 0, "kept.5": 0}
 
 
-def test_fednova_takes_whoever_took_ten_steps_for_no_more_than_who_took_one() -> None:
+def test_fednova_weights_ten_local_steps_no_more_than_one() -> None:
     """Clients with (y - 1)²/2 and (y + 1)²/2 agree at 0, where FedAvg's fixed point is 0.82."""
     lr, weights = 1e-3, 0.0
 
@@ -89,7 +89,7 @@ def test_fednova_takes_whoever_took_ten_steps_for_no_more_than_who_took_one() ->
     assert weights == pytest.approx(-0.002, abs=1e-3)
 
 
-def test_fedawa_gives_more_to_those_that_agree_by_the_papers_formulas() -> None:
+def test_fedawa_favors_agreeing_clients_per_the_papers_formulas() -> None:
     """Its objective's gradient written out, and Adam, in NumPy."""
     random = np.random.default_rng(0)
     weights, drawn = random.normal(size=8), random.normal(size=(4, 8))
@@ -116,7 +116,7 @@ def test_fedawa_gives_more_to_those_that_agree_by_the_papers_formulas() -> None:
 
 
 @pytest.mark.parametrize("optimizer", [{"name": "sgd", "lr": 1.0, "momentum": 0.9}, {"name": "adam", "lr": 0.01}])
-def test_a_servers_optimizer_steps_as_torchs_along_the_way_that_the_rule_went(optimizer: dict[str, Any]) -> None:
+def test_a_server_optimizer_equals_torchs_on_the_aggregated_update(optimizer: dict[str, Any]) -> None:
     federation = Federation({"name": "fedavg"}, server_optimizer=optimizer)
     live = torch.nn.Parameter(federation.weights[PARAMETERS].clone())
     optimizer_class = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam}[optimizer["name"]]

@@ -86,7 +86,7 @@ cohorts = st.lists(st.sets(st.integers(0, CLIENTS - 1), min_size=1), min_size=1,
 
 
 @given(st.integers(0, 1000), cohorts, st.integers(1, 4), st.sampled_from([0.0, 0.9]), st.sampled_from([1.0, 0.3]))
-def test_the_servers_control_is_the_mean_of_all_clients_whoever_takes_part(
+def test_the_server_control_is_the_mean_over_all_clients_under_partial_participation(
     seed: int, cohorts: Sequence[set[int]], steps: int, momentum: float, server_lr: float
 ) -> None:
     rule = {**SCAFFOLD, "server_lr": server_lr}
@@ -132,7 +132,7 @@ def test_one_step_of_all_clients_is_a_step_of_gradient_descent(seed: int, server
 
 
 @pytest.mark.parametrize("momentum", [0.5, *soak_only(0.0)])
-def test_it_reaches_the_optimum_of_heterogeneous_clients_where_averaging_stops_beside_it(momentum: float) -> None:
+def test_scaffold_reaches_the_optimum_of_heterogeneous_clients_that_fedavg_misses(momentum: float) -> None:
     distances = {}
     for rule in (SCAFFOLD, {"name": "fedavg"}):
         federation = quadratics(7, rule=rule, steps=4, momentum=momentum)
@@ -144,7 +144,7 @@ def test_it_reaches_the_optimum_of_heterogeneous_clients_where_averaging_stops_b
     assert distances["fedavg"] > 1e-2
 
 
-def test_it_reaches_the_optimum_with_half_of_the_clients_a_round() -> None:
+def test_scaffold_reaches_the_optimum_with_half_of_the_clients_per_round() -> None:
     federation = quadratics(3, rule=SCAFFOLD, steps=4)
     generator = torch.Generator().manual_seed(0)
     for _ in range(60):

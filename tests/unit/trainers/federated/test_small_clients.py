@@ -57,7 +57,7 @@ def update(task: Task, simulated: Any, **more: Any) -> Outputs:
 ALONE = {"number": 0, "partition": {"kind": "iid", "clients": SAMPLES, "seed": 1}}
 
 
-def test_a_client_whose_one_sample_the_model_cannot_train_on_says_so_by_name() -> None:
+def test_a_client_whose_single_sample_is_untrainable_is_named() -> None:
     with pytest.raises(ClientTooSmall, match=r"client north .* one training sample, and this model cannot .*Expected"):
         update(Small(), ALONE)
 
@@ -67,7 +67,7 @@ def test_a_client_with_one_sample_trains_on_it_where_the_model_can() -> None:
     assert (metrics["samples"], metrics["steps"]) == (1, 1)
 
 
-def test_a_site_without_samples_says_so_by_name() -> None:
+def test_a_site_without_samples_is_named() -> None:
     task = Small()
     task.samples = 0
     with pytest.raises(ClientTooSmall, match="client north cannot take part: it has no training samples") as raised:
@@ -82,7 +82,7 @@ def test_the_last_sample_joins_the_batch_before_or_is_left_out(drop_last: bool, 
     assert metrics.get("weight", metrics["samples"]) == weight
 
 
-def test_a_federation_goes_on_without_the_clients_that_are_too_small() -> None:
+def test_a_federation_continues_without_clients_that_are_too_small() -> None:
     """Nine samples of five clients: one of them has one only."""
     values = MemoryValues()
     settings = FederationSettings(

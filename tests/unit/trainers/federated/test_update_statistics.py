@@ -32,7 +32,7 @@ def test_coherence_is_the_mean_cosine_of_all_pairs(seed: int, count: int, size: 
     assert found.mean_norm2 == pytest.approx((sum(updates) / count).square().sum().item(), rel=1e-9)  # type: ignore[union-attr]
 
 
-def test_clients_that_move_alike_are_wholly_coherent_and_opposite_ones_are_not() -> None:
+def test_parallel_updates_are_fully_coherent_and_opposite_ones_are_not() -> None:
     w = torch.zeros(4)
     step = torch.tensor([1.0, 2.0, 0.0, -1.0])
     assert measure_updates([(step, w), (3 * step, w)]).coherence == pytest.approx(1.0)
@@ -40,7 +40,7 @@ def test_clients_that_move_alike_are_wholly_coherent_and_opposite_ones_are_not()
     assert measure_updates([(step, w), (-step, w)]).mean_norm2 == 0.0
 
 
-def test_a_single_client_or_one_that_stood_still_has_nobody_to_agree_with() -> None:
+def test_coherence_is_undefined_for_a_single_or_zero_update() -> None:
     w, y = torch.zeros(4), torch.ones(4)
     assert isnan(measure_updates([(y, w)]).coherence)
     assert isnan(measure_updates([(y, w), (w, w)]).coherence)

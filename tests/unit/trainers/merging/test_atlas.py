@@ -55,7 +55,7 @@ def test_equal_coefficients_are_task_arithmetic(seed: int) -> None:
 
 
 @given(seed=seeds)
-def test_its_gradient_is_autograds(seed: int) -> None:
+def test_the_gradient_equals_autograds(seed: int) -> None:
     combination, layout, base, models = atlas(seed, 2)
     generator = torch.Generator().manual_seed(seed)
     scalars = torch.rand(len(combination.start()), generator=generator).double().requires_grad_()

@@ -41,7 +41,7 @@ def test_models_on_disk_are_merged_into_a_folder(tmp_path: Path, capsys: pytest.
     torch.testing.assert_close(merged, (sources[1] + sources[2]) / 2)
 
 
-def test_all_that_is_wrong_is_told_at_once_and_nothing_is_written(
+def test_all_errors_are_reported_together_and_nothing_is_written(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     one, wide = saved(tmp_path, "one", 1), saved(tmp_path, "wide", 2, width=8)
@@ -71,7 +71,7 @@ def test_a_folder_with_something_in_it_is_left_alone(tmp_path: Path, capsys: pyt
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_configuration_and_tokenizer_come_along_from_the_first_that_has_them_and_nothing_else(tmp_path: Path) -> None:
+def test_only_config_and_tokenizer_files_are_copied_from_the_first_source_that_has_them(tmp_path: Path) -> None:
     files = []
     for number, name in enumerate(("base", "one", "two")):
         folder = tmp_path / name
@@ -161,7 +161,7 @@ def test_models_that_share_nothing_have_no_heads_to_keep(tmp_path: Path, capsys:
 
 
 @pytest.mark.parametrize("out", ["file/below", "/proc/nothing/out", "x" * 300])
-def test_a_folder_that_cannot_be_is_told_in_a_sentence(
+def test_an_invalid_output_folder_gives_a_one_line_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], out: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -208,7 +208,7 @@ def test_a_merge_that_is_terminated_leaves_nothing(tmp_path: Path) -> None:
     assert not out.exists()
 
 
-def test_what_a_killed_merge_left_is_in_nobodys_way(tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_merge_do_not_block_the_next(tmp_path: Path) -> None:
     one, two = saved(tmp_path, "one", 1), saved(tmp_path, "two", 2)
     out = tmp_path / "out"
     (out / UNFINISHED).mkdir(parents=True)
@@ -217,9 +217,7 @@ def test_what_a_killed_merge_left_is_in_nobodys_way(tmp_path: Path) -> None:
     assert {path.name for path in out.iterdir()} == {"model.safetensors", "merge.json"}
 
 
-def test_numbers_beyond_their_dtype_are_told_and_not_written(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_dtype_overflow_is_reported_and_not_written(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     files = [tmp_path / f"{size}.safetensors" for size in (0, 40_000, 50_000)]
     for file in files:
         file.write_bytes(b"".join(encode({"scale": torch.full((3,), float(file.stem), dtype=torch.float16)})))

@@ -54,7 +54,7 @@ def test_the_pinball_loss_is_that_of_scikit_learn() -> None:
         (torch.ones(4, 2), torch.ones(4), (0.9, 0.1), r"0\.9, 0\.1.*increasing"),
     ],
 )
-def test_what_is_no_prediction_of_quantiles_is_refused(
+def test_invalid_quantile_predictions_are_rejected(
     outputs: Tensor, targets: Tensor, levels: tuple[float, ...], expected: str
 ) -> None:
     with pytest.raises(ValueError, match=expected):
@@ -62,7 +62,7 @@ def test_what_is_no_prediction_of_quantiles_is_refused(
 
 
 @given(seed=seeds, members=st.integers(2, 6))
-def test_from_the_least_pinball_loss_no_member_leads_further_down(seed: int, members: int) -> None:
+def test_no_member_lowers_the_minimal_pinball_loss(seed: int, members: int) -> None:
     """Which is enough, for the loss is convex."""
     predictions, truth = quantiles(seed, members)
     predicted = MemberPredictions.from_predictions(predictions, truth, LEVELS)
@@ -80,7 +80,7 @@ def test_from_the_least_pinball_loss_no_member_leads_further_down(seed: int, mem
 
 
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
-def test_of_new_samples_as_many_lie_below_each_quantile_as_its_rank_says(weighting: str) -> None:
+def test_each_quantile_has_its_nominal_coverage_on_new_samples(weighting: str) -> None:
     """The oracle: of n + 1 samples in any order the last is as likely at each rank, whatever the members are worth."""
     below, draws, samples = np.zeros(3), 60, 60
     for seed in range(draws):
@@ -95,7 +95,7 @@ def test_of_new_samples_as_many_lie_below_each_quantile_as_its_rank_says(weighti
     np.testing.assert_allclose(below, expected, atol=0.03)
 
 
-def test_the_constants_come_from_samples_that_chose_no_weights() -> None:
+def test_offsets_are_calibrated_on_samples_not_used_for_the_weights() -> None:
     predictions, truth = quantiles(5, 3)
     seen: list[Tensor] = []
 
@@ -111,7 +111,7 @@ def test_the_constants_come_from_samples_that_chose_no_weights() -> None:
 
 
 @given(seed=seeds)
-def test_quantiles_that_cross_give_way_outwards(seed: int) -> None:
+def test_crossing_quantiles_are_moved_outwards(seed: int) -> None:
     raw = torch.randn(20, 3, generator=torch.Generator().manual_seed(seed))
     outputs = Quantiles([Constant(raw), Constant(raw)], LEVELS)(torch.ones(1))
     assert bool((outputs.diff(dim=1) >= 0).all())

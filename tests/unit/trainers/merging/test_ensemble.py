@@ -96,7 +96,7 @@ def test_any_convex_quadratic_is_solved_also_a_singular_one(seed: int, members: 
 
 
 @given(seed=seeds, members=st.integers(2, 8))
-def test_it_is_as_good_as_what_scipy_finds(seed: int, members: int) -> None:
+def test_the_weights_are_as_good_as_scipys(seed: int, members: int) -> None:
     predictions, targets = problem(seed, members)
     gram, linear = quadratic(predictions, targets)
     g, c = gram.numpy(), linear.numpy()

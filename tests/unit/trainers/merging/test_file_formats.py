@@ -82,7 +82,7 @@ def test_an_adapter_is_the_model_that_peft_makes_of_it(tmp_path: Path, settings:
         open_source("mine", tmp_path / "adapter", open_source("other", tmp_path / "other.safetensors"))
 
 
-def test_what_plain_lora_has_not_is_refused(tmp_path: Path) -> None:
+def test_features_beyond_plain_lora_are_rejected(tmp_path: Path) -> None:
     save_file({"body.weight": torch.zeros(4, 3)}, tmp_path / "base.safetensors")
     (tmp_path / "adapter").mkdir()
     factors = {"body.lora_A.weight": torch.ones(2, 3), "body.lora_B.weight": torch.ones(4, 2)}

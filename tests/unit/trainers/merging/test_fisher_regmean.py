@@ -67,7 +67,7 @@ def test_fisher_weighs_each_number_by_its_information(seed: int) -> None:
         torch.testing.assert_close(fisher.function(None, list(weights), information=list(equal)), weights.mean(0))
 
 
-def test_what_layers_are_given_tells_how_large_their_outputs_are() -> None:
+def test_input_grams_determine_the_layers_output_norms() -> None:
     """‖XWᵀ‖² is the trace of W·XᵀX·Wᵀ, of convolutions too."""
     torch.manual_seed(1)
     module = nn.Sequential(
@@ -134,7 +134,7 @@ def solved(layers: Sequence[Tensor], inputs: Sequence[Tensor], correlations: flo
 
 
 @pytest.mark.parametrize("recipe", ["regmean", "regmean_plusplus"])
-def test_regmean_of_models_is_its_formula_on_what_their_layers_are_given(recipe: str) -> None:
+def test_regmean_of_models_equals_its_formula_on_the_layer_inputs(recipe: str) -> None:
     _, children = parents("mlp", 2)
     modules = [unflatten(build_mlp(), child) for child in children]
     own = [torch.tensor([i for i in range(OWNED.samples(Split.TRAIN)) if (i % 3 == 0) == bool(n)]) for n in (0, 1)]
@@ -151,7 +151,7 @@ def test_regmean_of_models_is_its_formula_on_what_their_layers_are_given(recipe:
     assert metrics == {"layers": 2}
 
 
-def test_fisher_merging_goes_by_the_squared_gradients_of_single_samples() -> None:
+def test_fisher_merging_uses_per_sample_squared_gradients() -> None:
     _, children = parents("mlp", 2)
     images, labels = CONTEXT.batch(Split.TRAIN, CONTEXT.order(0)[:20])
     information = []

@@ -49,7 +49,7 @@ def by_hand(errors: np.ndarray, rounds: int) -> np.ndarray:
 
 
 @given(seed=seeds, members=st.integers(1, 6))
-def test_it_takes_what_a_plain_loop_takes(seed: int, members: int) -> None:
+def test_selection_equals_a_plain_loop(seed: int, members: int) -> None:
     errors = np.random.default_rng(seed).normal(size=(members, 12))
     np.testing.assert_allclose(select(torch.from_numpy(errors), squared, 12).numpy(), by_hand(errors, 12))
 
@@ -63,7 +63,7 @@ def test_weights_are_counts_and_no_member_alone_is_better(seed: int, members: in
     assert float(squared((weights @ errors)[None])) <= float(squared(errors).min()) + 1e-12
 
 
-def test_of_equal_members_the_first_is_taken() -> None:
+def test_the_first_of_equal_members_is_selected() -> None:
     errors = torch.tensor([[3.0], [1.0], [1.0]]).double()
     assert select(errors, squared).tolist() == [0, 1, 0]
 

@@ -22,7 +22,7 @@ OTHERS = ("config.json", "tokenizer.json", "README.md", "onnx/config.json", "onn
         (["pytorch_model.bin"], ["pytorch_model.bin"]),
     ],
 )
-def test_weights_are_fetched_in_one_form_with_what_opens_them(
+def test_one_weight_format_is_downloaded_with_its_config_files(
     available: list[str], wanted: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     download_model.cache_clear()
@@ -41,7 +41,7 @@ def test_weights_are_fetched_in_one_form_with_what_opens_them(
     assert sorted(file.name for file in tmp_path.iterdir()) == sorted(["config.json", "tokenizer.json", *wanted])
 
 
-def test_what_cannot_be_had_is_said_in_a_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_download_gives_a_one_line_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def unreachable(*_: Any, **__: Any) -> str:
         raise ConnectionError("no route to host\nand much more")
 

@@ -27,7 +27,7 @@ def added(tensors: dict[str, torch.Tensor]) -> torch.Tensor:
     return tensors[B] @ tensors[A]
 
 
-def test_the_mean_of_adapters_adds_the_mean_of_what_they_add() -> None:
+def test_the_mean_of_adapters_is_the_mean_of_their_products() -> None:
     one, other = adapter("one", 1, used=1), adapter("other", 2, used=1)
     found = merged(one, other)
     torch.testing.assert_close(added(found), (added(dict(one.tensors)) + added(dict(other.tensors))) / 2)
@@ -35,14 +35,14 @@ def test_the_mean_of_adapters_adds_the_mean_of_what_they_add() -> None:
     assert {name: tensor.shape for name, tensor in found.items()} == {n: t.shape for n, t in one.tensors.items()}
 
 
-def test_what_has_more_directions_than_its_rank_keeps_the_largest() -> None:
+def test_a_product_above_the_rank_keeps_its_top_singular_vectors() -> None:
     one, other = adapter("one", 1), adapter("other", 2)
     whole = (added(dict(one.tensors)) + added(dict(other.tensors))) / 2
     left_out = torch.linalg.svdvals(whole)[2:].square().sum().sqrt()
     assert (added(merged(one, other)) - whole).norm() == pytest.approx(float(left_out), rel=1e-4)
 
 
-def test_factors_of_which_one_is_the_same_stay_as_they_are() -> None:
+def test_factors_are_merged_directly_if_one_is_shared() -> None:
     one = adapter("one", 1)
     other = InMemory("other", {**one.tensors, B: one.tensors[B] * 3})
     found = merged(one, other)

@@ -50,7 +50,7 @@ def test_the_uniform_soup_is_the_running_mean(seed: int, count: int) -> None:
 
 
 @given(seed=seeds, count=counts)
-def test_task_arithmetic_goes_from_the_base_to_the_model_and_through_the_soup(seed: int, count: int) -> None:
+def test_task_arithmetic_interpolates_between_base_model_and_soup(seed: int, count: int) -> None:
     base, sources = models(seed, count, 5, 3)
     assert torch.equal(apply("task_arithmetic", base, sources, alpha=0.0).float(), base)
     assert torch.equal(apply("task_arithmetic", base, sources[:1], alpha=1.0).float(), sources[0])
@@ -58,7 +58,7 @@ def test_task_arithmetic_goes_from_the_base_to_the_model_and_through_the_soup(se
 
 
 @given(seed=seeds, count=counts)
-def test_with_an_alpha_for_each_source_task_arithmetic_goes_through_the_weighted_mean(seed: int, count: int) -> None:
+def test_task_arithmetic_with_per_source_alphas_gives_the_weighted_mean(seed: int, count: int) -> None:
     base, sources = models(seed, count, 5, 3)
     weights = [float(number + 1) for number in range(count)]
     mean = sum(weight / sum(weights) * source.double() for weight, source in zip(weights, sources, strict=True))
@@ -69,7 +69,7 @@ def test_with_an_alpha_for_each_source_task_arithmetic_goes_through_the_weighted
 
 
 @given(seed=seeds)
-def test_an_analogy_brings_to_one_model_what_lies_between_two_others(seed: int) -> None:
+def test_a_task_analogy_adds_the_difference_of_two_models_to_a_third(seed: int) -> None:
     base, (one, other) = models(seed, 2, 5, 3)
     learned = torch.ones(5, 3)
     merged = apply("task_arithmetic", base, [one, other + learned, other], alpha={"each": [1, 1, -1]})
@@ -108,7 +108,7 @@ def test_a_change_of_zero_is_neither_counted_nor_kept_by_ties() -> None:
     assert apply("ties", base, sources, density=1.0).tolist() == [1.0, 3.0]
 
 
-def test_where_changes_cancel_ties_takes_the_sign_of_most_numbers() -> None:
+def test_where_deltas_cancel_ties_takes_the_majority_sign() -> None:
     base = torch.zeros(3)
     sources = [torch.tensor([1.0, 2.0, 3.0]), torch.tensor([-1.0, 2.0, 3.0])]
     assert apply("ties", base, sources, density=1.0).tolist() == [1.0, 2.0, 3.0]
@@ -166,7 +166,7 @@ def test_iso_c_gives_null_directions_no_weight(seed: int, rank: int) -> None:
 
 
 @given(seed=seeds, count=counts)
-def test_iso_c_of_what_is_no_matrix_is_the_mean_task_vector(seed: int, count: int) -> None:
+def test_iso_c_of_a_non_matrix_is_the_mean_task_vector(seed: int, count: int) -> None:
     for shape in ((7,), (3, 2, 2, 2)):
         base, sources = models(seed, count, *shape)
         close(apply("iso_c", base, sources), apply("uniform", None, sources))
@@ -299,7 +299,7 @@ def test_iso_cts_of_common_directions_alone_is_iso_c(seed: int, count: int) -> N
 
 
 @given(seed=seeds, count=counts)
-def test_what_iso_cts_adds_is_equally_strong_in_all_directions(seed: int, count: int) -> None:
+def test_the_iso_cts_update_is_isotropic(seed: int, count: int) -> None:
     base, sources = models(seed, count, 20, 30)
     sizes = torch.linalg.svdvals(apply("iso_cts", base, sources).double() - base)
     close(sizes, sizes.mean().expand(20))
@@ -327,7 +327,7 @@ def test_lawa_is_the_mean_of_the_latest(seed: int, count: int, latest: int) -> N
 
 
 @given(seed=seeds, count=counts)
-def test_wise_ft_goes_from_the_base_to_the_mean(seed: int, count: int) -> None:
+def test_wise_ft_interpolates_between_the_base_and_the_mean(seed: int, count: int) -> None:
     base, sources = models(seed, count, 6)
     mean = torch.stack(sources).mean(0)
     for alpha in (0.0, 0.25, 1.0):

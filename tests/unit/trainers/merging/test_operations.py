@@ -176,7 +176,7 @@ def test_an_ensemble_is_a_model_that_is_no_worse_than_its_members() -> None:
     assert values["accuracy"] == pytest.approx((module(features).argmax(1) == targets).double().mean().item())
 
 
-def test_atlas_is_no_worse_than_its_base_on_what_it_is_judged_by() -> None:
+def test_atlas_is_no_worse_than_its_base_on_the_held_out_data() -> None:
     base, children = parents("mlp", 2)
     settings: dict[str, Any] = {"options": {"steps": 30, "batch_size": 64, "lr": 0.05}, "sources": 2}
     outputs, metrics = run("atlas", {"base": base, **sources(children)}, **settings)

@@ -124,7 +124,7 @@ def test_a_tensor_of_a_file_is_the_callers(tmp_path: Path) -> None:
         (b"GGUF\x03" + bytes(64), "is a GGUF file"),
     ],
 )
-def test_a_file_that_holds_no_tensors_is_named_as_what_it_is(tmp_path: Path, content: bytes, what: str) -> None:
+def test_a_file_without_tensors_is_identified(tmp_path: Path, content: bytes, what: str) -> None:
     path = tmp_path / "x.safetensors"
     path.write_bytes(content)
     with pytest.raises(SourceInvalid, match=rf"source 'mine': .*x\.safetensors {what}"):
@@ -200,7 +200,7 @@ def test_an_index_that_names_a_part_of_the_model_is_refused(tmp_path: Path, drop
         open_source("mine", tmp_path)
 
 
-def test_what_is_no_model_is_named_as_what_it_is(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_model_is_identified(tmp_path: Path) -> None:
     with pytest.raises(SourceInvalid, match="nowhere does not exist"):
         open_source("mine", tmp_path / "nowhere")
     saved(tmp_path / "adapter_model.safetensors", TENSORS)
@@ -330,7 +330,7 @@ def test_integers_that_differ_are_refused_but_for_a_counter(dtype: torch.dtype) 
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_parents_of_two_starts_are_refused_and_those_of_one_are_not(seed: int) -> None:
+def test_only_parents_with_different_initializations_are_rejected(seed: int) -> None:
     parent, unrelated = start(seed), start(seed + 100)
     sources = [InMemory("parent", parent), InMemory("child", near(parent, seed)), InMemory("stranger", unrelated)]
     (error,) = unusable(sources, allow_unrelated=False)
@@ -341,13 +341,13 @@ def test_parents_of_two_starts_are_refused_and_those_of_one_are_not(seed: int) -
     assert unusable(sources, allow_unrelated=True) == []
 
 
-def test_a_new_head_does_not_make_a_fine_tune_a_stranger() -> None:
+def test_a_new_head_does_not_make_a_fine_tune_unrelated() -> None:
     torch.manual_seed(1)
     body = {f"{layer}.weight": torch.randn(16, 16) for layer in range(4)}
     child = {**near(body, 2), "3.weight": torch.randn(16, 16)}
     assert unusable([InMemory("parent", body), InMemory("child", child)], allow_unrelated=False) == []
 
 
-def test_a_sentence_names_three_differing_tensors_and_counts_the_others() -> None:
+def test_the_error_names_three_differing_tensors_and_counts_the_rest() -> None:
     error = SourcesDiffer("a", "b", tuple(f"tensor {number} differs" for number in range(9)))
     assert "tensor 2 differs; and 6 more." in str(error)

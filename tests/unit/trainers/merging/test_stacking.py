@@ -39,7 +39,7 @@ def module_of(logits: list[Tensor], weights: Tensor) -> Stacked:
 
 
 @given(seed=seeds, members=st.integers(2, 5))
-def test_of_classes_no_slope_leads_further_down(seed: int, members: int) -> None:
+def test_classification_stacking_reaches_a_stationary_point(seed: int, members: int) -> None:
     """The slopes of what the module computes, by torch itself."""
     logits, targets = classifiers(seed, members)
     weights = fit_stacked_weights(MemberPredictions.from_predictions([one.softmax(dim=1) for one in logits], targets))
@@ -56,7 +56,7 @@ def test_of_classes_no_slope_leads_further_down(seed: int, members: int) -> None
 
 
 @given(seed=seeds, members=st.integers(1, 4))
-def test_of_numbers_it_is_the_ridge_regression_of_scikit_learn(seed: int, members: int) -> None:
+def test_regression_stacking_equals_scikit_learns_ridge(seed: int, members: int) -> None:
     draw = np.random.default_rng(seed)
     truth = draw.normal(size=(60, 2))
     predictions = [truth * draw.uniform(0.5, 2) + draw.normal(size=(60, 2)) + 3 for _ in range(members)]
@@ -108,7 +108,7 @@ def test_a_fresh_module_takes_all_members_for_equal() -> None:
 
 
 @pytest.mark.parametrize("kind", [partial(Stacked, outputs=3), partial(Quantiles, levels=(0.1, 0.5, 0.9))])
-def test_it_can_be_exported_for_batches_of_any_size(kind: Callable[..., nn.Module]) -> None:
+def test_the_module_exports_for_any_batch_size(kind: Callable[..., nn.Module]) -> None:
     """As the tracker leaves it with MLflow."""
     module = kind([nn.Linear(4, 3), nn.Linear(4, 3)]).eval()
     exported = export(module, (torch.randn(2, 4),), dynamic_shapes=({0: Dim.DYNAMIC},)).module()

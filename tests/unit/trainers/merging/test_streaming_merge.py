@@ -56,14 +56,14 @@ def plan_of(method: str, folder: Path, count: int = 2) -> Plan:
     return Plan(chosen, chosen.options({}), tuple(sources), base if chosen.needs_base else None)
 
 
-def test_an_option_goes_along_the_model() -> None:
+def test_an_option_varies_with_depth() -> None:
     base, one = (InMemory(str(seed), {name: torch.full((2,), float(seed)) for name in "abcde"}) for seed in (0, 1))
     method, kept = METHODS["task_arithmetic"], Kept()
     merge(Plan(method, method.options({"alpha": {"along": [0, 1, 0.5]}}), (one,), base), kept)
     assert [float(tensor[0]) for tensor in kept.tensors.values()] == [0, 0.5, 1, 0.75, 0.5]
 
 
-def test_an_option_goes_by_the_names_of_tensors_the_longest_pattern_that_fits() -> None:
+def test_an_option_by_tensor_name_uses_the_longest_matching_pattern() -> None:
     names = ("embed", "0.norm", "0.attention", "1.norm", "1.attention")
     base, one = (InMemory(str(seed), {name: torch.full((2,), float(seed)) for name in names}) for seed in (0, 1))
     method, kept = METHODS["task_arithmetic"], Kept()
@@ -76,7 +76,7 @@ def test_an_option_goes_by_the_names_of_tensors_the_longest_pattern_that_fits() 
 
 
 @pytest.mark.parametrize("method", sorted(METHODS))
-def test_a_folder_of_shards_holds_what_a_merge_in_memory_gives(method: str, tmp_path: Path) -> None:
+def test_sharded_output_equals_an_in_memory_merge(method: str, tmp_path: Path) -> None:
     plan = plan_of(method, tmp_path)
     kept = Kept()
     merge(plan, kept)
@@ -99,14 +99,14 @@ def test_safetensors_and_others_tools_can_read_the_shards(tmp_path: Path) -> Non
     assert index["metadata"]["total_size"] == sizes
 
 
-def test_no_shard_is_larger_than_asked_unless_one_tensor_is(tmp_path: Path) -> None:
+def test_no_shard_exceeds_the_limit_unless_one_tensor_does(tmp_path: Path) -> None:
     merge_to_folder(plan_of("uniform", tmp_path), tmp_path / "out", 300)
     for file in (tmp_path / "out").glob("*.safetensors"):
         tensors = safetensors.torch.load_file(file)
         assert len(tensors) == 1 or sum(tensor.nbytes for tensor in tensors.values()) <= 300
 
 
-def test_the_manifest_says_what_was_merged_from_what_and_how(tmp_path: Path) -> None:
+def test_the_manifest_records_sources_method_and_options(tmp_path: Path) -> None:
     plan = plan_of("model_stock", tmp_path)
     manifest = merge_to_folder(plan, tmp_path / "out", 300)
     assert manifest == json.loads((tmp_path / "out" / MANIFEST).read_bytes())
@@ -143,7 +143,7 @@ def test_a_merge_reads_each_tensor_of_each_source_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("method", ["slerp", "ties", "dare_ties", "iso_c"])
-def test_threads_change_no_bit_of_what_is_written(method: str, tmp_path: Path) -> None:
+def test_the_thread_count_does_not_change_the_output(method: str, tmp_path: Path) -> None:
     plan = plan_of(method, tmp_path)
     files = []
     for threads in (1, 3):
@@ -182,7 +182,7 @@ def test_a_merge_that_dies_leaves_a_folder_as_it_was(tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
-def test_bytes_are_told_in_the_unit_that_people_use() -> None:
+def test_byte_sizes_use_readable_units() -> None:
     assert [describe_bytes(count) for count in (5, 1500, 2_000_000, 1_340_000_000)] == [
         "5 B",
         "1.5 kB",
@@ -191,7 +191,7 @@ def test_bytes_are_told_in_the_unit_that_people_use() -> None:
     ]
 
 
-def test_what_the_manual_shows_merges_three_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_manuals_example_merges_three_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = (ROOT / "docs/pages/merge-large-models.md").read_text(encoding="utf-8")
     *_, code = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     monkeypatch.chdir(tmp_path)
@@ -205,7 +205,7 @@ def test_what_the_manual_shows_merges_three_folders(tmp_path: Path, monkeypatch:
 @pytest.mark.skipif(not Path("/proc/self/clear_refs").exists(), reason="needs Linux to measure the peak of memory")
 @pytest.mark.parametrize("dtype", [pytest.param("float32", marks=pytest.mark.soak), "bfloat16"])
 @pytest.mark.slow
-def test_a_merge_takes_no_more_memory_than_was_said_before(dtype: str, tmp_path: Path) -> None:
+def test_a_merge_stays_within_its_predicted_memory(dtype: str, tmp_path: Path) -> None:
     """In a process of its own, whose allocator gives back at once what is freed, so that its peak is what is in use."""
     command = [sys.executable, "-m", "tests.support.measure_merge_memory", str(tmp_path), dtype]
     environment = {**os.environ, "MALLOC_MMAP_THRESHOLD_": "65536"}

@@ -39,7 +39,7 @@ def tuned(tmp_path: Path, rank: int = 3) -> tuple[Source, Source]:
 
 
 @given(seed=st.integers(0, 2**32), dtype=st.sampled_from(DTYPES), shape=st.lists(st.integers(0, 9), max_size=3))
-def test_without_a_limit_every_bit_comes_back(
+def test_without_a_limit_a_residual_is_lossless(
     tmp_path_factory: pytest.TempPathFactory, seed: int, dtype: torch.dtype, shape: list[int]
 ) -> None:
     folder, draw = tmp_path_factory.mktemp("residual"), torch.Generator().manual_seed(seed)
@@ -70,7 +70,7 @@ def test_a_change_of_few_directions_takes_few_bytes_and_more_bytes_keep_more(tmp
     assert kept[-1] > 0.9999
 
 
-def test_what_has_room_whole_comes_back_to_the_last_bit_as_an_adapter_does(tmp_path: Path) -> None:
+def test_a_delta_that_fits_the_budget_is_restored_exactly(tmp_path: Path) -> None:
     model, base = tuned(tmp_path)
     adapted = saved(
         tmp_path / "adapted", {name: (model if name == "b" else base).tensor(name) for name in base.headers}
@@ -81,7 +81,7 @@ def test_what_has_room_whole_comes_back_to_the_last_bit_as_an_adapter_does(tmp_p
     assert same_bits(open_source("again", tmp_path / "out").tensor("b"), model.tensor("b"))
 
 
-def test_it_finds_its_base_though_both_have_moved_and_a_merge_has_another_one(tmp_path: Path) -> None:
+def test_a_residual_finds_its_base_after_both_moved_and_in_a_merge_with_another_base(tmp_path: Path) -> None:
     (tmp_path / "before").mkdir()
     write_residual(*tuned(tmp_path / "before"), tmp_path / "before" / "out")
     after = (tmp_path / "before").rename(tmp_path / "after")
@@ -91,7 +91,7 @@ def test_it_finds_its_base_though_both_have_moved_and_a_merge_has_another_one(tm
     assert same_bits(open_source("again", after / "out", base=base).tensor("a"), model.tensor("a"))
 
 
-def test_what_cannot_be_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_residuals_are_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model, base = tuned(tmp_path)
     out = tmp_path / "out"
     with pytest.raises(OptionInvalid, match=r"residual.share: 0.001 .* at least 0.0\d+"):

@@ -102,7 +102,7 @@ def test_another_order_computes_the_same_and_is_found_again_to_the_bit(name: str
     assert fingerprint(match_weights(orders, moved, weights, trained)) == fingerprint(weights)
 
 
-def test_axes_that_are_parted_nowhere_alike_stay_as_they_are() -> None:
+def test_inconsistently_factored_axes_are_not_permuted() -> None:
     factors = Factors()
     six, four, nine = (factors.new(size) for size in (6, 4, 9))
     factors.join((*six, *six), (*four, *nine))
@@ -110,7 +110,7 @@ def test_axes_that_are_parted_nowhere_alike_stay_as_they_are() -> None:
 
 
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
-def test_models_trained_apart_merge_well_once_they_have_one_order(architecture: str) -> None:
+def test_independently_trained_models_merge_well_after_alignment(architecture: str) -> None:
     _, (child,) = parents(architecture, 1)
     unrelated = trained_apart(architecture)
     both: dict[str, Any] = {"sources": 2, "options": {}}

@@ -47,7 +47,7 @@ def drawn(seed: int, dtype: torch.dtype, shape: list[int]) -> tuple[dict[str, Te
     shape=st.lists(st.integers(2, 9), min_size=1, max_size=3),
     alpha=st.sampled_from([1.0, 0.5, 2.0]),
 )
-def test_a_patch_adds_what_lies_across_the_weights_and_is_taken_away_again(
+def test_a_patch_adds_the_orthogonal_component_and_can_be_removed(
     tmp_path_factory: pytest.TempPathFactory, seed: int, dtype: torch.dtype, shape: list[int], alpha: float
 ) -> None:
     folder = tmp_path_factory.mktemp("signature")
@@ -98,7 +98,7 @@ def test_several_patches_are_added_at_once_and_layers_are_named(
     assert torch.equal(tensors_of(both)["0.weight"], clean["0.weight"])
 
 
-def test_what_cannot_be_a_patch_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_patch_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     clean, robust = drawn(1, torch.float32, [6, 5])
     base, model = saved(tmp_path, "clean", clean), saved(tmp_path, "robust", robust)
     patch, out = str(tmp_path / "patch"), str(tmp_path / "out")
