@@ -1,6 +1,6 @@
-"""The virtual chaos with any seeds: python -m tests.chaos FIRST LAST
+"""Run simulated fault schedules for a range of seeds: python -m tests.chaos FIRST LAST
 
-Prints a line for each schedule, and at the end those that did not hold.
+Prints one line per schedule, and then the ones that failed.
 """
 
 import sys

@@ -19,7 +19,7 @@ FIRST = int(SOAK or "0") % 1_000_000 * SCHEDULES
 
 @pytest.fixture(scope="module")
 def queue() -> Iterator[Queue]:
-    """In memory where there is such a disk."""
+    """A queue on a RAM disk, if there is one."""
     memory = Path("/dev/shm")
     with TemporaryDirectory(dir=memory if memory.is_dir() else None) as folder:
         yield Queue(Path(folder))

@@ -1,7 +1,7 @@
-"""Of any two options of a verb, each changes the run or the pair is rejected. No option is silently ignored.
+"""For any two options of a verb, each has an effect or the pair is rejected. No option is silently ignored.
 
-Every run is deterministic on the virtual pool, so an option has an effect if the run differs from that without it.
-The pairs are a seeded sample, which is larger in `make soak`. Raise SOAK_SHARE to 1 to try them all.
+Runs on the virtual pool are deterministic, so an option has an effect if the run differs from one without it. The pairs
+are a seeded sample, which is larger in `make soak`. Raise SOAK_SHARE to 1 to try them all.
 """
 
 from __future__ import annotations

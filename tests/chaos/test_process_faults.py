@@ -96,7 +96,7 @@ def require_counted_once(stage: FaultyRun) -> None:
 
 
 def require_recorded(stage: FaultyRun, server: MlflowServer) -> None:
-    """MLflow has every figure of the journal, and none twice, once it has what killed engines had not sent."""
+    """Assert that, after a sync, MLflow has every journaled metric exactly once."""
     outcome = load_outcome(stage.files.path)
     assert outcome is not None
     assert sync_tracking(stage.files.path).complete

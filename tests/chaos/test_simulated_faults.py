@@ -1,4 +1,4 @@
-"""Twenty seeded runs of chaos on the virtual pool, others by `make soak`; by hand: python -m tests.chaos FIRST LAST."""
+"""Twenty seeded fault schedules on the virtual pool. `make soak` and `python -m tests.chaos` run other seeds."""
 
 from __future__ import annotations
 

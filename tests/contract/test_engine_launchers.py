@@ -35,7 +35,7 @@ class EnginesContract:
     @pytest.mark.timeout(3 * PATIENCE_S)
     def test_a_run_is_started_stopped_and_resumed_to_completion(self, engines: Engines, entry: Entry) -> None:
         def make_entry() -> Entry:
-            """As a controller does."""
+            """Return a queue entry, as a controller would create it."""
             running = structs.replace(entry, since_s=time.time())
             pid, born_s = engines.start(running)
             noted = structs.replace(running, pid=pid, born_s=born_s)

@@ -1,4 +1,4 @@
-"""What holds for a worker of several processes, whatever they train with: it is the worker that is alone, faster."""
+"""The contract of every gang backend: a gang computes the same as a single-process worker."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def weights() -> Tensors:
 
 @pytest.fixture(scope="module")
 def fork_server() -> Iterator[ForkServer]:
-    """As a run has it whose workers train with DeepSpeed."""
+    """The fork server of a run whose workers use DeepSpeed."""
     environment = {HASH_SEED: "0", "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
     fork_server = ForkServer.new([*WORKER_MODULES, *TRAINER_MODULES["deepspeed"]], environment)
     with fork_server.held():
@@ -150,7 +150,7 @@ def test_weights_loaded_after_an_evaluation_take_effect(gang: Worker, weights: T
 
 
 def test_trials_equal_those_of_one_process(gang: Worker, alone: Worker) -> None:
-    """From first weights, and on from there with what the optimizer remembers."""
+    """Both from initial weights and resumed with optimizer state."""
     ends = []
     for one in (alone, gang):
         first, _ = one.do("trial", {**TRIAL, "start": 0.0, "end": 0.4})
@@ -235,7 +235,7 @@ def test_training_resumes_with_another_backend_and_world_size(
 
 
 def after_three(workers: Sequence[Worker], weights: Tensors) -> Tensors:
-    """What the last of three workers gives, each of which goes on from where the one before it was."""
+    """Return the result of three successive workers, each resuming from the previous one."""
     inner: dict[str, Tensors] = {}
     for worker, params in zip(workers, (FIRST, SECOND, {**FIRST, "blocks": [[1, 0, 3]]}), strict=True):
         outputs, _ = worker.do("local_steps", params, weights=weights, **inner)
@@ -245,7 +245,7 @@ def after_three(workers: Sequence[Worker], weights: Tensors) -> Tensors:
 
 
 def assert_alike(found: Tensors, expected: Tensors, *, buffers: bool = True) -> None:
-    """But for the order of sums, which Adam makes much of where a gradient is next to nothing."""
+    """Compare up to summation order, which Adam amplifies where a gradient is near zero."""
     difference = (found["parameters"] - expected["parameters"]).norm() / expected["parameters"].norm()
     assert difference < 1e-3
     if buffers:

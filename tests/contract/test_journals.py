@@ -23,9 +23,9 @@ def make_batch(number: int) -> EventBatch:
 
 
 class JournalContract:
-    """What every Journal promises. A new one subclasses this and supplies `journal`, new and empty.
+    """The contract of every Journal. A subclass supplies the fixture `journal`, new and empty.
 
-    `reopened(journal)` is the same journal in the hands of the next engine; override it where that takes more.
+    `reopened(journal)` returns the same journal as the next engine would open it; override it if necessary.
     """
 
     def reopened(self, journal: Any) -> Any:

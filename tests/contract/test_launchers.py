@@ -54,7 +54,7 @@ class TestLocalProcesses(LauncherContract):
 
 
 def pids(place: PoolHarness, names: Sequence[str], first: int) -> list[int]:
-    """Of these workers, by work from this number on."""
+    """Return these workers' process IDs, using work IDs from this number on."""
     for number, name in enumerate(names, first):
         place.ask(number, name, "pid")
     results = place.results(*range(first, first + len(names)))

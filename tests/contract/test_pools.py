@@ -1,4 +1,4 @@
-"""What every Pool promises. A new pool subclasses PoolContract and supplies `make`."""
+"""The contract of every Pool. A new pool subclasses PoolContract and supplies `make`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def noop(work: Work) -> tuple[dict[str, Ref], dict[str, float]]:
 
 
 class History:
-    """Drives a pool the way a core does, one work a slot, and keeps what it said."""
+    """Drives a pool as a core does, with one work item per slot, and records its events."""
 
     def __init__(self, pool: Pool) -> None:
         self.pool = pool
@@ -186,7 +186,7 @@ class TestVirtualPool(PoolContract):
 
 
 class TestFaultyVirtualPool:
-    """With crashes, lost and repeated replies the promises hold for each attempt."""
+    """The contract holds for each attempt despite crashes and lost or duplicate results."""
 
     @pytest.fixture(params=range(5))
     def history(self, request: pytest.FixtureRequest) -> History:

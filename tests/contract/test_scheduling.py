@@ -1,4 +1,4 @@
-"""What every scheduling policy promises: `ripieno.testing`; and what each of ours does besides."""
+"""The scheduling contract of `ripieno.testing`, and the properties of each built-in policy."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_fifo_starts_jobs_in_submission_order(seed: int) -> None:
 
 
 class Ranked:
-    """A policy among jobs of three priorities, some of which keep what they have."""
+    """Wraps a policy so that jobs have three priorities and some cannot be preempted."""
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -109,7 +109,7 @@ def test_goodput_leaves_no_gpu_idle_while_an_elastic_job_waits_and_wide_jobs_sha
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.integers(0, 30)), min_size=1, max_size=5), st.integers(1, 40))
 def test_fifo_with_shares_is_as_fair_as_whole_gpus_allow(users: list[tuple[int, int]], gpus: int) -> None:
-    """users: weight and number of jobs, the first user's before the second's."""
+    """`users` has each user's weight and number of jobs, in submission order."""
     jobs = [
         Job(f"{user}-{n}", str(user), 0.0, (1,), (), 1.0) for user, (_, count) in enumerate(users) for n in range(count)
     ]
@@ -130,7 +130,7 @@ def test_a_share_is_the_same_for_one_wide_run_and_many_small_ones() -> None:
 
 
 def test_fair_shares_take_precedence_over_goodput() -> None:
-    """Ben's jobs are the shorter ones, so that without shares all GPUs are his."""
+    """Ben's jobs are shorter, so without shares he would get all GPUs."""
     jobs = [
         Job(f"{user}-{number}", user, 0.0, (1,), (1.0,), left)
         for user, left in (("ann", 9000.0), ("ben", 60.0))

@@ -237,11 +237,11 @@ class SessionContract:
 
 
 class TestSharedMemory(SessionContract):
-    """A worker of the engine's host: frames over a unix socket."""
+    """A worker on the engine's host, which sends frames over a Unix socket."""
 
 
 class TestUnixSocketOnly(SessionContract):
-    """The engine's socket can be reached, its memory cannot: gRPC, as for all below."""
+    """The engine's socket is reachable but its shared memory is not. This and all following use gRPC."""
 
     share = False
 
@@ -253,7 +253,7 @@ class TestTls(SessionContract):
 
 
 class TestSite(SessionContract):
-    """A worker that nobody launched, over mutual TLS."""
+    """A worker that connects on its own, over mutual TLS."""
 
     share = False
 
@@ -267,7 +267,7 @@ class TestSite(SessionContract):
         return load_credentials(folder, worker, server.sites_at, folder.parent / "memory")
 
     def test_a_peer_has_the_attributes_of_its_hello(self, dial: Dial, events: Recorder) -> None:
-        """But for its role and slots, which are not its to choose."""
+        """A site cannot choose its role and slots."""
         dial("site-7", labels={"zone": "a"})
         peer = events.next().peer
         assert (peer.worker, peer.role, peer.slots, peer.labels) == ("site-7", "worker", 1, {"zone": "a"})

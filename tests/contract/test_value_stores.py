@@ -46,7 +46,7 @@ A, B, C = Ref("1.weights"), Ref("2.gradient"), Ref("3.gradient")
 
 
 class ValuesContract:
-    """What Values promise. A new kind subclasses this and supplies `values`, empty."""
+    """The contract of every value store. A subclass supplies the fixture `values`, empty."""
 
     def test_a_value_round_trips_bit_for_bit(self, values: TieredValues) -> None:
         values.put(A, tensors())
@@ -209,7 +209,7 @@ class TestSharedValues(ValuesContract):
 
 
 class TestPersisted:
-    """What the next engine finds."""
+    """Values that the next engine finds."""
 
     @pytest.fixture(params=["a folder", "a dict", "an object store"])
     def files(self, request: pytest.FixtureRequest, tmp_path: Path) -> Any:

@@ -57,7 +57,7 @@ OF_BEN: Mapping[str, Mapping[str, Any]] = {
 
 
 class Shell:
-    """A folder in which commands are typed, and a cluster. stack: ends what is started."""
+    """A working folder and a cluster for CLI commands. `stack` ends the processes that are started."""
 
     def __init__(self, folder: Path, ray: str, database: str, stack: ExitStack) -> None:
         self._stack = stack
@@ -66,7 +66,7 @@ class Shell:
         self.queue = Queue(folder / "runs", database)
 
     def types(self, *words: str) -> str:
-        """ripieno and these, to its end, which must be good; what it says."""
+        """Run `ripieno` with these arguments, require success and return its output."""
         output = self.folder / "said"
         output.unlink(missing_ok=True)
         with start_command(*words, output=output, folder=self.folder, environment=self._environment) as process:
@@ -74,7 +74,7 @@ class Shell:
             return process.read_output()
 
     def starts_controller(self) -> subprocess.Popen[bytes]:
-        """As its user does. It prints to a file of its own, `leads`."""
+        """Start a controller as a user would. Its output goes to the file `leads`."""
         with (self.folder / "leads").open("wb") as output:
             return subprocess.Popen(
                 make_python_command("ripieno", "controller", "--database", self.database),
@@ -84,7 +84,7 @@ class Shell:
             )
 
     def starts_another(self) -> Command:
-        """Whose engines are forked by whom it was forked itself."""
+        """Start a standby controller whose engines come from the same fork server."""
         return self._stack.enter_context(
             Command(
                 f"{__name__}:another_controller",
@@ -96,7 +96,7 @@ class Shell:
         )
 
     def processes(self) -> list[psutil.Process]:
-        """All others that work in this folder, whoever their parent is by now."""
+        """Return all other processes that work in this folder, including orphans."""
         here = []
         for process in psutil.process_iter():
             with suppress(psutil.Error, OSError):
@@ -125,7 +125,7 @@ def soon(condition: Callable[[], bool]) -> None:
 
 
 def another_controller(database: str) -> None:
-    """In the new process."""
+    """Entry point of the standby controller."""
     engine_processes.start_warm_fork_server = lambda: nullcontext(get_fork_server())
     forkserver_entry_point.command(json.dumps(["controller", "--database", database]))
 

@@ -30,7 +30,7 @@ NODES = 3
 
 
 def specs() -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Of one user: all verbs, and gangs of two sizes; a third of them are recorded."""
+    """Return one user's specs: all verbs and gangs of two sizes, a third of them tracked."""
     verbs = [*OF_ANN.items(), *OF_BEN.items(), ("wide", {"train": {**SPEC["train"], "workers": 3}})]
     for number, (name, verb) in enumerate(islice(cycle(verbs), RUNS)):
         tracking = {"enabled": number % 3 == 0}

@@ -42,7 +42,7 @@ def ripieno(*arguments: str) -> list[str]:
 
 @contextmanager
 def running(*arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """The command in a process group of its own, which is gone afterwards, whatever happened."""
+    """Run the command in its own process group, which is always killed afterwards."""
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     process = subprocess.Popen(
         ripieno(*arguments),
@@ -91,7 +91,7 @@ def until(true: Callable[[], bool], process: subprocess.Popen[str] | Command | N
 
 
 def results(folder: Path) -> int:
-    """How many results the journal of a living run holds."""
+    """Count the results in a running run's journal."""
     with suppress(FileNotFoundError, JournalDamaged):  # it is just being made
         records = JournalReader(folder / "journal", RUN).records()
         return sum(
@@ -106,7 +106,7 @@ def until_more_results(folder: Path, process: subprocess.Popen[str]) -> None:
 
 
 def have_exited(processes: list[psutil.Process]) -> bool:
-    """Whether all have ended but Ray's own agents, which live on for a minute where their engine was killed."""
+    """Return whether all have exited, except Ray's agents, which outlive a killed engine by a minute."""
     return not any(_lives(process) for process in processes)
 
 
@@ -117,7 +117,7 @@ def _lives(process: psutil.Process) -> bool:
 
 
 def require_ended_as_its_replay(state: Path) -> None:
-    """And leaves nothing in shared memory."""
+    """Assert that the run equals its replay and left nothing in shared memory."""
     outcome = load_outcome(state / RUN)
     assert outcome is not None
     assert outcome.outcome == "done"
@@ -128,7 +128,7 @@ def require_ended_as_its_replay(state: Path) -> None:
 
 
 class Killed:
-    """A run that takes its time, as long as `pace` is there."""
+    """A run that is throttled while the file `pace` exists."""
 
     def __init__(self, folder: Path, environment: pytest.MonkeyPatch) -> None:
         self.folder, self.state, self.run = folder, folder / "runs", folder / "runs" / RUN
@@ -138,7 +138,7 @@ class Killed:
         (folder / "train.yaml").write_text(dedent(SPEC))
 
     def until_told_to_end(self, kills: int) -> None:
-        """From its first round on, with all of its workers killed so many times."""
+        """Run past the first round, kill all workers this many times, and then stop the run."""
         words = ("run", str(self.folder / "train.yaml"), "--name", RUN, "--set", f"state={self.state}")
         with running(*words) as process:
             for _ in range(kills):
@@ -157,7 +157,7 @@ class Killed:
 def test_a_run_equals_its_replay_after_worker_kills_and_a_stop_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It began on a Ray of its own, and goes on without any."""
+    """The run starts on a private Ray instance and resumes without Ray."""
     killed = Killed(tmp_path, monkeypatch)
     killed.until_told_to_end(kills=1)
     before = results(killed.run)

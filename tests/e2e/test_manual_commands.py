@@ -40,17 +40,17 @@ COVERED_BY = {
     "ray-jobs.md": "tests/e2e/test_ray_jobs.py",
     "scheduling.md": "tests/e2e/test_controller.py",
 }
-"""What needs several processes, hosts or another environment, and what tries it."""
+"""Pages that need several processes, hosts or another environment, and the test that covers each."""
 
 OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv)")
-"""Which is done in a new clone."""
+"""Commands that CI runs in a fresh clone."""
 
 LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
 """Minutes of training are the same in seconds."""
 
 FAR = re.compile(r"bert-base|r-7f3a2c")
-"""What is not here: models of the Hub, and runs that are only named."""
+"""References that are unavailable here: Hub models and placeholder runs."""
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

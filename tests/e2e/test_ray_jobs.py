@@ -40,7 +40,7 @@ def head(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Head]:
 
 
 class Training:
-    """A run of the digits as a job, always by the same command line; it takes its time until it is let go."""
+    """A digits run as a Ray job, always with the same command line. It is throttled until released."""
 
     def __init__(self, head: Head, folder: Path) -> None:
         self.head, self.state, self.run = head, folder / "runs", folder / "runs" / RUN
@@ -61,7 +61,7 @@ class Training:
         return submit(self.head, ripieno("run", str(self.spec), "--name", RUN, "--resume"), *options)
 
     def held(self, job: str, *options: str, since: int) -> psutil.Process:
-        """Submits it, and holds it in the midst of its work as soon as there are more results than that. The engine."""
+        """Submit the job, block it once it has more results than given, and return its engine."""
         self.pace.write_text("")
         submitted = self.submitted("--no-wait", "--submission-id", job, *options)
         assert submitted.returncode == 0, submitted.stdout
@@ -80,7 +80,7 @@ class Training:
 @pytest.mark.timeout(900)  # machines may be busy
 @pytest.mark.parametrize("as_a_job", [pytest.param(True, marks=pytest.mark.soak), False], ids=["as a job", "here"])
 def test_a_stopped_job_writes_a_snapshot_and_can_be_resumed(head: Head, tmp_path: Path, as_a_job: bool) -> None:
-    """By the same command line, or wherever its folder is seen."""
+    """It resumes with the same command line, or from anywhere that its folder is visible."""
     training = Training(head, tmp_path)
     driver = training.held("by-default", since=10)
     early = training.snapshots()

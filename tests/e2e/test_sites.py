@@ -53,7 +53,7 @@ def test_weights_equal_the_replay_after_sites_and_server_are_killed(ray_cluster:
 
 @pytest.mark.timeout(600)
 def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path: Path) -> None:
-    """Both are killed while a site hides its update, and the server goes on with the answers that it had."""
+    """Both are killed while a site masks its update, and the server resumes with the results that it had."""
     names = (*SITES, "east")
     stage = BlockingSites(
         tmp_path, ray_cluster, RUN, names, ROUNDS, "aggregation: fedavg\n      secure_aggregation: true"
@@ -81,7 +81,7 @@ def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path:
 
 
 def resume_to_the_end(stage: BlockingSites, sites: Mapping[str, Command], stack: ExitStack) -> None:
-    """A killed server, to whose sites "south" does not answer before they have found it again."""
+    """Resume a killed server. The site "south" answers only after all sites have reconnected."""
     resumed = stack.enter_context(stage.resume())
     until(lambda: all("reconnected" in site.read_output() for site in sites.values()), resumed)
     stage.release("south")
@@ -98,9 +98,9 @@ def kill(server: Command) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, tmp_path: Path) -> None:
-    """The server is killed before the first round, in the midst of one, as it hands out a model, and after the last.
+    """The server is killed before the first round, during one, while it sends a model, and after the last.
 
-    Two sites are killed and come back, one is frozen, and one's connection breaks within an answer.
+    Two sites are killed and return, one is frozen, and one loses its connection during an upload.
     """
     names = (*SITES, "east", "centre")
     stage = BlockingSites(tmp_path, ray_cluster, RUN, names, ROUNDS, "aggregation: fedavg")
@@ -145,7 +145,7 @@ def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, t
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_many_sites_take_part_from_one_machine(ray_cluster: str, tmp_path: Path) -> None:
-    """They have 65 MB each: 200 need 13 GB, and went as well."""
+    """Each site takes 65 MB. 200 sites, which need 13 GB, have also passed."""
     names = [f"site-{number}" for number in range(50)]
     stage = BlockingSites(tmp_path, ray_cluster, RUN, names, 2, "aggregation: fedavg")
     with ExitStack() as stack:

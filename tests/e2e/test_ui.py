@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.skipif(CHROMIUM is None, reason="apt
 
 @pytest.fixture
 def window() -> Iterator[Any]:
-    """Of a browser that may ask nobody but this machine, and has nothing to complain of."""
+    """A browser page that may contact only this machine and must log no errors."""
     wrong: list[str] = []
     with playwright.sync_playwright() as play:
         options = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"]
@@ -52,7 +52,7 @@ def window() -> Iterator[Any]:
 
 @pytest.fixture
 def url(tmp_path: Path) -> Iterator[str]:
-    """Where the state folder `runs` is."""
+    """The URL of a web UI for the state folder `runs`."""
     with start_command("ui", "--listen", "127.0.0.1:0", output=tmp_path / "said", folder=tmp_path) as pages:
         wait_until(lambda: "http" in pages.read_output(), PATIENCE_S)
         yield re.findall(r"http\S+", pages.read_output())[0]

@@ -54,7 +54,7 @@ def test_simulated_clients_score_the_delivered_model_on_samples_that_they_hold_o
 
 
 def run_federation(change, **federate):
-    """Run in this process, with `change(client, metrics)` applied to each evaluation. Return figures, rows and work."""
+    """Run in this process, with `change(client, metrics)` applied to each evaluation. Return metrics, rows and work."""
 
     def run(kind, inputs, params, context):
         outputs, metrics = run_kind(kind, inputs, params, context)

@@ -1,4 +1,4 @@
-"""FSDP and DeepSpeed workers in the collective exchange: rank with rank, each on its own shard."""
+"""FSDP and DeepSpeed workers in the collective exchange, where equal ranks exchange their shards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The collective exchange between worker processes, over real gloo groups: their bits are those of a replay."""
+"""The collective exchange between worker processes over real gloo groups equals its replay bit for bit."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Workers(LocalProcesses):
 
 
 class Watcher:
-    """Calls `on_reduce(round)` whenever an all-reduce has been decided, before the workers hear of it."""
+    """Calls `on_reduce(round)` whenever an all-reduce has been decided, before it is sent to the workers."""
 
     def __init__(self, on_reduce=lambda round_: None):
         self.on_reduce, self.works, self.results, self.left = on_reduce, {}, [], []

@@ -1,4 +1,4 @@
-"""Whole runs on worker processes of which some are late, die or hang: their bits are those of a replay."""
+"""Runs on worker processes that are late, die or hang equal their replay bit for bit."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from tests.support.fork_server import get_fork_server
 
 
 class Watched:
-    """A run on processes of this machine, with what became of its workers."""
+    """A run on local processes that records its workers' events."""
 
     def __init__(self, paced: Path | None = None) -> None:
-        """paced: a file to be removed once three workers were used, one of which is then killed."""
+        """The file `paced` is removed once three workers were used, and one of them is then killed."""
         self.processes, self.paced = LocalProcesses(get_fork_server()), paced
         self.went: list[Left] = []
         self.used: set[str] = set()

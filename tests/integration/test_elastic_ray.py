@@ -1,4 +1,4 @@
-"""A run on a Ray cluster whose nodes come and go: it grows, loses a node, finds room elsewhere, and loses no step."""
+"""A run on an elastic Ray cluster grows, loses a node and moves to another, without losing a step."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ QUICK_TO_NOTICE = {
 
 @pytest.fixture
 def paced(tmp_path: Path) -> Path:
-    """While it is there, gradients take a while; see PacedDigits."""
+    """A file that slows gradients down while it exists; see PacedDigits."""
     path = tmp_path / "paced"
     path.touch()
     return path
@@ -43,7 +43,7 @@ def paced(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def cluster(paced: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """A head that has no room for anybody, and notices a lost node within two seconds."""
+    """A head without CPUs that notices a lost node within two seconds."""
     for name, value in {**QUICK_TO_NOTICE, "PACED_WHILE": str(paced)}.items():
         monkeypatch.setenv(name, value)
     with start_ray_cluster(cpus=0) as cluster:
@@ -51,9 +51,9 @@ def cluster(paced: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 class Fate:
-    """What happens to a run, step by step, each as soon as the one before has had its effect.
+    """A script of (condition, action) pairs for a run. Each action runs once its condition holds.
 
-    acts: (what must be so, what is done then). rounds: closed since the act before.
+    `rounds` counts the rounds closed since the previous action.
     """
 
     def __init__(self, acts: list[tuple[Callable[[Fate], bool], Callable[[], object]]]) -> None:
@@ -101,8 +101,10 @@ def spec_of(folder: Path, epochs: int) -> Spec:
 def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
     cluster: Any, paced: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, losses: int
 ) -> None:
-    """The other node is full when one goes: what the run cannot do without takes room from what it can. The second one
-    says beforehand that it will go."""
+    """When a node is lost the other is full, so required members preempt optional ones.
+
+    The second loss is announced.
+    """
     nodes: list[Any] = []
     removals = iter([partial(cluster.remove_node, allow_graceful=False), partial(drain, cluster)])
 

@@ -29,7 +29,7 @@ Ripieno = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture
 def ripieno(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ripieno:
-    """A command on the virtual pool; faults: what goes wrong there. Returns exit code, standard output and error."""
+    """Run a command on the virtual pool with these faults. Return its exit code, stdout and stderr."""
 
     def command(*arguments: str, faults: Faults | None = None) -> tuple[int, str, str]:
         monkeypatch.setattr(
@@ -43,7 +43,7 @@ def ripieno(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ripieno:
 
 
 def begin(state: Path, batches: int = 0, faults: Faults | None = None, **train: Any) -> RunFolder:
-    """A run that was stopped after so many wakes."""
+    """Start a run and stop it after this many event batches."""
     spec = digits_spec(state, **train)
     spec = spec.model_copy(update={"times": spec.times.model_copy(update={"patience_s": 20.0})})
     stop = StopAfter(batches)

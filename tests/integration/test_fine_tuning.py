@@ -1,4 +1,4 @@
-"""The example that tunes a model of the Hub further."""
+"""The example that fine-tunes a model from the Hub."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from tests.support.fork_server import get_fork_server
 
 
 class Lost:
-    """Of the workers that left, why."""
+    """Records why workers left."""
 
     def __init__(self) -> None:
         self.causes: list[Cause] = []
@@ -36,7 +36,7 @@ class Lost:
 
 
 def spec_of(folder: Path, task: str, *, inject: Mapping[str, Any] = {}, hosts: int = 1, **train: Any) -> Spec:
-    """Of workers with two cores each."""
+    """Return a spec whose workers have two cores each."""
     return Spec.model_validate(
         {
             "task": f"tests.support.gpt_task:{task}",
@@ -145,7 +145,7 @@ def test_a_trained_model_is_fine_tuned_with_a_part_of_it_frozen(
 
 
 class Steps:
-    """That were done, by worker."""
+    """Records the completed steps by worker."""
 
     def __init__(self) -> None:
         self.of: dict[str, list[float]] = {}

@@ -1,4 +1,4 @@
-"""A worker whose processes are on two nodes of a Ray cluster, none of which has room for both."""
+"""A worker whose ranks are on two nodes of a Ray cluster, because neither fits both."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def cluster(once: Path) -> Iterator[Cluster]:
-    """Of three nodes."""
+    """A cluster of three nodes."""
     with start_ray_cluster(cpus=1) as cluster:
         for _ in range(2):
             cluster.add_node(**{**NODE, "include_log_monitor": False, "num_cpus": 1})

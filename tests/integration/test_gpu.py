@@ -1,4 +1,4 @@
-"""What only real GPUs can show: CUDA's kernels and errors, and NCCL. Run by `benchmarks/gpu.sh`."""
+"""Tests that need real GPUs: CUDA's kernels and errors, and NCCL. Run by `benchmarks/gpu.sh`."""
 
 from contextlib import closing
 from importlib.util import find_spec

@@ -40,7 +40,7 @@ NO_CREDENTIALS = SessionCredentials(run="", secret="", socket="", folder="")
 
 
 class Served:
-    """A pool that serves sites: north, spoken by hand, and south, which does what it is asked."""
+    """A pool with two sites: north is scripted by the test, and south behaves correctly."""
 
     def __init__(self, folder: Path) -> None:
         self.certificates = make_authority(folder / "authority", "north", "south")

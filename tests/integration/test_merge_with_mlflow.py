@@ -1,4 +1,4 @@
-"""A merge out of MLflow and into it: a logged model as a source, lineage, registry, an ensemble as one module."""
+"""Merges from and into MLflow: logged models as sources, lineage, the registry, and ensembles as one module."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def inputs_of(outcome: Outcome) -> set[str]:
 
 
 def data_of(outcome: Outcome) -> dict[str, tuple[str, str, str]]:
-    """By what it was for: a data set's name, digest and source."""
+    """Return each logged dataset's name, digest and source, by its purpose."""
     inputs = MlflowClient(outcome.tracking_uri).get_run(outcome.mlflow_run_id).inputs.dataset_inputs
     return {
         tags_of(used)["mlflow.data.context"]: (used.dataset.name, used.dataset.digest, used.dataset.source)
@@ -127,7 +127,7 @@ def test_each_verb_logs_its_datasets_and_equal_data_have_equal_digests(state: Pa
 
 
 def the_digest_of(samples: list[tuple[torch.Tensor, torch.Tensor]]) -> str:
-    """Of the count, and of sixteen samples of it."""
+    """Return the digest of the sample count and sixteen samples."""
     count = len(samples)
     parts = [part for number in range(16) for part in samples[count * number // 16]]
     data = b"".join(part.numpy().tobytes() for part in parts)

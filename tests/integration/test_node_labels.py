@@ -26,7 +26,7 @@ NODES = [
 ]
 
 PLACEMENTS: Mapping[Placement, int] = {"pack": 1, "spread": 2, "strict_pack": 1}
-"""On how many nodes two workers lie, where each has room for both."""
+"""The number of nodes that two workers use, if each node fits both."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Searches over functions and commands on real worker processes, with every way in which a trial can fail."""
+"""Searches over functions and commands on real worker processes, with every kind of trial failure."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""A published fine-tune and the model that it came from, merged and opened again as a user would."""
+"""A published fine-tune is merged with its base and loaded again, as a user would."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same pool on Ray: workers are actors of a real cluster."""
+"""The pool contract on Ray, with workers as actors of a real cluster."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_killed_actor_loses_its_work_and_is_back_under_its_name(place: PoolHar
 
 
 class TestRayLauncher(LauncherContract):
-    """Beside the workers above, on a cluster with room for eight: who is to come again needs what was let go."""
+    """Shares a cluster of eight CPUs with the workers above, so a restart needs resources to be released."""
 
     @pytest.fixture
     def launcher(self, place: PoolHarness, ray_cluster: str) -> Launcher:
@@ -71,7 +71,7 @@ class TestRayLauncher(LauncherContract):
 
 
 class TestSharedActors(LauncherContract):
-    """As in a Ray of our own, whose members have one actor together; this process is connected already."""
+    """Members share one actor, as on a private Ray instance. This process is already connected."""
 
     @pytest.fixture
     def launcher(self, place: PoolHarness) -> Launcher:
@@ -172,7 +172,7 @@ def test_a_killed_engine_takes_its_actors_along_and_the_next_one_clears_its_fold
 @pytest.mark.soak
 @pytest.mark.parametrize("how", ["closed", "killed"])
 def test_an_engine_with_a_ray_of_its_own_leaves_no_process(how: str, tmp_path: Path) -> None:
-    """Two agents of a killed Ray look for their head for another minute before they end too; nobody can hasten them."""
+    """Two agents of a killed Ray instance look for their head for another minute before they exit."""
     engine = Engine(tmp_path, "local")
     if how == "killed":
         engine.below = [process for process in engine.below if not process.name().endswith("Agent")]

@@ -103,7 +103,7 @@ def test_a_worker_that_is_turned_away_does_not_try_again(server: SessionServer) 
 
 
 def test_an_engine_with_another_certificate_is_not_spoken_to(server: SessionServer, proxy: Proxy) -> None:
-    """A wrong secret would be a refusal; here no secret is even said."""
+    """A wrong secret would be rejected by the engine; here the secret is never sent."""
     impostor = replace(server.endpoint, address=proxy.address, certificate=make_certificate(SERVER_NAME)[1].decode())
     with capture_logs() as logs, WorkerSession(impostor, "worker-0", share=False):
         wait_until(lambda: proxy.accepted >= 2)  # so the first attempt has failed
@@ -253,7 +253,7 @@ def test_a_cut_stream_that_does_not_heal_in_time_is_the_end_of_its_worker(
 def test_a_folder_of_the_same_name_is_not_the_engines_shared_memory(
     server: SessionServer, events: Recorder, tmp_path: Path, left: str
 ) -> None:
-    """As an engine that was killed leaves it on its host, when the run goes on from another one."""
+    """A killed engine leaves such a folder on its host when the run resumes on another."""
     if left == "another user's" and os.geteuid() != 0:
         pytest.skip("only root can give files away")
     existing = tmp_path / "there"

@@ -1,4 +1,4 @@
-"""Whole runs on worker processes over real streams: their bits are those of a replay in one process."""
+"""Runs on worker processes over real streams equal an in-process replay bit for bit."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ STEPS = 6  # before something happens
 
 
 class Saboteur:
-    """After a few steps, kills the process of one member; notes who came and went."""
+    """Kills one member's process after a few steps, and records joins and departures."""
 
     def __init__(self, processes: LocalProcesses, victim: str) -> None:
         self.processes, self.victim = processes, victim
@@ -92,7 +92,7 @@ def test_a_run_on_processes_ends_with_the_bits_of_its_replay(
 
 
 class OtherHosts(LocalProcesses):
-    """Their processes act as if they shared no memory with the engine."""
+    """A launcher whose workers act as if they shared no memory with the engine."""
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
         apart = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
@@ -103,7 +103,7 @@ class OtherHosts(LocalProcesses):
 
 @pytest.mark.soak
 def test_remote_workers_keep_their_state_and_the_run_equals_its_replay(tmp_path: Path) -> None:
-    """Also where one dies, and what it had left unsaid is lost."""
+    """Also if a worker dies and its compression residual is lost."""
     processes = OtherHosts(get_fork_server())
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:

@@ -82,7 +82,7 @@ def test_a_model_that_was_built_whole_reaches_the_device_one_block_at_a_time():
 
 @pytest.mark.standin
 def test_one_zero_3_rank_of_eight_holds_only_its_partitions():
-    """DeepSpeed knows no stand-in, so this runs on the CPU, in the child that the marker provides."""
+    """DeepSpeed does not support the stand-in, so this runs on the CPU, in the child that the marker provides."""
     gang = Gang(join_as_one_of_eight(torch.device("cpu")))
     training = Training(engine="deepspeed", options={"stage": 3, "config": {}}, optimizer={"name": "sgd", "lr": 0.1})
     gang.model({"layers": 6}, training, Context(Deep(), 0), {})

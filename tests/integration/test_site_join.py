@@ -59,7 +59,7 @@ def data(tmp_path: Path) -> Path:
 
 
 class Served:
-    """A pool that sites dial in to, and which asks them for updates."""
+    """A pool that sites connect to and that requests their updates."""
 
     def __init__(self, folder: Path, certificates: Path, task: str = OWN, port: int = 0) -> None:
         settings = TaskSettings(task, seed=0).for_sites()
@@ -73,7 +73,7 @@ class Served:
         self.pool.folder.write("0.weights", encode(weights))
 
     def update(self, number: int, **more: Any) -> Result:
-        """Of north, as soon as it is there."""
+        """Wait for north's update and return it."""
         self.history.until(lambda: "north" in self.history.free)
         work = Work(number, 1, "local_update", {"weights": Ref("0.weights")}, {**UPDATE, **more}, Place("north"))
         self.pool.submit([Assignment(work, "north", 1)])
@@ -89,7 +89,7 @@ def served(tmp_path: Path, certificates: Path) -> Iterator[Served]:
 
 
 class Joining:
-    """A site at work in a thread. said: its sentences. error: what it ended with."""
+    """A site that runs in a thread. It records its progress messages and its final error."""
 
     def __init__(self, site: SiteConfig) -> None:
         self.said: list[str] = []

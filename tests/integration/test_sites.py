@@ -56,7 +56,7 @@ def certificates(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def rejections() -> dict[str, str]:
-    """Who was not let in, and why, for whoever runs the server."""
+    """The reason for each rejection, as the server's operator sees it."""
     return {}
 
 
@@ -72,7 +72,7 @@ def server(
 
 @pytest.fixture
 def north(server: SessionServer, events: Recorder, certificates: Path) -> Iterator[RawWorker]:
-    """A site of that name, spoken by hand, that was let in."""
+    """A scripted site of that name, already admitted."""
     with raw_worker(
         NO_CREDENTIALS, open_channel(server.sites_at, certificates, certificates / "site-north"), **SITE
     ) as worker:
@@ -85,7 +85,7 @@ def refusals(logs: Log) -> list[str]:
 
 
 def turned_away(server: SessionServer, channel: grpc.Channel, **hello: Any) -> tuple[grpc.StatusCode, list[str]]:
-    """What such a site sees, and what the server's log says."""
+    """Connect and return the site's status code and the reasons in the server's log."""
     with capture_logs() as logs, raw_worker(NO_CREDENTIALS, channel, **{**SITE, **hello}) as worker:
         assert worker.receive() is None
         assert worker.error is not None
@@ -300,7 +300,7 @@ def test_a_rejected_session_raises_and_an_unreachable_server_is_retried(
 def test_a_site_waits_for_the_next_engine_at_the_same_address(
     folder: SharedFolder, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
-    """Behind a proxy that is cut, an engine ends as if it were killed: its goodbye is not heard."""
+    """Behind a cut proxy the engine's goodbye is lost, as if the engine had been killed."""
     address = Address(HOST, 0)
     proxy: Proxy | None = None
     with ExitStack() as stack:
@@ -375,7 +375,7 @@ def test_a_cut_stream_of_a_site_heals(
 def test_replaced_certificates_apply_to_the_next_connection(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
-    """By those of another authority, so that neither end can have gone on with what it had."""
+    """The new ones are from another CA, so neither end can have kept its old ones."""
     proxy = Proxy(server.sites_at)
     endpoint = load_credentials(certificates, "north", proxy.address, tmp_path / "memory")
     with closing(proxy), WorkerSession(endpoint, "north") as session:
@@ -398,7 +398,7 @@ def test_replaced_certificates_apply_to_the_next_connection(
 def test_the_old_certificates_are_served_while_the_new_ones_are_invalid(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
-    """As while the first of two files has been replaced."""
+    """This happens while only the first of two files has been replaced."""
     other = make_authority(tmp_path / "other", "north")
     shutil.copy(other / "server" / "cert.pem", certificates / "server")
     channel = open_channel(server.sites_at, certificates, certificates / "site-north")

@@ -46,7 +46,7 @@ def hosts() -> Iterator[Hosts]:
 
 
 def send(hosts: Hosts, size: int = 1, timeout_s: float = 60) -> bool:
-    """Whether the server on host 1 takes so many bytes from host 0."""
+    """Return whether the server on host 1 receives this many bytes from host 0."""
     command = ["python", "-c", CLIENT, str(size), str(timeout_s)]
     return hosts[0].start(command, log=hosts.folder / "client.log").wait() == 0
 

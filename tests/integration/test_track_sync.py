@@ -1,4 +1,4 @@
-"""`ripieno track sync` sends all of a run that MLflow heard nothing of, and nothing that is not so."""
+"""`ripieno track sync` sends a run that MLflow missed, completely and correctly."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def spec_of(state: Path) -> Spec:
 
 
 def of_other_code(record: Record, run: str, how: str) -> Record:
-    """As a code with another idea of `full` would have written it, or one that knew of no such work."""
+    """Rewrite a run as if by a version with another `full` quorum, or without this kind of work."""
     if isinstance(record, Started):
         spec = spec_of(Path("runs")).model_dump(mode="json")
         if how == "none that fit":
@@ -122,7 +122,7 @@ def test_a_run_resumed_after_an_mlflow_outage_sends_the_missed_records(tmp_path:
 
 
 def require_whole(client: MlflowClient, folder: Path) -> None:
-    """MLflow has all figures of a run's rounds, as its journal has them, and none twice."""
+    """Assert that MLflow has each journaled round metric exactly once."""
     run = only_run(client, "digits")
     assert run.info.status == "FINISHED"
     spec = tracked(folder.parent)

@@ -1,4 +1,4 @@
-"""What a run leaves: its files, tags and registry entry, and the run that it is nested in."""
+"""A finished run's files, tags, registry entry and parent run in MLflow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The final model in MLflow is the trained one, whichever way it is opened."""
+"""The final model in MLflow is the trained one, however it is loaded."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TASK = "tests.integration.test_tracking_model:Digits"
 
 
 class Tied(nn.Module):
-    """Two layers of one weight, batch norm and dropout: all that a file of weights can get wrong."""
+    """Has tied weights, BatchNorm and dropout, which a weights file can get wrong."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -43,7 +43,7 @@ class Tied(nn.Module):
 
 
 class Unexportable(Tied):
-    """Its way depends on its data."""
+    """Has data-dependent control flow."""
 
     def forward(self, x: Tensor) -> Tensor:
         return super().forward(x) if float(x.sum()) > 0 else x

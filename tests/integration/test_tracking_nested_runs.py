@@ -80,7 +80,7 @@ def assert_recorded_once(client: MlflowClient, run_id: str, expected: list[Child
 
 
 class Lost(Exception):
-    """The answer did not come."""
+    """Simulates a lost response."""
 
 
 class LosingClient(MlflowClient):
@@ -125,7 +125,7 @@ def test_a_child_is_recorded_once_whichever_answer_was_lost(folder: Path, state:
 
 
 def writers(folder: Path) -> list[psutil.Process]:
-    """Those that work in this folder."""
+    """Return the MLflow writers that work in this folder."""
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError):

@@ -1,6 +1,6 @@
-"""MLflow is not there, hangs, fails or comes back: the engine's loop never notices, and the record catches up.
+"""MLflow is absent, hangs, fails or returns: the engine's loop never blocks, and the record catches up.
 
-That `seen` returns is the point: each loop below runs to its end while the server is in the state it is in.
+Each loop below must run to its end while the server is in its faulty state.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ def folder(tmp_path: Path) -> Path:
 
 
 def rounds(part: int) -> History:
-    """So many that they are handed over at once."""
+    """Return enough rounds to be handed to the writer immediately."""
     return plain_rounds(part * HAND_OVER_ENTRIES + 1, (part + 1) * HAND_OVER_ENTRIES)
 
 
 def failed_attempts(folder: Path) -> int:
-    """How many different failures the writer has met, by its own log."""
+    """Count the failures in the writer's log."""
     return (folder / LOG).read_text().count("attempt_failed")
 
 
@@ -64,7 +64,7 @@ def test_tracking_survives_a_server_that_is_absent_hangs_dies_and_returns(tmp_pa
         client = MlflowClient(server.uri)
 
         def latest_step() -> int:
-            """The last step that the server has; 0: none, or it does not answer."""
+            """Return the server's last step, or 0 if it has none or does not answer."""
             run_id = load_identity(folder, server.uri)
             history = client.get_metric_history(run_id, "loss") if run_id else []
             return max((metric.step for metric in history), default=0)

@@ -25,7 +25,7 @@ HISTORY = [
 
 
 class Collector(ThreadingHTTPServer):
-    """Keeps what it is sent, by name."""
+    """Stores the spans that it receives, by name."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Sent)
@@ -43,7 +43,7 @@ class _Sent(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *_: object) -> None:
-        """Says nothing."""
+        """Log nothing."""
 
 
 @pytest.fixture

@@ -96,7 +96,7 @@ def test_a_run_is_tracked_completely_across_a_resume(
 def test_an_engine_that_observed_no_rounds_logs_the_final_metrics_at_their_original_steps(
     folder: Path, destination: Destination
 ) -> None:
-    """Killed after its last wake: its successor has nothing to do but to tell."""
+    """The previous engine was killed after its last event batch, so this one only has to report."""
     final = FinalRecord("done", {"loss": 0.5}, figures={"run/goodput": 0.8}, measured={"loss": (2.5, 7)})
     for _ in range(2):
         assert Tracker.start(started(), folder, destination).finish(final, PATIENCE_S).complete
@@ -140,7 +140,7 @@ def test_sync_sends_missing_records_without_duplicates(folder: Path, destination
 
 
 def engine(argument: str) -> None:
-    """That neither ends nor has any more to say. argument: the run's folder and MLflow's address, as JSON."""
+    """An engine that hangs after logging. `argument` is JSON with the run's folder and MLflow's address."""
     folder, uri = json.loads(argument)
     tracker = Tracker.start(started(), Path(folder), Destination(uri, "experiment"), get_fork_server())
     track(tracker, plain_rounds(1, 1000))

@@ -133,7 +133,7 @@ class World:
         return fingerprint(self.values.get(self.core.strategy.model.weights))
 
     def require_sound(self):
-        """Its weights are those of a replay, each step was reported once, and every sample was used once."""
+        """Assert that the weights equal a replay, that each step was reported once and each sample used once."""
         values, state = MemoryValues(), self.core.strategy.state
         self.lineage.rebuild([self.core.strategy.model.weights], values, LocalTask(self.spec).execute(values))
         assert fingerprint(values.get(self.core.strategy.model.weights)) == self.weights

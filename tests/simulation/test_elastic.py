@@ -1,4 +1,4 @@
-"""Workers that come and go while a run goes on: none is waited for, all are used, and an epoch stays one pass."""
+"""Workers that join and leave during a run: none is waited for, all are used, and an epoch stays one pass."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ newcomers = st.lists(st.tuples(SECONDS, st.sampled_from([f"worker-{number}" for 
 
 
 class Run:
-    """A training with workers {min: LEAST, max: MOST}, of which LEAST are there from the start."""
+    """A run with workers {min: LEAST, max: MOST} that starts with LEAST."""
 
     def __init__(
         self, quorum: str, joins: Times = (), leaves: Times = (), slow: float = 1.0, **options: object
@@ -63,8 +63,11 @@ class Run:
         return [closed for _, actions in self.steps for closed in actions.closed]
 
     def require_one_pass_an_epoch(self) -> None:
-        """Each block of each epoch is in exactly one step. A step may be filled up with some of the epoch to come, and
-        none is made of nothing else: a block that came back is asked for in the very next step."""
+        """Assert that each block of each epoch is in exactly one step.
+
+        A step may be filled up from the next epoch, but never consists of it alone: a returned block is requested again
+        in the next step.
+        """
         works = [assignment.work for _, actions in self.steps for assignment in actions.submit]
         asked = [work for work in works if work.kind == "gradient"]
         blocks = {work.id: (work.params["epoch"], work.params["block"]) for work in asked}
@@ -87,8 +90,10 @@ def test_an_epoch_is_one_pass_under_any_membership_changes(
 
 @given(joins=newcomers, slow=st.sampled_from([1.0, 8.0, 1000.0]))
 def test_a_joining_worker_does_not_stall_the_others(joins: Times, slow: float) -> None:
-    """With newcomers, however slow, step after step is taken as early as it would be without them, or earlier; what
-    one holds at the end goes back when its round closes, and may take one step more."""
+    """With new workers, however slow, each step is taken no later than without them.
+
+    A block that a new worker holds at the end is returned when its round closes, which may add one step.
+    """
     alone, grown = Run("static", k=LEAST), Run("static", joins, slow=slow, k=LEAST)
     for before, after in zip(alone.closed, grown.closed, strict=False):
         assert after.closed_s <= before.closed_s
@@ -99,8 +104,10 @@ def test_a_joining_worker_does_not_stall_the_others(joins: Times, slow: float) -
 
 @given(joins=newcomers, leaves=newcomers)
 def test_a_newcomer_is_used_at_once(joins: Times, leaves: Times) -> None:
-    """It has work in the very wake that it joins in, or when the step is done that is being computed just then; until
-    all data of the run is given out. One that left its gradient behind has been part of the step, and waits for it."""
+    """A new worker gets work in the batch in which it joins, or after the current step, while data remain.
+
+    A worker that left its gradient behind has taken part in the step and waits for it.
+    """
     came_s: dict[str, float] = {}  # of those who wait
     answered: set[str] = set()  # in this step
     given: set[tuple[object, object]] = set()  # blocks of data

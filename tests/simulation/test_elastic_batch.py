@@ -29,7 +29,7 @@ moments = st.lists(st.tuples(st.floats(0, 30), st.sampled_from([f"worker-{number
 
 
 class Run:
-    """On a bowl, and the virtual clock."""
+    """A run on the quadratic toy problem and the virtual clock."""
 
     def __init__(self, shared: GlobalBatch, workers: int, joins: Times = (), leaves: Times = (), **more: Any) -> None:
         self.strategy, values = strategy(shared=shared, **more), MemoryValues()
@@ -58,7 +58,7 @@ def test_a_batch_grows_with_the_workers_up_to_its_most() -> None:
 
 
 def test_larger_batches_count_by_their_gain() -> None:
-    """So an epoch takes more data, and the learning rate is as much higher."""
+    """An epoch then takes more data, and the learning rate is higher by the same factor."""
     run = Run(GlobalBatch(1, 8), 8, epochs=20)
     gains, rates, epochs = run.of("gain"), run.of("learning_rate"), run.of("epoch")
     assert gains[0] == 1, "nothing is known yet"
@@ -73,7 +73,7 @@ def test_larger_batches_count_by_their_gain() -> None:
 
 
 def test_single_gradient_steps_give_no_estimate_of_the_gain() -> None:
-    """Or nobody would ever give it a second worker, with which it would find out."""
+    """Otherwise it would never get the second worker that it needs to measure the gain."""
     assert not Run(GlobalBatch(1, 8), 1).of("doubled_speed")
     assert all(1 <= speed <= 2 for speed in Run(GlobalBatch(1, 8), 2).of("doubled_speed"))
 
@@ -90,7 +90,7 @@ def test_a_gain_is_between_one_and_the_batchs_growth(variance: float, norm2: flo
 
 @given(noise=st.floats(0, 100), workers=st.integers(1, 16))
 def test_the_controller_predicts_the_speedup_of_more_workers(noise: float, workers: int) -> None:
-    """From one measurement, and what the run says of twice as many: the noise of gradients has Amdahl's form."""
+    """From one measurement and the run's estimate for twice the workers, since gradient noise follows Amdahl's law."""
     scale = NoiseScale(variance=noise, norm2=1.0, seen=1.0)
     counts = [workers, 2 * workers, 4 * workers, 10 * workers]
     true = [scale.gain(count, than=1) for count in counts]

@@ -1,6 +1,6 @@
-"""An engine killed at any instant loses nothing: every strategy and quorum, calm and stormy, at seeded positions.
+"""An engine killed at any point loses nothing: every strategy and quorum, with and without faults.
 
-`make soak` draws other positions, and more of them.
+Kill positions are seeded; `make soak` draws more of them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MakeWorld = Callable[[], Scenario]
 
 
 class Uninterrupted(NamedTuple):
-    """What the run comes to when nobody kills it, and how often it passes each instant."""
+    """The outcome of the run without kills, and how often it passes each crash point."""
 
     end: Outcome
     passed: Mapping[str, int]
@@ -43,7 +43,7 @@ class Uninterrupted(NamedTuple):
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """In memory where there is such a disk: the thousands of syncs are not what is tested here."""
+    """A folder on a RAM disk if there is one, since the thousands of syncs are not under test."""
     memory = Path("/dev/shm")
     with TemporaryDirectory(dir=memory if memory.is_dir() else None) as folder:
         yield Path(folder)
@@ -76,7 +76,7 @@ def uninterrupted(make_world: MakeWorld) -> Uninterrupted:
 
 
 def positions(case: str, faulty: bool) -> Sequence[int]:
-    """One for each case, and another for it in the storm, so that every instant is struck in many cases of both."""
+    """Return one position per case, and another with faults, so that every crash point is hit in many cases."""
     if SOAK:
         return range(14 * len(INSTANTS))
     return [(list(CASES).index(case) + 3 * faulty) % len(INSTANTS)]

@@ -35,7 +35,7 @@ QUICK = {"init": Constant(0.1), "evaluate": Constant(0.1)}
 
 
 def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
-    """Whoever trains longer does better, by chance more or less."""
+    """Execute toy trials whose scores improve with training, plus noise."""
     if work.kind != "trial":
         return {}, {"train_samples": 10.0, "validation_samples": 10.0, "test_samples": 0.0}
     number, end = int(str(work.params["number"])), float(str(work.params["end"]))
@@ -54,7 +54,7 @@ def core_of(method: str, trials: int) -> Core:
 
 @dataclass
 class Run:
-    """A whole search; works that are no trials take next to no time."""
+    """A whole search, in which only trials take time."""
 
     core: Core
     pool: VirtualPool
@@ -91,7 +91,7 @@ def test_ten_thousand_trials_of_any_length_keep_all_slots_busy_until_the_last_on
 @pytest.mark.parametrize("workers", [1, 3, 8])
 @pytest.mark.parametrize("method", ["asha", "tpe", *soak_only("cma_es", "hyperband", "median", "nsga2", "random")])
 def test_a_seed_gives_one_search_for_each_number_of_workers_however_unequal(method: str, workers: int) -> None:
-    """The same again from its wakes alone. And no configuration is proposed twice."""
+    """The search also replays from its events, and proposes no configuration twice."""
 
     def again() -> Run:
         latency = Latency(ShiftedExponential(), factors={worker: 1.0 + worker for worker in range(workers)})

@@ -43,7 +43,7 @@ def played(
     faults: Faults | None = None,
     before: Callable[[Work], None] = lambda work: None,
 ) -> tuple[MemoryValues, list[Work]]:
-    """To its end. Every worker is a site, with all data. before: any work is done."""
+    """Run to the end with every worker as a site that has all data. `before` is called before each work item."""
     values, works = MemoryValues(), list[Work]()
     execute = make_executor(values, Context(Digits(), 0))
 
@@ -78,7 +78,7 @@ def test_weights_equal_plain_averaging_up_to_the_quantization_step() -> None:
 
 
 def test_no_uploaded_value_reveals_a_sites_weights() -> None:
-    """Whatever the server has, in memory or kept for a resume, lies in these values."""
+    """These values are everything that the server has, in memory or kept for a resume."""
     values, works = played(SecureFederation(SETTINGS))
     sent = [work for work in works if work.kind == "secure_update"]
     assert all(work.lasting for work in works if work.place.worker)
@@ -99,7 +99,7 @@ def test_secure_aggregation_continues_while_sites_join_and_leave(seed: int) -> N
 
 
 def test_a_round_restarts_when_no_site_answers_a_protocol_step() -> None:
-    """As when the server is started again."""
+    """This happens when the server is restarted."""
     strategy, left = SecureFederation(SETTINGS), Counter[str]()
 
     def leaving(work: Work) -> None:

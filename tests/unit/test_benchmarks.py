@@ -1,4 +1,4 @@
-"""What the benchmarks share: which code a figure comes from, and traces of real stragglers as latencies."""
+"""Shared benchmark code: the code hash of a result, and real straggler traces as latencies."""
 
 from __future__ import annotations
 

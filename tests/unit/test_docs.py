@@ -59,7 +59,7 @@ def specs() -> Iterator[tuple[str, str, str]]:
 
 @pytest.fixture
 def user_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Where a user's task.py lies, imported from as by the command line, and the models that pages speak of."""
+    """A folder with a user's task.py, importable as from the command line, and the models that the pages mention."""
     for name in ("base", "code", "math"):
         (tmp_path / name).mkdir()
         save_file({"weight": torch.ones(8, 8)}, tmp_path / name / "model.safetensors")
@@ -188,7 +188,7 @@ def _cells(row: str) -> int:
 
 
 def _in_spec(keys: list[str]) -> bool:
-    """Whether a mapping of the schema, references and alternatives resolved, has these keys below one another."""
+    """Return whether the schema has this path of keys, after resolving references and alternatives."""
     found = [json_schema()]
     for key in keys:
         found = [inner for schema in found for inner in _resolved(schema.get("properties", {}).get(key))]

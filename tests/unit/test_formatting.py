@@ -1,4 +1,4 @@
-"""Figures as people say them, whatever view they are in."""
+"""Readable formatting of numbers, shared by all views."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The arithmetic of the benchmark `goodput`: what was lost is neither useful nor part of the loss that is watched."""
+"""The arithmetic of the `goodput` benchmark: lost work counts neither as useful nor toward the loss."""
 
 from __future__ import annotations
 

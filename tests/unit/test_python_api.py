@@ -1,4 +1,4 @@
-"""What the commands do can be had from Python."""
+"""The Python functions that correspond to the commands."""
 
 from __future__ import annotations
 

@@ -161,7 +161,7 @@ def test_an_aggregator_is_back_when_a_round_closes() -> None:
 def test_an_engine_that_was_killed_is_back_when_a_round_closes_and_one_that_was_stopped_never_was_away(
     stopped: bool, failovers_s: list[float]
 ) -> None:
-    """Killed 10 s after its start, resumed 15 s later; its workers went with it."""
+    """The engine and its workers are killed 10 s after the start, and resumed 15 s later."""
     failovers, attendance = Failovers(), ResultClassifier()
     failovers.observe_record(started())  # 22:13:20
     seen(failovers, attendance, EventBatch(0.0, (Joined("worker-0"),)), NOTHING)

@@ -1,4 +1,4 @@
-"""A user's folder hides none of Python's own modules, in no process of a run, and is before what is installed."""
+"""A user's folder never shadows the standard library in any process, and precedes installed packages."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_the_order_of_the_starting_process_counts(monkeypatch: pytest.MonkeyPatc
 
 
 def test_another_copy_of_ripieno_provides_its_tasks_but_not_its_code(project: Path) -> None:
-    """Such as the one that Ray made for a job, of which a run is resumed or replayed elsewhere."""
+    """An example is Ray's copy for a job, when its run is resumed or replayed elsewhere."""
     (copy := project / "copy" / "orchestrator" / "core").mkdir(parents=True)
     (copy.parent / "__init__.py").write_text("raise AssertionError('not to be imported')")
     (project / "copy" / "only_there.py").touch()

@@ -46,7 +46,7 @@ BY_THE_WORKER = {
     "fsdp": ("a term of the parameters of blocks",),
     "zero 3": ("a term of the parameters of blocks", "a term of all parameters", "hypernetwork", "physics-informed"),
 }
-"""Model cases that are refused: before anything starts, and when a worker gets ready."""
+"""Models that are rejected: before the start, or during a worker's warm-up."""
 
 WORK, BATCH, MOMENTUM = 1, 8, 0.5
 SGD = {"name": "sgd", "lr": 1.0, "momentum": MOMENTUM}
@@ -79,7 +79,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
 
 
 def gradient_of_halves(context: Context, arguments: Mapping[str, Any], weights: Tensors) -> Tensor:
-    """Of the first batch, each half with the chance of its rank."""
+    """Return the first batch's gradient, computing each half with its rank's RNG seed."""
     model, halves = context.model(arguments), []
     for rank, half in enumerate(context.order(0)[:BATCH].chunk(2)):
         model.load(weights)
@@ -98,7 +98,7 @@ def told_by_the_gate(case: ModelCase, engine: str) -> list[FindingTopic]:
 
 
 def in_turn() -> Iterator[Any]:
-    """Of each model case one engine in every `make test`, and all in `make soak`."""
+    """Yield one backend per model for regular runs, and the others for `make soak`."""
     for turn, engine in enumerate(ENGINES):
         for number, case in enumerate(TRAINED):
             marks = [pytest.mark.soak] if (number - turn) % len(ENGINES) else []

@@ -75,7 +75,7 @@ def test_single_worker_gradients_file_evaluation_and_replay_equal_the_plain_loop
 
 
 def in_turn() -> Iterator[Any]:
-    """Of each model case one verb in every `make test`, and all in `make soak`."""
+    """Yield one verb per model for regular runs, and the others for `make soak`."""
     for number, case in enumerate(LOCALLY):
         for turn, verb in enumerate([compare_local_steps, compare_client_update, compare_trial]):
             marks = [pytest.mark.soak] if (number - turn) % 3 else []

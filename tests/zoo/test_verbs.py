@@ -1,4 +1,4 @@
-"""Every model case of the zoo goes through whatever looks into a model: rules that learn, shared weights, merges."""
+"""Every zoo model runs through the methods that inspect a model: learned rules, shared weights and merges."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ SECTIONS: Mapping[str, Mapping[str, Any]] = {
 
 
 def each_in_turn() -> Iterator[Any]:
-    """Of each model case one verb in every `make test`, and all in `make soak`."""
+    """Yield one verb per model for regular runs, and the others for `make soak`."""
     for number, case in enumerate(TRAINED):
         for turn, verb in enumerate(SECTIONS):
             marks = [pytest.mark.soak] if (number - turn) % len(SECTIONS) else []

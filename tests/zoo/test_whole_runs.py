@@ -1,4 +1,4 @@
-"""Whole runs of model cases: what a run prints is what its file scores, and it is its own replay, for every verb."""
+"""Whole runs of zoo models under every verb: the saved model scores as reported, and the run equals its replay."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def spec_of(state: Path, task: str, verb: dict[str, Any]) -> Spec:
 
 
 def require_delivered(outcome: Outcome, task: str) -> None:
-    """What was printed is what the file scores, in a model that was made by nobody but the user."""
+    """Assert that the reported metrics are those of the file, loaded into the user's own model."""
     assert outcome.outcome == "done", outcome.reason
     assert outcome.model_file is not None
     torch.manual_seed(99)
@@ -108,7 +108,7 @@ AUTOHAS = {"updates": 2, "steps": 3, "candidates": 2, "warm_up": 1}
     ids=["random", "pbt", "autohas, kept", "autohas, fresh"],
 )
 def test_a_search_saves_frozen_parameters_with_the_trained_ones(tmp_path: Path, method: Any) -> None:
-    """Each first seed freezes other numbers; the file has those that its trial had."""
+    """Each seed freezes different values; the file has those of the chosen trial."""
     space = {"optimizer.lr": {"log": [0.001, 0.1]}} if method == "pbt" else {"model.width": {"choice": [3, 5]}}
     search = {"workers": 2, "method": method, "space": space, "epochs": 2.0, "confirm": {"top": 2, "seeds": 2}}
     search |= {"metric": "loss"} if isinstance(method, dict) else {"metric": "loss", "trials": 4}

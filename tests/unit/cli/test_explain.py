@@ -34,7 +34,7 @@ def test_explain_shows_a_keys_allowed_values_and_default(key: str, expected: lis
     "key", [*list_child_keys(("train",)), *list_child_keys(("search",)), *list_child_keys(("federate",))]
 )
 def test_the_example_of_a_key_is_valid(key: str) -> None:
-    """By itself; what it cannot stand beside is another matter."""
+    """Each example is checked alone, not for conflicts with other keys."""
     keys = next((verb, key) for verb in ("train", "search", "federate") if key in list_child_keys((verb,)))
     *_, last = [*list_key_facts(keys)]
     if last[0] == "example":

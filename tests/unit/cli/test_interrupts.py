@@ -43,7 +43,7 @@ sys.exit({"done": 0, "interrupted": 130}[outcome.outcome])
 
 @contextmanager
 def a_run(*, wait: bool, show: str = "people", hold_s: float = 0.0) -> Iterator[subprocess.Popen[str]]:
-    """A process in the midst of a run. wait: until it is asked to stop; then it holds on for hold_s."""
+    """Start a process in the middle of a run. With `wait`, it runs until asked to stop and then for `hold_s` more."""
     program = RUN.replace("WAIT", str(wait)).replace("SHOW", repr(show)).replace("HOLD", str(hold_s))
     pipe = subprocess.PIPE
     process = subprocess.Popen([sys.executable, "-c", program], stdout=pipe, stderr=pipe, text=True)
@@ -58,7 +58,7 @@ def a_run(*, wait: bool, show: str = "people", hold_s: float = 0.0) -> Iterator[
 
 
 def finish(process: subprocess.Popen[str]) -> tuple[str, str]:
-    """What it prints from now on, a little of either, until it ends."""
+    """Wait for the process to end, and return its remaining stdout and stderr."""
     assert process.stdout is not None
     assert process.stderr is not None
     printed = process.stdout.read(), process.stderr.read()

@@ -23,12 +23,12 @@ LESS = {
     "merge": ["merge.parents.epochs=1"],
     "gpt": ["train.epochs=0.05", "train.evaluate_every.epochs=0.05"],
 }
-"""Of what a template does, so that it takes a second."""
+"""Overrides that shorten a template's run to a second."""
 
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """An empty folder of a user, whose task is nobody else's."""
+    """An empty user folder with its own task module."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     sys.modules.pop("task", None)

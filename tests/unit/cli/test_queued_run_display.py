@@ -51,7 +51,7 @@ RUNNING = structs.replace(
 
 @pytest.fixture
 def queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Queue]:
-    """Of a controller that answers, with one run."""
+    """The queue of a live controller, with one run."""
     monkeypatch.chdir(tmp_path)
     queue = Queue(tmp_path / "runs")
     queue.add(Entry(run="sweep", spec=WAITING.spec, cwd="", folder="", kind="CPU", submitted_s=0.0, why=WHY))
@@ -107,7 +107,7 @@ def test_a_run_is_watched_to_its_end_and_the_command_ends_as_it_did(
     original = Client._call_with_failover
 
     def goes_on(client: Client, call: str, message: object) -> object:
-        """With each question that is answered."""
+        """Advance the run with each answered request."""
         answer = original(client, call, message)
         queue.change("sweep", status=Status.FAILED, why="it was too much")
         return answer

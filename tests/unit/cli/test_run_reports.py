@@ -27,7 +27,7 @@ from ripieno.orchestrator.summary.outcome import (
 
 @pytest.fixture
 def outcome(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Outcome:
-    """Of a run in ./runs that went well."""
+    """Return the outcome of a successful run in ./runs."""
     monkeypatch.chdir(tmp_path)
     folder = tmp_path / "runs" / "r-7f3"
     return Outcome(

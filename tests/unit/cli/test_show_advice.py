@@ -18,7 +18,7 @@ LONG = {"epochs": 4, "evaluate_every": {"epochs": 4}}
 
 
 def seen(spec: Spec, latency: Latency) -> tuple[dict[TimeCategory, float], list[str], float]:
-    """Of a whole run on the virtual clock: where its time went, what is advised, and how long it took."""
+    """Simulate a run and return its time breakdown, its advice and its duration."""
     spent, summary = TimeBreakdown(), Summary()
     for batch, actions in simulate_run(spec, latency):
         spent.seen(batch, actions)

@@ -22,7 +22,7 @@ def in_a_fork(check: Callable[[], bool]) -> bool:
 
 
 def is_open(descriptor: int, file: os.stat_result) -> bool:
-    """Whether it still is this file: a fork may have opened another under its number."""
+    """Return whether the descriptor is still this file; a fork may have reused its number."""
     try:
         return os.path.samestat(os.fstat(descriptor), file)
     except OSError:

@@ -23,7 +23,7 @@ WARM = "ripieno.trainers.errors"
 
 
 def describe(argument: str) -> None:
-    """Prints what the process is."""
+    """Print the process's state."""
     given = (argument, os.environ["FOR_ONE"], os.environ.get("FOR_ANOTHER"), Path.cwd().name, "imported" in sys.path)
     print(
         *given,
@@ -45,7 +45,7 @@ def leave(argument: str) -> None:
 
 
 def stay(argument: str) -> None:
-    """With a process of its own beside it."""
+    """Start a child process and keep running."""
     subprocess.Popen(["sleep", "60"])
     Path(argument).touch()
     time.sleep(60)
@@ -174,7 +174,7 @@ def test_a_folder_that_others_may_enter_is_not_trusted() -> None:
 
 
 def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
-    """Whoever reads it through a pipe would wait for the fork_server, too, which others still need."""
+    """Otherwise a reader of the pipe would also wait for the fork server, which others still need."""
     fork_server = ForkServer.new()
     first = (
         f"from ripieno.cluster.forkserver import ForkServer; held = ForkServer({fork_server.name!r}).held(); "

@@ -1,4 +1,4 @@
-"""What is uploaded with a run."""
+"""The code that is uploaded with a run."""
 
 import io
 import json

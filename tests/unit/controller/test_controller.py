@@ -60,7 +60,7 @@ def queue(tmp_path: Path) -> Queue:
 
 
 def entry(run: str, size: int = 1, kind: str = "CPU", most: int = 1) -> Entry:
-    """most: workers, of `size` each."""
+    """Return a queue entry for up to `most` workers of `size` each."""
     return Entry(run=run, spec={"task": run}, cwd="", folder="", kind=kind, each=size, most=most, submitted_s=0.0)
 
 

@@ -43,7 +43,7 @@ DIGITS = {"task": "tests.support.digits_task:Digits", "train": {"workers": {"min
 
 
 class Controlled:
-    """A state folder whose service comes and goes."""
+    """A state folder whose service can be started and stopped."""
 
     def __init__(self, state: Path) -> None:
         self.queue, self.beats = Queue(state), Heartbeats()

@@ -33,7 +33,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server(queue, monkeypatch):
-    """A server that is owed notifications: run a is done, and b has failed."""
+    """A server with two pending notifications: run a is done, and b has failed."""
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.received, server.status, url = [], 200, f"http://127.0.0.1:{server.server_port}"

@@ -34,7 +34,7 @@ from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 
 
 class Script:
-    """Asks what it is given, when it is given; remembers what it was told."""
+    """A strategy that requests scripted work and records its results."""
 
     def __init__(self, *works: Work) -> None:
         self.to_ask = list(works)
@@ -64,7 +64,7 @@ class Script:
 
 
 class WaitFor:
-    """k of those present, at most; remembers the evidence."""
+    """A quorum of at most k of the present workers, which records its evidence."""
 
     def __init__(self, k: int, deadline_s: float | None = None, at_least: int = 1) -> None:
         self.k, self.deadline_s, self.at_least = k, deadline_s, at_least
@@ -329,7 +329,7 @@ def test_a_state_of_every_kind_survives_json() -> None:
 
 
 def test_a_busy_ineligible_worker_does_not_count_as_present() -> None:
-    """As where the clients of a round are all asked at once: nobody else will answer, however busy."""
+    """This applies when all clients of a round are asked at once: no other worker will answer."""
     stage = Stage(Script(gradient(0), gradient(1), gradient(2, round_=1), gradient(3, round_=1)), WaitFor(9))
     stage.wake(answer(0, "a"))
     stage.wake(answer(1, "b"))
@@ -357,7 +357,7 @@ def test_late_work_that_has_not_started_is_never_assigned() -> None:
 
 @pytest.mark.parametrize("rings", [False, True])
 def test_a_resumed_pool_receives_the_cancellations_again(rings: bool) -> None:
-    """Late work that is interrupted, and work that was asked for what it has."""
+    """Both for interrupted late work and for requests of partial results."""
     late = Late.DROP if rings else Late.INTERRUPT
     stage = Stage(Script(*(gradient(number, worker, late=late) for number, worker in enumerate("abc"))), WaitFor(2))
     stage.quorum.rings, stage.strategy.to_ask = rings, [gradient(3, "d", round_=1)]

@@ -165,7 +165,7 @@ def test_an_endless_round_closes_and_reopens_with_each_request() -> None:
 
 
 class Whims(Struct):
-    """What `Whim` remembers."""
+    """The state of the random strategy."""
 
     asks: int = 0
     round: int = 0
@@ -174,7 +174,7 @@ class Whims(Struct):
 
 
 class Whim:
-    """Asks for work of every kind at random until it has asked for 60; all that it does follows from its seed."""
+    """A strategy that requests 60 work items of every kind at random, determined by its seed."""
 
     MOST = 60
 
@@ -233,7 +233,7 @@ class Whim:
 
 @dataclass
 class Chance:
-    """Any decision that a policy may take, from the seed."""
+    """A quorum that makes any valid decision, determined by its seed."""
 
     seed: int
 
@@ -246,7 +246,7 @@ class Chance:
 
 
 class Mob:
-    """Workers of one to three slots that come, go, fail, answer twice and answer late, as any pool may report it."""
+    """Workers with one to three slots that join, leave, fail, answer twice and answer late."""
 
     def __init__(self, seed: int) -> None:
         self.draw = Random(seed)

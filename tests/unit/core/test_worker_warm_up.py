@@ -178,7 +178,7 @@ def test_rounding_differences_and_an_earlier_processs_fingerprint_are_not_mismat
 
 
 def test_a_worker_with_different_evaluation_samples_fails_the_run() -> None:
-    """Which it reads only then."""
+    """It reads those samples only when it evaluates."""
     works = [
         gradient(number, worker)._replace(kind="evaluate", counts=Counts.ASIDE) for number, worker in enumerate("ab")
     ]

@@ -1,4 +1,4 @@
-"""Alerts and dashboard ask for metrics that there are, in expressions that Prometheus understands."""
+"""Alerts and the dashboard query existing metrics, in valid Prometheus expressions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ METRICS = {
     "ripieno_database_errors_total": [],
     **{name: ["run"] for name in RUN_GAUGES},
 }
-"""What the controller exports and may be asked for, with the labels of each."""
+"""The metrics that the controller exports, with their labels."""
 
 
 def alerts() -> Sequence[Mapping[str, Any]]:

@@ -1,4 +1,4 @@
-"""The other files of deploy/: their own tools take them, and they name the versions that this repository is."""
+"""The other files of deploy/ are accepted by their tools and name this repository's versions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECRETS = ("POSTGRES_PASSWORD", "RAY_AUTH_TOKEN", "S3_SECRET")
 
 @pytest.fixture(scope="module")
 def compose() -> Mapping[str, Any]:
-    """As Docker Compose understands it."""
+    """Return the file as Docker Compose resolves it."""
     done = run("docker-compose", "-f", DEPLOY / "compose.yaml", "config", **dict.fromkeys(SECRETS, "secret"))
     assert done.returncode == 0, done.stderr
     found: Mapping[str, Any] = yaml.safe_load(done.stdout)

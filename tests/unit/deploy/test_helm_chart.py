@@ -1,4 +1,4 @@
-"""The Helm chart, rendered by Helm, and the KubeRay job: Kubernetes 1.37 would take what they say."""
+"""The rendered Helm chart and the KubeRay job are valid for Kubernetes 1.37."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def rendered(values: Document) -> Sequence[Document]:
 
 
 def require_valid(document: Document) -> None:
-    """As the API server would, refusing unknown fields; of a Ray cluster its Pods."""
+    """Validate as the API server would, rejecting unknown fields. For a Ray cluster, validate its Pods."""
     if document["apiVersion"] != "ray.io/v1":
         kubernetes.validate(document, KUBERNETES, strict=True)
         return

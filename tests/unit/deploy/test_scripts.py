@@ -57,9 +57,9 @@ Start = Callable[..., subprocess.Popen[str]]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Starts a script of deploy/ among commands that are given as Python.
+    """Start a script of deploy/ with fake commands written in Python.
 
-    What they say by `called()` is a line each of tmp_path/calls: process, name, RAY_ADDRESS, words.
+    Each `called()` appends a line to tmp_path/calls: process, name, RAY_ADDRESS and arguments.
     """
     started: list[subprocess.Popen[str]] = []
 
@@ -87,7 +87,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 def calls(folder: Path, name: str, count: int = 1) -> Sequence[Sequence[str]]:
-    """Of a command, as soon as there are so many."""
+    """Wait for this many calls of a command and return them."""
     last_s = time.monotonic() + PATIENCE_S
     while True:
         lines = (folder / "calls").read_text().splitlines() if (folder / "calls").exists() else []

@@ -27,7 +27,7 @@ BOTH = {"model.width": {"choice": [8, 32]}, "optimizer.lr": {"log": [0.05, 1.0]}
 
 
 def searched(state: Path, space: Any = BOTH, **options: Any) -> Spec:
-    """Eight updates of digits on four workers, untracked; options: of the method."""
+    """Return an untracked spec for eight updates on the digits with four workers and these method options."""
     return Spec.model_validate(
         {
             "task": "tests.support.digits_task:Digits",

@@ -1,4 +1,4 @@
-"""Verbs one after another: each stage starts from what the one before it left, and the whole can be resumed."""
+"""Chains: each stage starts from the previous one's outputs, and a chain can be resumed."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def chain_spec(state: Path, **changes: Any) -> Spec:
 
 
 class Stages(StopAfter):
-    """Does the stages of a chain, and goes on with those that have begun, until it is to stop."""
+    """Runs or resumes the stages of a chain until it is asked to stop."""
 
     def do(self, spec: Spec, run: str, parent: str) -> Outcome:
         folder = Path(spec.state) / run

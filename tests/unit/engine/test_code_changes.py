@@ -43,7 +43,7 @@ def stopped(state: Path, batches: int = 20) -> Outcome:
 
 @pytest.fixture
 def old_code(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
-    """What is begun before it is undone is written by another Ripieno."""
+    """Until undone, new runs are recorded as written by another version of Ripieno."""
     with monkeypatch.context() as patch:
         for module in (record, lifecycle, snapshots):
             patch.setattr(module, "get_code_version", lambda: OLD)

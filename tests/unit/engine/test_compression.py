@@ -23,7 +23,7 @@ from tests.support.soak_marks import soak_only
 
 
 class OfAnotherHost(SharedValues):
-    """Values as a worker has them that shares no memory with its engine: what it remembers, only this object has."""
+    """The values of a remote worker, whose resident state exists only in this object."""
 
     def __init__(self, folder: SharedFolder) -> None:
         super().__init__(folder)
@@ -47,7 +47,7 @@ def open_remote(started: Started, spec: Spec, values: SharedFolder) -> Pool:
 @pytest.mark.parametrize("open_pool", [open_inline_pool, open_remote])
 @pytest.mark.parametrize("compression", ["int4", *soak_only("int8", "top_k", "subspace")])
 def test_a_stopped_run_resumes_and_equals_its_replay(tmp_path: Path, compression: str, open_pool: Any) -> None:
-    """Also from an earlier snapshot than the newest."""
+    """Also from a snapshot before the newest."""
     stop = StopAfter(60)
     spec = digits_spec(tmp_path, compression=compression, epochs=4).model_copy(update={"times": Times(snapshot_s=1e-9)})
     stopped = start(spec, open_pool=open_pool, observers=[stop], stop=stop)

@@ -1,4 +1,4 @@
-"""What was trained is not lost to a mistake that shows late; and a run that failed goes on once its cause is mended."""
+"""A late error does not lose the trained model, and a failed run resumes once its cause is fixed."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ pytestmark = pytest.mark.slow
 
 TEST_SAMPLES = 397
 BROKEN = set[str]()
-"""What of the task is not mended yet."""
+"""The parts of the task that are currently broken."""
 
 
 class Mistaken(Digits):
-    """Its author's mistakes show where the data are, or the steps, for which they were not made."""
+    """A task with bugs that appear only on some splits or at later steps."""
 
     calls = 0
 
@@ -129,7 +129,7 @@ def test_a_chain_resumes_at_the_failed_stage(tmp_path: Path) -> None:
 
 
 class InTheWay:
-    """A file where the run's pictures and tables are to lie."""
+    """Creates a file where the run's plots and tables belong."""
 
     def __init__(self, state: Path) -> None:
         self.state = state

@@ -1,4 +1,4 @@
-"""Which device errors are blamed on the GPU."""
+"""Attribution of device errors to the GPU."""
 
 import pytest
 import torch

@@ -24,7 +24,7 @@ FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=
 
 
 def federated(state: Path, **federate: Any) -> Spec:
-    """Three rounds of ten clients with digits on four workers, untracked; federate: what is to be otherwise."""
+    """Return an untracked spec for three rounds of ten clients on four workers. `federate` overrides its options."""
     settings: dict[str, Any] = {
         "workers": 4,
         "clients": 10,
@@ -101,7 +101,7 @@ def test_equal_specs_give_equal_weights_and_another_seed_does_not(tmp_path: Path
     "more", [{}, {"draw": {"by": "samples"}, "server_optimizer": {"name": "sgd", "lr": 0.5}}], ids=["as it is", "alike"]
 )
 def test_vectorized_clients_give_the_same_model_as_sequential_ones(tmp_path: Path, more: dict[str, Any]) -> None:
-    """But for rounding; and every worker but the first may be missing."""
+    """Up to rounding, and with any number of workers."""
     more = {"aggregation": "fedavg", "clients_per_round": 7, **more}
     specs = [federated(tmp_path, together=most, **more) for most in (1, 3, 7)]
     alone, *others = (load_file(start(spec, open_pool=open_inline_pool).folder / "model.safetensors") for spec in specs)

@@ -1,4 +1,4 @@
-"""A search whose engine is killed, and what the next one on this host finds."""
+"""A search whose engine is killed, and its resume on the same host."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RUN = "killed"
 
 
 class Killer:
-    """Ends its own process at once after so many wakes."""
+    """Kills its own process after this many event batches."""
 
     def __init__(self, batches: int) -> None:
         self.left = batches
@@ -39,7 +39,7 @@ class Killer:
 
 
 def use_own_memory(patch: pytest.MonkeyPatch, folder: Path) -> None:
-    """Other tests' runs, which begin at any time, would clear what a killed one left in that of the host."""
+    """Use private shared memory, because other tests' runs would clean up after the killed one."""
     for module in ("storage.run_folder", "running.open_run"):
         patch.setattr(f"ripieno.orchestrator.{module}.SHM_ROOT", folder)
 

@@ -1,4 +1,4 @@
-"""Merges of the small real task, whole: from their spec to their model, table, picture and manifest."""
+"""Whole merges of a small real task, from the spec to the model, table, plot and manifest."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def trained(state: Path, name: str, **train: Any) -> Outcome:
 
 
 def accuracy(outcome: Outcome) -> float:
-    """Of its model file on test data, by plain PyTorch."""
+    """Return the model file's test accuracy, computed with plain PyTorch."""
     assert outcome.model_file is not None
     module = build_model(Digits(), read_model_arguments(outcome.model_file))
     weights = Layout.from_module(module).flatten_state(load_file(outcome.model_file))

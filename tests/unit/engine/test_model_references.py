@@ -39,7 +39,7 @@ def state(tmp_path: Path) -> Path:
 
 
 def ended(files: RunFolder) -> None:
-    """Gives a run's journal an end that knows the models that lie there."""
+    """Append a final record that lists the run's models."""
     with closing(FileJournal(files.journal, files.run)) as journal:
         journal.append(Started(files.run, {}, "", "", {}, 0, ""))
         journal.append(Ended("done", "", "", "", hash_model_files(files)))

@@ -41,7 +41,7 @@ class Mine(Digits):
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Its task fails after forty losses."""
+    """A project whose task fails after forty losses."""
     (folder := tmp_path / "project").mkdir()
     (package := folder / "mine").mkdir()
     (package / "__init__.py").write_text("")
@@ -61,7 +61,7 @@ def forget_modules() -> None:
 
 
 def ran(project: Path, **train: object) -> Path:
-    """The folder of a run in there, which may fail."""
+    """Run in the project, allowing failure, and return the run's folder."""
     spec = digits_spec(project / "runs", workers=2, **train)
     tracking = spec.tracking.model_copy(update={"uri": "postgresql://ann:hunter2@db/mlflow"})
     spec = spec.model_copy(update={"task": "mine.task:Mine", "tracking": tracking})
@@ -71,7 +71,7 @@ def ran(project: Path, **train: object) -> Path:
 
 
 def moved(run: Path, project: Path, other_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The run in its bundle, when all that it was made of is gone."""
+    """Bundle the run, delete the originals and return the unpacked run."""
     write_bundle(run, other_folder.with_suffix(".tar.gz"))
     other_folder.mkdir()
     monkeypatch.chdir(other_folder)

@@ -91,7 +91,7 @@ def spec_of(name: str, state: Path) -> Spec:
 
 
 def scores(file: Path) -> dict[str, float]:
-    """Of the model in a file, on all validation and test data, computed as anybody would."""
+    """Return a model file's metrics on all validation and test data, computed with plain PyTorch."""
     task, metrics = Digits(), dict[str, float]()
     model = build_model(task, read_model_arguments(file))
     load_model(model, file)
@@ -168,7 +168,7 @@ def test_an_early_stop_is_reported_with_the_model_that_was_kept(tmp_path: Path) 
 
 
 class Unheard(Digits):
-    """A figure that is no number, whatever the model."""
+    """Has a metric that is always NaN."""
 
     def metrics(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
         return {**super().metrics(model, batch), "auc": nan}
@@ -184,7 +184,7 @@ def test_an_early_stop_on_an_always_nan_metric_is_reported(tmp_path: Path) -> No
 
 
 def test_reported_metrics_match_for_a_chain(tmp_path: Path) -> None:
-    """Whose figures are those of its last stage's model."""
+    """A chain reports the metrics of its last stage's model."""
     spec = spec_of("search", tmp_path).model_dump(mode="json")
     del spec["search"]["space"]["model.width"]
     chain = check({**spec, "then": [{"merge": {"workers": 2, "method": "ensemble"}}]})

@@ -1,4 +1,4 @@
-"""What a site may answer, and what is refused before it counts."""
+"""Validation of a site's results before they count."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def test_a_corrupted_update_is_rejected_or_matches_the_weights_layout(
 
 
 def test_a_sites_warm_up_result_may_have_only_the_expected_metrics(folder: SharedFolder) -> None:
-    """Two that said that their samples are not alike would end the run."""
+    """Otherwise two sites that reported different fingerprints could end the run."""
     work = Work(-1, 0, PREPARE, {}, {})
     assert (
         make_result_validator(folder)(work, answer({}, {"train_samples": 8.0, "rehearsed": 1.0, "parameters": 6.0}))

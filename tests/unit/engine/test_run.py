@@ -48,7 +48,7 @@ FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=
 
 
 def plain_training_loop(spec: Any) -> dict[str, torch.Tensor]:
-    """What anybody would write: the same model, the same batches, the same optimizer."""
+    """Train the same model on the same batches with the same optimizer, in plain PyTorch."""
     task, train = Digits(), spec.train
     torch.manual_seed(spec.seed)
     model = task.model()
@@ -140,7 +140,7 @@ def test_starting_from_an_existing_model_resets_the_optimizer_state(tmp_path: Pa
 
 
 def test_a_training_that_another_one_continues_is_one_training(tmp_path: Path) -> None:
-    """Its optimizer, its schedule and its data go on; the first two epochs are not done again."""
+    """The optimizer, schedule and data order continue; the first two epochs are not repeated."""
     settings: dict[str, Any] = {
         "workers": 1,
         "optimizer": {"name": "adamw", "lr": 0.01},
@@ -358,7 +358,7 @@ def test_decisions_record_the_quorum_size_and_reason(tmp_path: Path) -> None:
 
 
 def test_the_context_matches_that_of_the_workers() -> None:
-    """Guards the loop above: the permutation that it uses is the one that gradients use."""
+    """Checks the loop above: it uses the same permutation as the gradient operation."""
     context = Context(Digits(), seed=3)
     assert torch.equal(context.order(1), make_permutation(1200, 3, 1))
 

@@ -1,4 +1,4 @@
-"""What a run would do, told without doing it."""
+"""The plan of a run, reported without running it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Searches on the digits, from spec to files, on the virtual pool with faults: what they leave, and their replay."""
+"""Whole searches on the digits, on the virtual pool with faults: their files and their replay."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
 
 
 def accuracy(file: Path, split: Split) -> float:
-    """Of a model file, as anybody would measure it."""
+    """Return a model file's accuracy, computed with plain PyTorch."""
     model = Digits().model(**read_model_arguments(file))
     model.load_state_dict(load_file(file))
     x, y = Digits().data(split).tensors  # type: ignore[attr-defined]

@@ -28,9 +28,10 @@ LENGTH = 16  # numbers in a row that nobody finds by chance
 
 
 class Watched:
-    """Does the work of all sites and of the server. In round n those that leave do so at the n-th step.
+    """Executes the work of all sites and the server. In round n, sites drop out at protocol step n.
 
-    clear: by round and site, its weights as the server must not see them. sums: what the server found, by round.
+    `clear` has the unmasked weights by round and site, which the server must not see. `sums` has the server's result by
+    round.
     """
 
     def __init__(self, local: LocalTask, values: SharedFolder, run: Path) -> None:
@@ -56,7 +57,7 @@ class Watched:
         return outputs, metrics
 
     def _note(self, site: str, work: Work) -> None:
-        """What it comes to in the open, by the same work in memory that nobody searches."""
+        """Record the unmasked result of the same work, computed in separate memory."""
         plain = work._replace(kind="local_update", inputs={"weights": work.inputs["weights"]})
         outputs, metrics = self.execute(plain)
         update = self.shared.get(outputs["update"])[PARAMETERS].clone()
@@ -65,7 +66,7 @@ class Watched:
         self.clear.setdefault(work.round, {})[site] = metrics["weight"], update
 
     def _has(self, *updates: Tensor) -> bool:
-        """Whether any of them is in a file of the run, or in memory."""
+        """Return whether any of these byte strings is in the run's files or memory."""
         files = [file for folder in (self.run, self.folder) for file in folder.rglob("*") if file.is_file()]
         needles = [update[-LENGTH:].numpy().tobytes() for update in updates]
         return any(needle in blob for blob in map(Path.read_bytes, files) for needle in needles)

@@ -39,7 +39,7 @@ NO_POOL: OpenPool = no_pool
 
 
 def models(folder: Path, count: int = 3) -> list[str]:
-    """Of one start, the first of them that start."""
+    """Models with a common initialization, which is the first of them."""
     start_ = torch.randn(6, 40, 20, generator=torch.Generator().manual_seed(0))
     files = []
     for number in range(count):
@@ -80,7 +80,7 @@ def test_the_resources_needed_are_reported_in_advance(tmp_path: Path) -> None:
 
 
 class Once:
-    """Asks a run to stop when it is first looked at, and never again."""
+    """Requests a stop the first time that it is polled, and never again."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -90,7 +90,7 @@ class Once:
         return self.asked == 3
 
     def notify(self, callback: Callable[[], None]) -> None:
-        """There is nothing to interrupt."""
+        """Do nothing, since nothing blocks."""
 
 
 def test_a_stopped_merge_leaves_no_partial_model_and_restarts(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_a_stopped_merge_leaves_no_partial_model_and_restarts(tmp_path: Path) ->
 
 
 def ended_after(tensors: int, plan: Plan, out: Path) -> int:
-    """Merges in a child that dies by SIGKILL once so many tensors more are there; by what it ended, 0: it was done."""
+    """Merge in a child that is SIGKILLed after this many more tensors. Return its exit signal, or 0 if it finished."""
     left = iter(range(tensors))
 
     def seen(share: float) -> None:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 RUN = "r"
 Change: TypeAlias = Callable[[Path, Path], None]
-"""Of the first folder; the second is of a run of the same name, from another state folder and with another seed."""
+"""Modifies the first folder. The second is a run of the same name with another seed."""
 
 
 def flipped(pattern: str, at: int = -5) -> Change:
@@ -34,7 +34,7 @@ def flipped(pattern: str, at: int = -5) -> Change:
 
 
 def foreign(pattern: str) -> Change:
-    """Their files beside ours, and in place of those of the same name."""
+    """Copy the other run's files into ours, overwriting those of the same name."""
 
     def change(ours: Path, theirs: Path) -> None:
         for file in theirs.glob(pattern):
@@ -104,7 +104,7 @@ CHANGES: dict[str, Change] = {
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Of each of two seeds: a run that is done, one that was stopped."""
+    """A finished and a stopped run for each of two seeds."""
     place = tmp_path_factory.mktemp("runs")
     for seed in (0, 1):
         spec = digits_spec(place / f"done-{seed}", epochs=0.5).model_copy(update={"seed": seed})

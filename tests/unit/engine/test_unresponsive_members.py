@@ -1,4 +1,4 @@
-"""Which members of a collective exchange count as silent."""
+"""Detection of unresponsive members in a collective exchange."""
 
 from ripieno.orchestrator.pools.silent_worker_detection import SilenceDetector
 

@@ -1,4 +1,4 @@
-"""Which parts of the task's data a run says that it used."""
+"""The dataset splits that a run reports as used."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def found(spec: Spec) -> list[tuple[object, float]]:
 
 @pytest.fixture(scope="module")
 def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """With one search, r-1."""
+    """A state folder with one search, r-1."""
     state = tmp_path_factory.mktemp("project") / "runs"
     files = RunFolder(state / "r-1")
     files.results.mkdir(parents=True)
@@ -56,7 +56,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def in_mlflow(state: Path) -> str:
-    """The same search as it is recorded there."""
+    """The same search, recorded in MLflow."""
     client = MlflowClient(sqlite_uri(state.parent))
     run = client.create_run(client.create_experiment("searches", (state.parent / "artifacts").as_uri())).info.run_id
     client.log_artifact(run, str(state / "r-1" / "spec.json"))

@@ -44,7 +44,7 @@ def test_an_engine_gets_the_result_as_it_was_given(result: Result, work_id: int)
 
 
 def written(result: Result) -> str:
-    """With figures as the floats that they are sent as; maps have no order. As text NaN is itself."""
+    """Return a comparable form, with metrics as floats and maps sorted. It is text, so NaN equals itself."""
     metrics = {name: float(value) for name, value in sorted(result.metrics.items())}
     outputs = dict(sorted(result.outputs.items()))
     return repr(result._replace(outputs=outputs, metrics=metrics, computed_s=float(result.computed_s)))

@@ -250,7 +250,7 @@ class TestLock:
 
     def test_an_external_lease_sets_the_fence_and_the_writer(self, tmp_path: Path) -> None:
         class Row:
-            """As a controller's database would have it: the run's engine, and how many there were on all clusters."""
+            """A lease as in a controller's database: the run's engine and the number of engines so far."""
 
             engine, engines = "", 41
 
@@ -353,7 +353,7 @@ def everything(folder: Path) -> dict[str, bytes]:
 
 
 class TestStraySegments:
-    """A file among the segments that is none of them."""
+    """Files in the journal's folder that are not segments."""
 
     @pytest.fixture
     def journal(self, tmp_path: Path) -> Path:
@@ -432,7 +432,7 @@ def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
 
 
 def test_a_full_disk_is_an_error_and_leaves_the_journal_whole(tmp_path: Path) -> None:
-    """The file size limit stands in for the disk: it cuts a write short in the same way."""
+    """The file size limit simulates the full disk, since it also cuts a write short."""
     program = (
         "import resource, sys; from pathlib import Path; from ripieno.orchestrator.journal.file import FileJournal\n"
         "from ripieno.orchestrator.core.records import EventBatch as Wake\n"

@@ -19,7 +19,7 @@ STARTED = Started("r-7f3", {}, "", "", None, 0, "")
 
 
 class Run:
-    """A run that takes a snapshot after every ten wakes."""
+    """A run that takes a snapshot every ten event batches."""
 
     def __init__(self, folder: Path, journal: Any) -> None:
         self.folder, self.journal, self.snapshots = folder, journal, Snapshots(folder)

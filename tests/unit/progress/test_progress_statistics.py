@@ -30,7 +30,7 @@ MIDWAY = 20
 
 
 def frames(*, workers: int = 4, epochs: float = 1.0, quorum: object = "full") -> list[Frame]:
-    """The frame after every wake of a run."""
+    """Return the frame after each event batch of a run."""
     tracker, seen = ProgressTracker(Goal("epoch", epochs, "epochs")), []
     for batch, actions in record_event_batches(make_spec(workers=workers, epochs=epochs, quorum=quorum)):
         tracker.add(batch, actions)
@@ -186,7 +186,7 @@ def test_departures_and_failures_are_counted() -> None:
 
 
 def test_work_that_is_a_round_of_its_own_is_not_late_because_another_was_quicker() -> None:
-    """As the merges of candidates, of which each is waited for by itself."""
+    """An example is the merge of a candidate, which is awaited on its own."""
     tracker = ProgressTracker(Goal("judged", 2.0, "models"))
     tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
     works = [Work(number, number, "merge", {}, {}) for number in range(2)]

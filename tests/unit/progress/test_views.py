@@ -15,7 +15,7 @@ from ripieno.orchestrator.strategies.progress_target import Goal
 from tests.support.recorded_events import make_spec, record_event_batches
 
 MIDWAY = 121
-"""Wakes into the recorded run."""
+"""An index into the recorded run's event batches."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The 1,797 digits of 8x8 pixels as logistic regression: the setting in which the quorums' tables were measured."""
+"""Logistic regression on the 1,797 digits of 8x8 pixels: the setting in which the quorums were measured."""
 
 from __future__ import annotations
 

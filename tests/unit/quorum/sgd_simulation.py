@@ -1,6 +1,6 @@
 """Push-and-wait SGD on a virtual clock, small enough to run hundreds of rounds in a test.
 
-Workers that are busy when a round opens end what they do, are timed, and only then start on the newest weights.
+Workers that are busy when a round opens finish their work, are timed, and then start on the newest weights.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def half_slows_down(random: np.random.Generator, now_s: float, n: int) -> Array:
 
 
 class Objective(Protocol):
-    """What is trained: `start` gives weights, `gradients` k mini-batch losses and gradients at them."""
+    """A training objective: `start` gives weights, and `gradients` gives k mini-batch losses and gradients."""
 
     def start(self, random: np.random.Generator) -> Array: ...
     def gradients(self, weights: Array, k: int, random: np.random.Generator) -> tuple[Array, Array]: ...
@@ -115,7 +115,7 @@ class Started(NamedTuple):
 
 
 class Round(NamedTuple):
-    """One closed round, k being what it waited for; loss: the mean over its mini-batches."""
+    """A closed round that waited for k results. `loss` is the mean over its mini-batches."""
 
     number: int
     opened_s: float
@@ -127,11 +127,11 @@ class Round(NamedTuple):
 
 @dataclass
 class Cluster:
-    """n workers, the weights they train, and the evidence that their core would hand to a quorum.
+    """n workers, their weights, and the evidence that a core would pass to a quorum.
 
-    proportional: learns with η·k/n instead of η. time_late: late results are timed. interrupt: busy workers start anew
-    with each round, and what they were at is timed as unfinished. through_json: memory goes through JSON each round.
-    second_s, loss_unit: all times and losses that a quorum sees are multiplied by these.
+    `proportional` uses η·k/n instead of η. `time_late` times late results. `interrupt` restarts busy workers in each
+    round and records their work as unfinished. `through_json` serializes the quorum's state each round. `second_s` and
+    `loss_unit` scale all times and losses that the quorum sees.
     """
 
     objective: Objective
@@ -148,7 +148,7 @@ class Cluster:
     loss_unit: float = 1.0
 
     def rounds(self, quorum: Quorum) -> Iterator[Round]:
-        """Closed rounds without end; `weights` are those after the last one."""
+        """Yield closed rounds forever, updating `weights` before each."""
         times, rng = np.random.default_rng((self.seed, 1)), np.random.default_rng((self.seed, 2))
         self.names = [f"w{i:02d}" for i in range(self.n)]
         self.round_trips = {name: deque[RoundTrip](maxlen=40) for name in self.names}
@@ -275,6 +275,6 @@ class Descent:
         return self._weights
 
     def signals(self, loss_unit: float) -> dict[str, float]:
-        """Of the last step, with the loss multiplied by loss_unit and η divided by it, which moves the same weights."""
+        """Return the last step's statistics, with the loss scaled by `loss_unit` and η by its inverse."""
         power = {"loss": 1, "sum_norm2": 2, "norm2": 2, "change_norm2": 2, "step_dot_gradient": 1, "learning_rate": -1}
         return {name: value * loss_unit ** power.get(name, 0) for name, value in self._signals.items()}

@@ -51,7 +51,7 @@ def test_no_other_monotone_table_is_nearer(table: tuple[np.ndarray, np.ndarray],
 
 @given(st.lists(st.tuples(st.floats(0, 10), st.sampled_from([1e-3, 1.0, 50.0])), min_size=1, max_size=20))
 def test_a_single_row_is_an_isotonic_regression(cells: list[tuple[float, float]]) -> None:
-    """Equal rows: the second monotonicity binds nothing."""
+    """With equal rows, the second monotonicity constraint is inactive."""
     value, weight = (np.tile(column, (len(cells), 1)) for column in np.array(cells).T)
     expected = IsotonicRegression().fit_transform(np.arange(len(cells)), value[0], sample_weight=weight[0])
     assert fit_monotone(value, weight)[0] == pytest.approx(expected, abs=1e-6)

@@ -1,4 +1,4 @@
-"""T(k) where late gradients are interrupted: from the round trips that the core times, most of them without an end."""
+"""T(k) when late gradients are interrupted, so that most round trips are censored."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def answer(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
 
 
 class Fixed:
-    """Waits for k; keeps what the last rounds' evidence says about every k."""
+    """Waits for k results, and records the estimate for every k from the last rounds."""
 
     def __init__(self, k: int) -> None:
         self.k, self.rounds = k, 0
@@ -49,7 +49,7 @@ class Fixed:
 
 
 def seen(k: int, seed: int) -> Fixed:
-    """At the end of a run of ROUNDS rounds."""
+    """Return the estimates at the end of a run of ROUNDS rounds."""
     fixed = Fixed(k)
     settings = SyncTrainingSettings(1, 1.0, {"name": "sgd", "lr": 0.1}, workers=N, late=Late.INTERRUPT)
     core = CheckedCore(SyncTraining(settings), fixed, seed=seed, workers=N)
@@ -64,9 +64,9 @@ def seen(k: int, seed: int) -> Fixed:
 
 @pytest.mark.parametrize("k", [8, *soak_only(4, 12)])
 def test_a_run_at_any_k_shows_the_times_of_all(k: int) -> None:
-    """Order statistics of fresh round trips, 0.3 + 0.7 (H_n - H_{n-k}), whatever the run's own k.
+    """The true times are order statistics, 0.3 + 0.7 (H_n - H_{n-k}), whatever the run's own k.
 
-    Within 5 %; the very last, of whom a run at a small k sees little, within 20 %.
+    The tolerance is 5%, and 20% for k = n, which a run at a small k rarely observes.
     """
     runs = [seen(k, seed) for seed in range(4)]
     assert fmean(run.unfinished for run in runs) == pytest.approx(1 - k / N, abs=0.05)

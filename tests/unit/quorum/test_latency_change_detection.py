@@ -58,7 +58,7 @@ def test_the_later_of_two_changes_counts() -> None:
 
 @pytest.mark.parametrize("spread", [0.0, 0.2, 0.7])
 def test_a_stationary_series_is_kept_almost_entirely(spread: float) -> None:
-    """Of a hundred and sixty windows."""
+    """Over 160 windows."""
     counts = np.concatenate([count_since_change(list(drawn(spread, 40, seed=seed))) for seed in range(10)])
     assert (counts == 40).mean() >= 0.9
 

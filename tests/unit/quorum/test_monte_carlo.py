@@ -56,7 +56,7 @@ def true_times(model: RoundTripModel, n: int, ks: Sequence[int]) -> Array:
 def seen_from(
     model: RoundTripModel, k: int, *, seed: int, time_late: bool = True, interrupt: bool = False
 ) -> RoundTimes:
-    """What a run of 200 rounds at that k says about every k."""
+    """Return the estimate for every k after 200 rounds at this k."""
     cluster = Cluster(NoisyQuadratic(), model, 0.1, seed=seed, time_late=time_late, interrupt=interrupt)
     *_, last = islice(cluster.rounds(Static(k)), 200)
     times = estimate_round_times(evidence(cluster.round_trips)._replace(now_s=last.closed_s, seed=seed), current=k)

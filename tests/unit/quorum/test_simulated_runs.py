@@ -1,4 +1,4 @@
-"""Whole runs on a virtual clock: what each policy settles on, and how long training takes with it."""
+"""Whole runs on a virtual clock: the k that each policy settles on, and its training time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""These tests are about pictures, so each is drawn."""
+"""These tests check plots, so every plot is drawn."""
 
 import pytest
 

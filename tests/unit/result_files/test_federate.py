@@ -1,4 +1,4 @@
-"""Pictures and tables of federations, whatever their rounds and classes are like."""
+"""Plots and tables of federations, for any rounds and classes."""
 
 from __future__ import annotations
 

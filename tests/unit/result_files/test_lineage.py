@@ -1,4 +1,4 @@
-"""Lineage in MLflow: where the model came from that a run began with."""
+"""Lineage in MLflow: the origin of a run's initial model."""
 
 from __future__ import annotations
 

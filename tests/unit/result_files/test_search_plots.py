@@ -1,4 +1,4 @@
-"""The pictures of a search."""
+"""The plots of a search."""
 
 from __future__ import annotations
 

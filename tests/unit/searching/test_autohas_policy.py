@@ -51,7 +51,7 @@ ACCURACIES = (
     (0.2351, 0.8738, 0.9593, 0.9676, 0.1002),
     (0.3833, 0.8889, 0.9576, 0.9647, 0.2669),
 )
-"""Of digits after 1,000 steps, mean of ten seeds; a row for each width and activation, a column for each rate."""
+"""Digits accuracy after 1,000 steps, mean of ten seeds. Rows are width and activation; columns are rates."""
 
 accuracies = st.integers(0, 450).map(lambda right: right / 450)
 any_reward = st.one_of(accuracies, st.sampled_from([nan, inf, -inf, -3.0, 1e6]))
@@ -73,7 +73,7 @@ def trained(decisions: Sequence[Category], seed: int, how: PolicySettings | None
 
 
 def cells(decisions: Sequence[Category]) -> list[Cell]:
-    """All there are."""
+    """Return all configurations."""
     found: list[Cell] = []
     for options in product(*(range(-1, len(decision.options)) for decision in decisions)):
         active = [is_decision_active(decision, options) for decision in decisions]

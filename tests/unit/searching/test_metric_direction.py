@@ -19,7 +19,7 @@ from tests.support.digits_task import Digits
 
 
 class Own(Digits):
-    """A figure of its own, of which nobody can know whether more is better."""
+    """Has a custom metric whose direction cannot be inferred."""
 
     def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
         return {"usefulness": super().metrics(model, batch)["loss"]}

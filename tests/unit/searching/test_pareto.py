@@ -1,4 +1,4 @@
-"""The Pareto front against its definition, whatever the order in which trials come in."""
+"""The Pareto front against its definition, for any order of trials."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ def population(size: int, quantile: float = 0.25) -> Pbt:
 
 
 def turn(searcher: Pbt) -> list[Segment]:
-    """A segment for everybody, all begun before any ends."""
+    """Run one segment of every member, starting all before any ends."""
     return [segment for segment in iter(searcher.next, None) if segment is not None]
 
 
@@ -162,7 +162,7 @@ def test_a_member_whose_segments_always_fail_is_given_up() -> None:
 
 
 def falling(rate: float, epoch: float) -> float:
-    """What an epoch gains where the rate that gains the most falls from 0.1 to 0.001 in twelve."""
+    """Return an epoch's gain when the best rate falls from 0.1 to 0.001 over twelve epochs."""
     return 1 - abs(log10(rate) + 1 + 2 * epoch / 12)
 
 

@@ -1,4 +1,4 @@
-"""Successive halving and ASHA: the tables of their papers, and what promotion means."""
+"""Successive halving and ASHA: the tables of their papers, and the promotion rule."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_asha_promotes_only_trials_that_were_among_the_best(
 
 
 def test_asha_drops_only_trials_that_could_never_be_promoted() -> None:
-    """Beside the rule of the paper by itself: the best of those that have not gone on, if it is among one in three."""
+    """Compared with the paper's rule: promote the best unpromoted trial if it is in the top third."""
     rng, searcher = Random(0), Asha(scope(3000, 3), 3, 1)
     scores: dict[int, float] = {}
     gone_on: set[int] = set()

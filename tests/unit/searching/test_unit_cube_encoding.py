@@ -43,7 +43,7 @@ def test_cma_es_finds_the_minimum_of_a_narrow_valley(slots: int) -> None:
 
 @pytest.mark.filterwarnings("error")
 def test_cma_es_restarts_elsewhere_after_converging() -> None:
-    """Trials drawn far from it, since those near it were there before, would throw it off beyond all floats."""
+    """Nearby points were already tried, and distant ones would otherwise make its state overflow."""
     space = Space((Parameter("x", Float(0.0, 1.0)), Parameter("n", Int(1, 4))))
 
     def hill(config: Config, epochs: float) -> float:

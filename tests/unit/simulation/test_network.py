@@ -1,4 +1,4 @@
-"""The simulated exchange: what links, model size and the spec's exchange add to a round."""
+"""The simulated exchange: the time that links, model size and the exchange type add to a round."""
 
 from __future__ import annotations
 

@@ -105,7 +105,7 @@ def test_self_referential_data_are_rejected() -> None:
 
 
 def test_every_number_of_a_spec_has_an_upper_end() -> None:
-    """So that no list, loop or sum that a number drives is without end."""
+    """This bounds every list, loop or sum whose size comes from the spec."""
 
     def numbers(schema: Any, path: str) -> Iterator[str]:
         if isinstance(schema, dict):

@@ -36,7 +36,7 @@ QUORUM = "federate.quorum says how many updates to wait for, but fedbuff has no 
 
 
 def problems(state: Path, task: str = TASK, **federate: Any) -> list[Problem]:
-    """What is said of ten clients on four workers with these keys."""
+    """Return the violations of a spec with ten clients, four workers and these keys."""
     spec = {"task": task, "state": str(state), "federate": {"workers": 4, "clients": 10, **federate}}
     try:
         check(spec)
@@ -259,7 +259,7 @@ def test_a_site_is_given_one_piece_of_work_at_a_time() -> None:
 
 
 class Overlapping(Digits):
-    """Half of what the server has is its clients' too."""
+    """Half of the server's samples are also in its clients' data."""
 
     def data(self, split: Split) -> Dataset[Any]:
         train, validation = super().data(Split.TRAIN), super().data(Split.VALIDATION)
@@ -325,7 +325,7 @@ class Measured(Digits):
 
 
 class Normalised(Digits):
-    """With a layer that goes by the whole batch."""
+    """Has a layer that mixes the samples of a batch."""
 
     def model(self) -> nn.Module:  # type: ignore[override]
         return nn.Sequential(nn.Flatten(), nn.Linear(64, 10), nn.BatchNorm1d(10))
@@ -339,7 +339,7 @@ def test_sample_privacy_is_rejected_if_a_layer_mixes_samples(tmp_path: Path) -> 
 
 
 class Counting(Digits):
-    """Its loss asks what its outputs are."""
+    """Its loss branches on the values of its outputs."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         loss = super().loss(model, batch)
@@ -362,7 +362,7 @@ def test_a_model_or_loss_that_cannot_be_vectorized_is_rejected(tmp_path: Path, t
 
 
 class Patients(Digits):
-    """Of seven hospitals."""
+    """Its samples belong to seven hospitals."""
 
     def data(self, split: Split) -> Dataset[Any]:
         dataset = super().data(split)
@@ -380,7 +380,7 @@ def test_a_natural_partition_has_as_many_clients_as_the_data_name(tmp_path: Path
 
 
 class ServerOnly(Digits):
-    """What a server of real sites may have."""
+    """Has only the data that a server of real sites would have."""
 
     def data(self, split: Split) -> Dataset[Any]:
         if split is Split.TRAIN:

@@ -22,7 +22,7 @@ GOOD = {"task": "package.module:Class", "train": {"workers": 4, "optimizer": {"n
 
 
 def list_violations(*overrides: str) -> list[str]:
-    """What is said of a good spec with these `--set`s, without the place."""
+    """Return the messages for a valid spec with these `--set` overrides, without locations."""
     source = apply_overrides(Source(GOOD), overrides)
     _, problems = validate_fields(source)
     return [problem.message for problem in (*source.problems, *problems)]

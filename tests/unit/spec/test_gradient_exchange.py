@@ -1,4 +1,4 @@
-"""Which gradient exchange a spec gets, and the options that need the central one."""
+"""The choice of a spec's gradient exchange, and the options that need the central one."""
 
 from __future__ import annotations
 

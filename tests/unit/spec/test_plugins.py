@@ -1,4 +1,4 @@
-"""What another package adds is there wherever a spec is read, checked, simulated and run; of examples/plugin."""
+"""The components of examples/plugin work wherever a spec is read, validated, simulated and run."""
 
 from __future__ import annotations
 

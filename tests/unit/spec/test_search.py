@@ -23,7 +23,7 @@ GOOD: dict[str, Any] = {
 
 
 def problems(state: Path, **search: Any) -> list[str]:
-    """What is said of the good search with these keys."""
+    """Return the violations of the valid search with these keys."""
     spec = {**GOOD, "state": str(state), "search": {**GOOD["search"], **search}}
     try:
         check(spec)

@@ -34,7 +34,7 @@ Kind = Callable[[Mapping[str, Any], Any, int, int], Answer]
 
 @dataclass(frozen=True, slots=True)
 class Played:
-    """A run on the virtual pool: all works asked and told, and the rows."""
+    """A run on the virtual pool: its requested work, results and rows."""
 
     asked: Sequence[Work]
     told: Sequence[WorkResult]
@@ -248,7 +248,7 @@ def test_a_small_loss_is_a_large_reward() -> None:
 
 @pytest.mark.parametrize("baseline", ["leave_one_out", "average"])
 def test_divergence_ranks_below_any_score_even_if_all_are_negative(baseline: Any) -> None:
-    """As R², log-likelihoods and scikit-learn's negated errors are."""
+    """Examples are R², log-likelihoods and scikit-learn's negated errors."""
 
     def candidate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
         if params["model"]["depth"] == 2:

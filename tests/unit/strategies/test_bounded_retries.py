@@ -21,7 +21,7 @@ MORE_WAKES_THAN_A_RUN_HAS = 2000
 
 
 def train(fails: Callable[[Work], bool], cause: Cause, *, workers: int = 4) -> Core:
-    """The bowl, where some work fails for that cause."""
+    """Train on the quadratic toy problem, with some work failing for this cause."""
     settings = SyncTrainingSettings(batch_size=10, epochs=2, optimizer={"name": "sgd", "lr": 0.2})
     core = Core(SyncTraining(settings), make_quorum("full"))
     execute = make_toy_executor(MemoryValues())

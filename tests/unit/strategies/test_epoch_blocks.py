@@ -15,7 +15,7 @@ from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
 def test_every_block_is_used_exactly_once_however_rounds_close(
     per_epoch: int, seed: int, workers: int, steps: int
 ) -> None:
-    """And however many of their blocks workers get done."""
+    """Also if workers finish only some of their blocks."""
     random = Random(seed)
     blocks = Blocks(per_epoch)
     used: list[int] = []

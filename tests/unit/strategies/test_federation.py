@@ -82,7 +82,7 @@ def run(
     fails: Callable[[Work], Cause | None] = lambda work: None,
     slow: Mapping[int, float] | None = None,
 ) -> History:
-    """The toy federation to its end. slow: factors of workers."""
+    """Run the toy federation to its end. `slow` has the workers' slowdown factors."""
     values = MemoryValues()
     do = execute(federate.KINDS, values, seed)
 
@@ -107,7 +107,7 @@ def run(
 
 
 def run_with_faults(strategy: Strategy, quorum: Quorum, seed: int, faults: Faults | None) -> History:
-    """As `run`; a storm that takes the aggregator three times from one combination ends the run, and rightly."""
+    """Like `run`, with faults. Losing the aggregator three times in one aggregation correctly fails the run."""
     try:
         return run(strategy, quorum, seed=seed, faults=faults)
     except RunFailed as failed:
@@ -160,7 +160,7 @@ def test_every_round_combines_updates_of_different_clients_all_from_the_newest_w
 def test_client_state_is_updated_exactly_when_the_client_is_counted(
     seed: int, quorum: Quorum, faults: Faults | None
 ) -> None:
-    """Each counted visit adds one to the client's own count and to the server's: SCAFFOLD's invariant in small."""
+    """Each counted visit adds one to the client's count and to the server's, like SCAFFOLD's invariant."""
     strategy = Federation(federate.settings("scaffold"))
     history = run_with_faults(strategy, quorum, seed, faults)
     visits = {client: int(history.values.get(ref)["visits"]) for client, ref in strategy.state.memory.items()}
@@ -171,7 +171,7 @@ def test_client_state_is_updated_exactly_when_the_client_is_counted(
 
 @given(SEEDS)
 def test_the_clients_of_a_round_depend_on_seed_and_round_alone(seed: int) -> None:
-    """Not on workers, speeds or quorums."""
+    """They do not depend on workers, speeds or quorums."""
     one = run(Federation(federate.settings("fedlaw")), make_quorum("full"), seed=seed, workers=3)
     other = run(Federation(federate.settings("fedlaw")), make_quorum("static", k=6), seed=seed + 1, workers=9)
     drawn = [[sorted(history.asked(number)) for number in range(1, 9)] for history in (one, other)]

@@ -31,7 +31,7 @@ SOME = (
 
 
 def odd(case: Case, seed: int) -> Case:
-    """The same, but that half of the answers lack a figure of the task, have another, or one that is no number."""
+    """Wrap the operations so that half of the results have a missing, extra or non-finite metric."""
 
     def answering(kind: Callable[..., Answer]) -> Callable[..., Answer]:
         def answer(inputs: Mapping[str, Any], params: Any, run_seed: int, work_id: int) -> Answer:

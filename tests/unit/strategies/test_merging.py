@@ -36,7 +36,7 @@ def test_recipes_that_learn_are_kinds_of_work_of_their_names() -> None:
 
 
 class Play:
-    """Answers a strategy's works on the bowl in an order drawn from a seed, `workers` of them at a time."""
+    """Executes a strategy's work on the toy problem in a seeded order, `workers` items at a time."""
 
     def __init__(self, merging: Merging, seed: int = 0, workers: int = 3, kinds: Kinds = KINDS) -> None:
         self.merging, self.draw, self.workers, self.kinds = merging, random.Random(seed), workers, kinds
@@ -75,7 +75,7 @@ class Play:
 
 
 def story(merging: Merging) -> Any:
-    """All that people are told at the end."""
+    """Return everything that is reported at the end."""
     return [
         (entry.label, entry.members, entry.metrics, entry.note)
         for entry in (*merging.sources, *merging.candidates, merging.chosen, merging.best_source)
@@ -143,7 +143,7 @@ def test_a_candidate_fitted_to_validation_data_is_scored_by_cross_validation(cro
 @pytest.mark.parametrize("most", [0.0, 0.2, 0.5, 0.9])
 def test_the_best_candidate_within_the_negative_flip_limit_is_chosen(most: float) -> None:
     def evaluate(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
-        """The further from the base the more."""
+        """Negative flips grow with the distance from the base."""
         assert params["before"] == {}
         far = float((inputs["weights"]["w"] - inputs["before"]["w"]).norm())
         outputs, metrics = KINDS["evaluate"](inputs, params, seed, work_id)
@@ -288,7 +288,7 @@ def test_the_state_can_be_saved_and_restored_at_any_time(seed: int) -> None:
 
 @given(seed=st.integers(0, 2**32), workers=st.integers(1, 9))
 def test_a_search_scores_all_candidates_on_a_subset_and_the_best_on_all_data(seed: int, workers: int) -> None:
-    """5,000 samples of validation data: ten candidates on 1,667 of them, three on all."""
+    """With 5,000 validation samples, ten candidates are scored on 1,667 and three on all."""
 
     def init(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
         outputs, metrics = KINDS["init"](inputs, params, seed, work_id)

@@ -32,7 +32,7 @@ SGD = {"name": "sgd", "lr": 0.1}
 
 
 class Run:
-    """A round's steps take a second, those of the second worker `slower` times that. diverges: from this round on."""
+    """A round takes one second, or `slower` on the second worker. Training diverges from round `diverges` on."""
 
     def __init__(
         self, send_s: float = 0.5, faults: Faults | None = None, slower: float = 1, diverges: int = 10**6, **train: Any
@@ -62,7 +62,7 @@ class Run:
 
 
 def blocks_of(completed: WorkResult) -> list[tuple[int, int]]:
-    """Epoch and number of those that it took a step with."""
+    """Return the (epoch, block) pairs that a work item stepped on."""
     parts: Any = completed.work.params["blocks"]
     blocks = [(epoch, first + offset) for epoch, first, count in parts for offset in range(count)]
     return blocks[: int(completed.result.metrics["steps"])]

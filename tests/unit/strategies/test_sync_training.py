@@ -47,7 +47,7 @@ SLOW_LAST = Latency(
 
 
 class Run:
-    """A run to its end on virtual workers, of whom the fourth is slow."""
+    """A whole run on virtual workers, the fourth of which is slow."""
 
     def __init__(
         self, training: SyncTraining, quorum: str = "full", workers: int = 4, train_samples: int = 240, **options: Any
@@ -116,7 +116,7 @@ def test_local_steps_use_their_blocks_and_keep_each_workers_memory() -> None:
 
 
 def test_at_the_bell_every_worker_returns_its_steps_so_far() -> None:
-    """The fourth is six times slower, and delays nobody."""
+    """The fourth worker is six times slower and delays no other."""
     outer = {"name": "sgd", "lr": 0.7}
     run = Run(strategy(local=LocalSteps(12, outer), epochs=20), "bell")
     full = Run(strategy(local=LocalSteps(12, outer), epochs=20), "full")
@@ -156,7 +156,7 @@ def test_lawa_is_the_mean_of_the_versions_at_its_intervals() -> None:
 
 
 def test_early_stopping_ends_the_run_with_its_best_version() -> None:
-    """The bowl is soon at its noise floor."""
+    """The toy problem soon reaches its noise floor."""
     run = Run(strategy(epochs=500, best=("loss", "min"), stopping=EarlyStopping(4, 0.0), evaluate_every={"rounds": 5}))
     seen = run.of("validation_loss")
     assert run.of("epoch")[-1] < 100
@@ -234,7 +234,7 @@ def test_small_improvements_count_once_they_add_up_to_more_than_min_delta(
 
 @pytest.mark.parametrize(("rule", "p"), [("constant", 0.0), ("proportional", 1.0), ("knee", 0.5)])
 def test_the_learning_rate_follows_k_by_its_rule(rule: Any, p: float) -> None:
-    """The bowl's range tests say: as the root of the batch."""
+    """The toy range tests give a rate that grows with the square root of the batch size."""
     run = Run(strategy(workers=4, learning_rate=LearningRate(rule)), "static", k=2)
     assert len(run.asked("range_test")) == (3 if rule == "knee" else 0)
     expected = [0.2 * (k / 4) ** p for k in run.of("waited_for")]

@@ -46,7 +46,7 @@ def by_rate(work: Work) -> Mapping[str, float]:
 
 @dataclass
 class Run:
-    """A whole search on the virtual pool; `metrics`: of a work of a trial, {} if it diverged."""
+    """A whole search on the virtual pool. `metrics` returns a segment's metrics, or {} if it diverged."""
 
     method: str = "asha"
     settings: SearchSettings = SETTINGS
@@ -132,7 +132,7 @@ def test_skipping_unneeded_weight_outputs_does_not_change_the_search(method: str
 
 @pytest.mark.parametrize("method", ["random", "asha", "tpe"])
 def test_no_configuration_is_confirmed_twice(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of nine trials of four configurations the best three are: all with the most epochs that any of them had."""
+    """Nine trials cover four configurations. The best three are confirmed, with the most epochs of any trial."""
     rates = Space((Parameter("optimizer.lr", Choice(tuple(Option(rate / 4) for rate in range(4)))),))
     monkeypatch.setattr("tests.unit.strategies.test_trials.SPACE", rates)
     run = Run(method, replace(SETTINGS, top=3, keep=1)).go()
@@ -179,7 +179,7 @@ def test_the_mean_over_seeds_decides_and_not_the_luckiest_run() -> None:
     rates = [float(str(Scope(SPACE, 1, 9, 9.0).config(trial)["optimizer.lr"])) for trial in range(9)]
 
     def lucky(work: Work) -> Mapping[str, float]:
-        """The highest rate is the best trial and has the best run of all, and one that is no good."""
+        """The highest rate gives the best trial and the best single run, but also one bad run."""
         if rate(work) < max(rates):
             return {"validation_score": 0.5 + rate(work) / 10}
         return {"validation_score": 0.1 if work.params["number"] == 9 else 0.95}

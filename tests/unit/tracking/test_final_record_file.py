@@ -52,7 +52,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def rooted(final: FinalRecord, folder: Path) -> FinalRecord:
-    """With its relative paths in this folder."""
+    """Resolve the record's relative paths in this folder."""
 
     def model(files: ModelFiles | None) -> ModelFiles | None:
         return files and ModelFiles(folder / files.weights, files.task, files.arguments, folder / files.example)

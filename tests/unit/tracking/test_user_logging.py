@@ -1,4 +1,4 @@
-"""What user code logs, through Ripieno or MLflow, is stored in the run's folder and nowhere else."""
+"""Everything that user code logs, through Ripieno or MLflow, is stored only in the run's folder."""
 
 import json
 import subprocess

@@ -71,7 +71,7 @@ WRITERS: dict[str, Callable[[Any, Path, int], None]] = {
 
 @st.composite
 def columns(draw: st.DrawFn, rows: int) -> Any:
-    """Numbers, or lists of them to a depth of two, equally long or not; strings or bytes."""
+    """Draw columns of numbers, nested lists of equal or varying length, strings or bytes."""
     kind = draw(st.sampled_from(list(NUMBERS)))
     value: st.SearchStrategy[Any] = NUMBERS[kind]
     match draw(st.sampled_from(["scalar", "fixed", "matrix", "list", "ragged", "text", "bytes"])):
@@ -180,7 +180,7 @@ def _hold(file: Path, ready: Any, release: Any) -> None:
 
 
 def mapping(pid: int | str | None, file: Path) -> dict[str, int]:
-    """What /proc says of a process's mapping of a file, kB."""
+    """Return the sizes in kB that /proc reports for a process's mapping of a file."""
     lines = iter(Path(f"/proc/{pid}/smaps").read_text().splitlines())
     for line in lines:
         if line.endswith(str(file)):
@@ -259,7 +259,7 @@ def test_rows_that_differ_in_length_are_for_a_collate_of_the_tasks_own(tmp_path:
 
 
 def test_parquet_behind_a_link_is_known_by_its_content(tmp_path: Path) -> None:
-    """The cache of the Hub names its files by their hash, and links to them."""
+    """The Hub's cache names files by their hash and links to them."""
     parquet(pa.table({"x": [1, 2]}), tmp_path / "2f1e", 1)
     (tmp_path / "x.parquet").symlink_to(tmp_path / "2f1e")
     assert ArrowData(tmp_path / "x.parquet", cache=tmp_path / "cache").batch_of(torch.arange(2))[0].tolist() == [1, 2]

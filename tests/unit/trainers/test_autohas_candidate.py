@@ -1,4 +1,4 @@
-"""A candidate is tried on a copy: what is shared stays, and candidates of one update differ in nothing else."""
+"""A candidate runs on a copy of the shared weights, and candidates of one update differ only in their settings."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ label_lists = st.lists(st.integers(0, 4), min_size=1, max_size=200)
 
 @st.composite
 def partitions(draw: st.DrawFn) -> tuple[list[int], Partition]:
-    """Labels, and a partition of them that is possible."""
+    """Draw labels and a feasible partition of them."""
     labels = draw(label_lists)
     minimum = draw(st.integers(1, max(1, len(labels) // 4)))
     clients = draw(st.integers(1, len(labels) // minimum))

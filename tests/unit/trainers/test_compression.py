@@ -40,7 +40,7 @@ def test_matrices_are_all_numbers_once_and_within_the_budget(shapes: Shapes, mor
 
 
 def test_a_low_rank_matrix_is_encoded_without_loss() -> None:
-    """As the gradients of wide layers nearly are."""
+    """The gradients of wide layers are nearly low-rank."""
     shapes = ((300, 200), (300,), (200, 300))
     codec = make_codec({"name": "subspace"}).fitted(lambda: shapes)
     matrix = torch.randn(300, 2) @ torch.randn(2, 200)

@@ -190,7 +190,7 @@ def test_mnist1d_is_the_same_each_time_and_its_splits_have_nothing_in_common() -
 
 
 def test_mnist1d_has_the_moments_of_the_original_class_by_class() -> None:
-    """Of 5,000 samples of the package mnist1d 0.0.2, seed 42, standardised: mean and deviation of each class."""
+    """The means and deviations per class are from 5,000 standardized samples of the package mnist1d 0.0.2, seed 42."""
     means = [0.471, -0.097, 0.035, 0.333, -0.127, -0.0, -0.383, 0.168, -0.253, -0.146]
     deviations = [1.196, 0.873, 0.835, 1.009, 0.881, 0.838, 1.191, 0.877, 1.0, 0.899]
     signals, labels = mnist1d(Split.TRAIN).tensors

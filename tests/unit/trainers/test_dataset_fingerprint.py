@@ -19,7 +19,7 @@ Y = torch.arange(20) % 4
 
 
 class Words(Dataset[Any]):
-    """Samples of every kind, as a task may have them."""
+    """Has samples of every type that a task may return."""
 
     def __init__(self, ids: dict[str, int], noise: bool = False, clock: bool = False) -> None:
         self.ids, self.noise, self.clock, self.reads = ids, noise, clock, 0

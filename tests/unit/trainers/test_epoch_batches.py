@@ -1,4 +1,4 @@
-"""The blocks of an epoch are a partition of it, whoever computes them."""
+"""The blocks of an epoch partition it, on any worker."""
 
 from __future__ import annotations
 
@@ -69,5 +69,5 @@ def test_an_epochs_order_depends_on_seed_and_epoch_alone(seed: int, epoch: int) 
 
 
 def test_the_order_of_a_seed_never_changes() -> None:
-    """A journal names blocks by number: another order here, and old runs cannot be replayed."""
+    """A journal names blocks by number, so a different order would break the replay of old runs."""
     assert make_permutation(10, 0, 0).tolist() == [1, 5, 3, 2, 8, 4, 6, 0, 9, 7]

@@ -18,7 +18,7 @@ from ripieno.trainers.tasks.example_inputs import Call, CallUnknown, load_call, 
 
 
 class Net(nn.Module):
-    """Says what it was given, as one tensor."""
+    """Returns its inputs as one tensor."""
 
     def forward(self, *args: Any, **kwargs: Any) -> Tensor:
         return sum_of([args, kwargs])
@@ -35,7 +35,7 @@ def sum_of(value: Any) -> Tensor:
 
 
 class Calls(Task):
-    """Its loss calls its model in some way."""
+    """Its loss calls its model in a given style."""
 
     def __init__(self, call: Callable[[nn.Module, Any], Any]) -> None:
         self._call = call

@@ -14,7 +14,7 @@ from ripieno.trainers.exit_guard import ProcessExit, intercept_exits, is_shutdow
 
 
 class Panic(BaseException):
-    """As native code raises it."""
+    """An exception as native code raises it."""
 
 
 @pytest.mark.parametrize("raised", ["SystemExit(3)", "SystemExit", "KeyboardInterrupt", "Panic('oops')"])

@@ -1,4 +1,4 @@
-"""Models in one flat buffer: every kind of parameter and buffer finds its place, or is refused by name."""
+"""Flat parameter buffers: every kind of parameter and buffer is stored, or rejected by name."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def test_whole_numbers_in_rows_are_tokens_but_for_padding(batch: Any, tokens: in
 
 
 class Words(Digits):
-    """An embedding, and a layer of 3 x 10 weights for each of five words, which come in samples of no equal length."""
+    """An embedding and a 3 x 10 layer applied to five words, in samples of unequal length."""
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Embedding(20, 3), nn.Linear(3, 10), nn.Flatten(), nn.AvgPool1d(5))

@@ -23,7 +23,7 @@ SGD = {"name": "sgd", "lr": 0.1}
 
 
 class Tagger(Task):
-    """Tags the words of sentences whose ends are padded with -100; some are nothing but padding."""
+    """Tags the words of sentences padded with -100. Some sentences are all padding."""
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Embedding(WORDS, 6), nn.Linear(6, 3))

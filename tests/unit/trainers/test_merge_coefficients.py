@@ -35,7 +35,7 @@ def curved_loss(weights: Tensor, batch: Tensor) -> Tensor:
 
 @dataclass
 class Curved:
-    """Learning to lower `curved_loss`; counts what was scored."""
+    """An objective for `curved_loss` that records its scores."""
 
     batch: Tensor
     scores: list[float] = field(default_factory=list)

@@ -95,7 +95,7 @@ def weights() -> Tensors:
 
 
 def evaluated(task: Task, batch: int, parts: int) -> Mapping[str, float]:
-    """As a strategy has it done: every part by itself, then their summary."""
+    """Evaluate as a strategy does: each part separately, then their summary."""
     context = replace(Context(task, 2), evaluation_batch=batch)
     inputs, start = {}, 0
     for number, part in enumerate(np.array_split(np.arange(SAMPLES), parts)):
@@ -168,7 +168,7 @@ def test_trials_and_candidates_report_whole_split_metrics() -> None:
 
 
 class Returning(Screening):
-    """Its metrics, and what it makes of them, are whatever is put there."""
+    """Its metrics and summary return whatever the test sets."""
 
     what: Any = None
     made: Any = None
@@ -235,14 +235,14 @@ class NotANumber(Screening):
 
 @pytest.mark.parametrize("parts", [1, 3])
 def test_a_ratio_of_zero_sums_is_zero_and_an_empty_mean_is_omitted(parts: int) -> None:
-    """As scikit-learn's precision, where nothing is found."""
+    """Like scikit-learn's precision without any positive prediction."""
     task = Returning()
     task.what, task.made = {"precision": Weighted.of_sums(0, 0), "loss": Weighted(nan, 0), "rare": None}, {}
     assert evaluated(task, 10, parts) == {"precision": 0.0}
 
 
 class Textbook(Screening):
-    """Metrics as many write them, which raise where the model's outputs overflow or are no numbers."""
+    """Has typical metrics that raise if the model's outputs overflow or are NaN."""
 
     def metrics(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
         loss = self.loss(model, batch)
@@ -269,7 +269,7 @@ def test_metrics_of_non_finite_outputs_are_nan_without_an_error(scale: float, me
 
 
 def test_a_part_that_cannot_be_summarized_keeps_its_means() -> None:
-    """Without every class, say: what a search goes by at first."""
+    """A part may lack a class, for example. A search ranks by such parts at first."""
     context = Context(NeverSummed(), 2)
     weights_ = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
     params = {"model": {}, "split": "validation", "start": 0, "count": 6, "drawn": 6}

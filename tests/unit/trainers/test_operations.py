@@ -255,7 +255,7 @@ def test_numeric_metric_keys_become_names() -> None:
 
 
 class Numbered(Digits):
-    """Its metrics are those of the classes, by their numbers."""
+    """Returns one metric per class, keyed by the class number."""
 
     def metrics(self, model: nn.Module, batch: Any) -> Any:
         return {0: 0.25, 1: torch.tensor(0.5)}

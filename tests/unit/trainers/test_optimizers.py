@@ -154,7 +154,7 @@ LION = "tests.support.custom_optimizers:Lion"
 
 @pytest.mark.parametrize("apart", [{"name": "muon", "lr": 0.02, "weight_decay": 0.1}, {"name": LION, "lr": 0.01}])
 def test_parameters_with_an_optimizer_of_their_own_take_its_steps(apart: dict[str, Any]) -> None:
-    """As in two live ones; while a schedule changes only their learning rate."""
+    """They equal two live optimizers, and a schedule changes only their learning rate."""
     torch.manual_seed(0)
     live = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2))
     flat_model = FlatModel(deepcopy(live), torch.device("cpu"))
@@ -303,8 +303,10 @@ def test_a_step_that_raised_leaves_nothing_to_the_next() -> None:
 
 
 def test_validation_and_workers_do_not_import_slow_optional_modules() -> None:
-    """Torch's compiler takes as long as torch itself; the gate tries optimizers, refuses what is not repeatable, and
-    steps."""
+    """Torch's compiler takes as long to import as torch.
+
+    Validation tries optimizers and checks determinism without it.
+    """
     tried = (
         "import sys, ripieno.orchestrator.workers.work_execution; from ripieno.orchestrator.preflight import check\n"
         "from ripieno.trainers.optimizing.optimizers import *; from ripieno.trainers import check_optimizer\n"

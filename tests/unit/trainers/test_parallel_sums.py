@@ -49,7 +49,7 @@ def test_an_error_on_another_thread_is_raised(monkeypatch: pytest.MonkeyPatch) -
 
 @given(sizes=st.lists(st.integers(0, 9), max_size=20), more=st.integers(0, 30))
 def test_prefetching_fills_the_size_budget(sizes: list[int], more: int) -> None:
-    """A mock for the pool counts what was begun, with no thread to wait for."""
+    """A mock pool counts the submitted calls, so no thread is needed."""
     budget, pool = max(sizes, default=0) + more, Mock()
     pool.submit.side_effect = lambda do, item: Mock(result=partial(do, item))
     seen = []

@@ -23,7 +23,7 @@ class Masked(nn.Module):
 
 
 class Masks(Task):
-    """Batches of three: inputs, what of them counts, and the class."""
+    """Its batches are triples of inputs, mask and class."""
 
     def model(self) -> nn.Module:
         return Masked()

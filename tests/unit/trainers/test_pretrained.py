@@ -24,7 +24,7 @@ def trained(width: int) -> dict[str, Tensor]:
 
 
 def initialize(task: Task, given: Mapping[str, Tensor], **params: Any) -> Mapping[str, Tensor]:
-    """By the names of a state_dict."""
+    """Return the initial weights by their `state_dict` names."""
     context = Context(task, SEED)
     outputs, _ = run_kind("init", {"given": given}, {"model": {}, **params}, context)
     return context.model({}).layout.to_state_dict(outputs["weights"])

@@ -1,4 +1,4 @@
-"""Numbers are rounded once: to the nearest one of the narrower dtype, of two equally near ones to the even one."""
+"""Values are rounded once, to the nearest value of the narrower dtype, with ties to even."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_bfloat16_is_the_nearest_and_of_two_the_even_one(code: int, share: float
 
 
 def test_torch_alone_would_round_twice() -> None:
-    """Just above the middle of two neighbours: nearest is the upper one, by way of float32 it is a tie."""
+    """Just above the midpoint the upper neighbor is nearest, but rounding through float32 makes it a tie."""
     wide = torch.full((CHUNK + 3,), 1 + 2.0**-8 + 2.0**-40, dtype=torch.float64)
     assert round_to_dtype(wide, torch.bfloat16).tolist() == [1 + 2.0**-7] * len(wide)
     assert wide.bfloat16().tolist() == [1.0] * len(wide)

@@ -24,7 +24,7 @@ CUT = [
     for number, architecture in enumerate(sorted(ARCHITECTURES))
     for other, optimizer in enumerate(OPTIMIZERS)
 ]
-"""Architecture, optimizer, and after how many epochs a trial is cut: each pair once, in one of the places."""
+"""Architecture, optimizer and the epoch at which a trial is cut. Each pair appears once."""
 
 
 def segment(

@@ -18,7 +18,7 @@ THRESHOLD = 4
 
 
 def hidden(sites: list[str], staying: list[str]) -> tuple[Mapping[str, Party], Mapping[str, Tensor], dict[str, Tensor]]:
-    """The parties, their numbers, and these under their masks. staying: who hands out shares."""
+    """Return the parties, their vectors and the masked vectors. Only the sites in `staying` share their secrets."""
     parties = {site: Party(site) for site in sites}
     keys = {site: party.keys for site, party in parties.items()}
     sealed = {site: parties[site].share_secrets(keys, THRESHOLD) for site in staying}
@@ -33,7 +33,7 @@ def hidden(sites: list[str], staying: list[str]) -> tuple[Mapping[str, Party], M
 @given(st.sets(st.sampled_from(SITES), max_size=3), st.data())
 @settings(max_examples=20, deadline=None)
 def test_the_sum_covers_all_sites_that_answered(away: set[str], data: st.DataObject) -> None:
-    """At each step some leave, and four stay to the end."""
+    """Some sites drop out at each step, and four stay to the end."""
     staying = [site for site in SITES if site not in away]
     parties, numbers, masked = hidden(SITES, staying)
     present = data.draw(st.sets(st.sampled_from(staying), min_size=THRESHOLD))
@@ -75,7 +75,7 @@ def test_a_sum_is_opened_once_and_for_more_than_half_only() -> None:
 
 
 def test_a_repeated_request_gets_the_same_answer_and_masks_nothing_new() -> None:
-    """A server that was started anew asks again. Two answers under one key or mask would tell their difference."""
+    """A restarted server repeats its request. Two answers under one key or mask would reveal their difference."""
     parties = {site: Party(site) for site in SITES}
     keys = {site: party.keys for site, party in parties.items()}
     sealed = {site: party.share_secrets(keys, THRESHOLD) for site, party in parties.items()}

@@ -25,7 +25,7 @@ SIZES = [5, 1, 7, 4]
 
 
 class Noted:
-    """Which parts were read, in their order."""
+    """Records the order in which its parts are read."""
 
     def __init__(self) -> None:
         self.read: list[int] = []

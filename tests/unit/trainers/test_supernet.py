@@ -26,7 +26,7 @@ CPU = torch.device("cpu")
 
 
 class Residual(nn.Module):
-    """Depth to skip: a name that only deep ones have."""
+    """Has optional blocks, whose parameters exist only in deep architectures."""
 
     def __init__(self, width: int, depth: int, kernel: int) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ def shared_of(models: Iterable[FlatModel]) -> Tensors:
 
 @cache
 def drawn() -> Tensors:
-    """What is shared, as a search begins with it."""
+    """Return the initial shared weights of a search."""
     return shared_of([flat_model(**arguments) for arguments in EVERY])
 
 
@@ -78,7 +78,7 @@ def shared() -> Tensors:
 
 
 def by_name(shared: Tensors) -> Tensors:
-    """Where all layers of a name are alike."""
+    """Return the shared weights by name, if all layers of a name are compatible."""
     return {key.partition(" ")[0]: tensor for key, tensor in shared.items()}
 
 
@@ -88,7 +88,7 @@ def with_shared(model: FlatModel, shared: Tensors) -> FlatModel:
 
 
 def trained(model: FlatModel, optimizer: torch.optim.Optimizer | None = None) -> Tensor:
-    """Its parameters after a step along some gradient."""
+    """Return the model's parameters after one step along an arbitrary gradient."""
     optimizer = optimizer or torch.optim.SGD(model.module.parameters(), lr=0.1)
     x = torch.rand(4, 1, 8, 8, generator=torch.Generator().manual_seed(1))
     model.module(x).square().mean().backward()
@@ -156,7 +156,7 @@ def test_flattened_channels_of_the_examples_networks_are_leading_columns(
 def test_a_later_architecture_reuses_known_weights_and_initializes_the_rest(
     order: list[dict[str, int]], count: int
 ) -> None:
-    """Against a plain loop over all numbers: each is that of the first architecture that has it, else NaN."""
+    """The oracle loops over all elements: each is that of the first architecture that has it, or else NaN."""
     models = [flat_model(number, **arguments) for number, arguments in enumerate(order[:count])]
     shared = reduce(grow_supernet, models, {})
     firsts = {name: torch.full(tensor.shape, torch.nan) for name, tensor in shared.items()}

@@ -1,4 +1,4 @@
-"""Windows of tokens: each is where it was in the files, whatever documents and record batches they lie in."""
+"""Token windows match the files, across documents and record batches."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ PARAMS: dict[str, Any] = {"splits": ["train"], "model": {"architecture": "dropou
 
 
 class Counts(nn.Module):
-    """Remembers how often it was called, where no state_dict sees it."""
+    """Counts its calls outside its `state_dict`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,7 +27,7 @@ class Counts(nn.Module):
 
 
 class Watched(Digits):
-    """loaded: splits, each time that they are. fails: at every loss."""
+    """`loaded` records each split that is loaded. With `fails`, every loss raises."""
 
     def __init__(self, fails: bool = False) -> None:
         self.loaded: list[Split] = []

@@ -1,4 +1,4 @@
-"""An open page receives only what changed, and the server rereads only that."""
+"""An open page receives only the changes, and the server rereads only changed runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.cli.test_run_listing import DONE, append, make
 
 
 class Pages:
-    """One page as it is at each look; then it is gone."""
+    """Returns the given versions of one page in turn, and then reports it as deleted."""
 
     title = "some"
 

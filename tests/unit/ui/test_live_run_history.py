@@ -25,7 +25,7 @@ FAILED, RESUMED = Ended("failed", "the disk is full", "", ""), Resumed(2, {}, ""
 
 
 def records(failed_at: int | None) -> list[Record]:
-    """Of a run, or of the same that failed at one of its wakes, and was gone on with."""
+    """Return the records of a run, optionally one that failed at some event batch and was resumed."""
     if failed_at is None:
         return [STARTED, *EVENT_BATCHES]
     lost = EVENT_BATCHES[failed_at]._replace(now_s=EVENT_BATCHES[failed_at].now_s - 1e-9)
@@ -33,7 +33,7 @@ def records(failed_at: int | None) -> list[Record]:
 
 
 def as_it_was() -> History:
-    """By whoever saw it happen."""
+    """Return the history as a live observer recorded it."""
     history = History()
     for batch, actions in record_event_batches(SPEC):
         history.seen(batch, actions)

@@ -40,7 +40,7 @@ def source(state: Path) -> Source:
 
 
 def browser(state: Path, *, visitors: bool = False, at: str = HERE) -> TestClient:
-    """Of somebody on this machine, or elsewhere."""
+    """Return a client for a local or a remote user."""
     return TestClient(
         create_app(source(state), Authenticator(state) if visitors else None), base_url=at, follow_redirects=False
     )
@@ -48,7 +48,7 @@ def browser(state: Path, *, visitors: bool = False, at: str = HERE) -> TestClien
 
 @pytest.fixture
 def queue(tmp_path: Path) -> Iterator[Queue]:
-    """Of a controller that answers, with a run that waits."""
+    """The queue of a live controller, with one waiting run."""
     queue = Queue(tmp_path / "runs")
     spec = {"task": "mine:Digits", "train": {"workers": 4}}
     queue.add(Entry(run="sweep", spec=spec, cwd="", folder="", kind="CPU", submitted_s=0.0, user="ann", why=WHY))

@@ -29,7 +29,7 @@ def test_a_damaged_file_is_named_each_time_until_it_is_written_again(where: str)
 
 
 def store_of(files: MemoryFiles, **values: bytes) -> tuple[PersistedValues, dict[Ref, str]]:
-    """With these values written, and what the record would say of them."""
+    """Write these values, and return the store and their checksums."""
     store = PersistedValues(files)
     for name, data in values.items():
         store.write(Ref(name), memoryview(data))

@@ -342,7 +342,7 @@ def test_many_processes_may_write_one_name(folder: SharedFolder, path: Path) -> 
 
 
 def said_on_a_small_disk(program: str, folder: Path) -> list[str]:
-    """Lines of a program that is told of a tmpfs of 1 MB, in a mount namespace of its own."""
+    """Run a program with a 1 MB tmpfs in its own mount namespace, and return its output lines."""
     small = ["unshare", "--map-root-user", "--mount", "sh", "-c"]
     mount = 'mount -t tmpfs -o size=1m none "$0"'
     if subprocess.run([*small, mount, str(folder)], capture_output=True).returncode:
@@ -388,7 +388,7 @@ def test_inherited_values_are_dropped_if_they_leave_no_space_for_the_new_owner(t
 def test_a_full_folder_is_reported_even_if_space_is_freed_meanwhile(
     folder: SharedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another process took it, and let go of it again: the system's refusal stands for that."""
+    """A mocked system error stands for another process that took the space and freed it again."""
 
     def refuse(*arguments: int) -> None:
         raise OSError(errno.ENOSPC, "no space")

@@ -1,4 +1,4 @@
-"""Models that are more than a classifier: their losses have several parts, draws, or derivatives of their own."""
+"""Models beyond classifiers, whose losses have several terms, randomness or their own derivatives."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def angular(model: Any, batch: Batch) -> Tensor:
 
 
 def denoised(model: Any, batch: Batch) -> Tensor:
-    """Of a random time of the diffusion."""
+    """The diffusion loss at a random time step."""
     times = torch.randint(1, 10, (len(batch[0]), 1), device=batch[0].device) / 10
     noise = torch.randn_like(batch[0])
     noised = (1 - times).sqrt() * batch[0] + times.sqrt() * noise
@@ -124,7 +124,7 @@ def predictive(model: Any, batch: Batch) -> Tensor:
 
 
 def weighted_tasks(model: Any, batch: Batch) -> Tensor:
-    """Two heads, weighed by learnt uncertainties."""
+    """Two heads, weighted by learned uncertainties."""
     hidden = model["body"](batch[0])
     losses = torch.stack(
         [cross_entropy(model["one"](hidden), batch[1]), (model["other"](hidden) - batch[0]).square().mean()]
@@ -150,7 +150,7 @@ class Experts(nn.Module):
 
 
 class SometimesUsed(nn.Module):
-    """Its branches are used in turn, as chance has it, and one of them never."""
+    """Its branches are chosen at random, and one is never used."""
 
     def __init__(self) -> None:
         super().__init__()

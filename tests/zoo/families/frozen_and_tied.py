@@ -49,7 +49,7 @@ class Adapter(nn.Module):
 
 
 class HalfPrecision(nn.Module):
-    """A frozen body of half numbers under a head of whole ones."""
+    """A frozen half-precision body under a full-precision head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class HalfPrecision(nn.Module):
 
 
 class LowRank(nn.Linear):
-    """As loralib has it: merges in `eval`, parts in `train`, through `.data`, whoever calls them."""
+    """Like loralib: it merges in `eval` and unmerges in `train`, through `.data`."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__(inputs, outputs)
@@ -116,7 +116,7 @@ class Backbone(nn.Module):
 
 
 class Forgetful(nn.Module):
-    """Cannot load what it has saved."""
+    """Cannot load its own `state_dict`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -131,7 +131,7 @@ class Forgetful(nn.Module):
 
 
 class SameMemory(nn.Module):
-    """Two parameters that are one to whoever writes to them."""
+    """Has two parameters that share their memory."""
 
     def __init__(self) -> None:
         super().__init__()

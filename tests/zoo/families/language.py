@@ -23,7 +23,7 @@ def labels(model: Any, batch: Batch) -> Tensor:
 
 
 def case(name: str, model: str, data: Any = WORDS, loss: Any = language) -> ModelCase:
-    """model: a function of `language_models`, which only a process that makes one imports."""
+    """`model` names a function of `language_models`, which is imported only when the model is built."""
     return ModelCase(name, lambda: getattr(import_module("tests.zoo.language_models"), model)(), data, loss)
 
 

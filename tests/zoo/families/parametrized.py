@@ -43,7 +43,7 @@ def symmetric() -> nn.Module:
 
 
 class Quantised(nn.Module):
-    """As torch.ao prepares a layer: its weight and its output are rounded to eight bits."""
+    """A layer prepared by torch.ao, whose weight and output are rounded to eight bits."""
 
     def __init__(self, per_channel: bool) -> None:
         super().__init__()

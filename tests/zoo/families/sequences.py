@@ -73,7 +73,7 @@ def aligned(model: nn.Module, batch: Batch) -> Tensor:
 
 
 class Graph(nn.Module):
-    """Convolutions over a graph whose adjacency is sparse; it is made anew by whoever makes the model."""
+    """Graph convolutions with a sparse adjacency matrix that is rebuilt with the model."""
 
     def __init__(self, persistent: bool) -> None:
         super().__init__()
@@ -123,7 +123,7 @@ NORMS = "words.weight was modified in the forward"
 
 
 class Listed(nn.Module):
-    """Blocks as people list them: in pairs, one of them twice, one tied to a layer outside, one with experts in it."""
+    """Blocks in nested lists: one is repeated, one is tied to an outside layer, and one has experts."""
 
     def __init__(self) -> None:
         super().__init__()

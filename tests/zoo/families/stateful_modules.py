@@ -15,7 +15,7 @@ FEATURES = labeled(6)
 
 
 class Assigned(nn.Module):
-    """Its mean is another tensor after each step."""
+    """Replaces its mean buffer with a new tensor in each step."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,7 +49,7 @@ class Aliased(nn.Module):
 
 
 class Codebook(nn.Module):
-    """A quantiser whose codes follow what falls to them, in buffers."""
+    """A vector quantizer whose codes are moving averages in buffers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ class TeacherOfBuffers(nn.Module):
 
 
 class Teacher(nn.Module):
-    """The teacher follows the student, in frozen parameters: one through `.data`, one in place, one anew."""
+    """A teacher that follows the student in frozen parameters: through `.data`, in place, or by assignment."""
 
     def __init__(self, how: str) -> None:
         super().__init__()
@@ -158,7 +158,7 @@ class Prototypes(nn.Module):
 
 
 class Clipped(nn.Module):
-    """A critic whose weights are kept small, as Wasserstein's first had it: nothing notices but their bytes."""
+    """A critic with weight clipping as in the original WGAN, which only the weights' bytes reveal."""
 
     def __init__(self, limit: float) -> None:
         super().__init__()
@@ -209,7 +209,7 @@ class Late(nn.Module):
 
 
 class Parted(nn.Module):
-    """One buffer under two names, of which one is another after the first step."""
+    """Has one buffer under two names, one of which is replaced in the first step."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -224,7 +224,7 @@ class Parted(nn.Module):
 
 
 class Outside(nn.Module):
-    """Goes by something that is neither a parameter nor in the file."""
+    """Depends on state that is neither a parameter nor saved."""
 
     def __init__(self, what: str) -> None:
         super().__init__()

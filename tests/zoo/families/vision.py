@@ -36,7 +36,7 @@ class StochasticDepth(Residual):
 
 
 class FrozenNorm(nn.Module):
-    """Its BatchNorms stay in eval mode, by an overridden `train`, as detection models have it."""
+    """Overrides `train` to keep its BatchNorm layers in eval mode, as detection models do."""
 
     def __init__(self) -> None:
         super().__init__()

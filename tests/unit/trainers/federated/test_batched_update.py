@@ -75,7 +75,7 @@ def everything(split: Split) -> tuple[Tensor, Tensor]:
 
 
 class Small(Task):
-    """Digits, of which every third counts for nothing, if so asked."""
+    """Digits in which, optionally, every third sample has weight 0."""
 
     ignoring = False
 
@@ -95,7 +95,7 @@ class Ignoring(Small):
 
 
 class OwnLoss(Small):
-    """A mean over what counts, said by the task itself."""
+    """Returns a weighted mean over the samples that count."""
 
     ignoring = True
 

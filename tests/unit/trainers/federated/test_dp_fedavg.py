@@ -66,7 +66,7 @@ def test_updates_and_their_count_together_spend_the_noise_multipliers_budget() -
 
 @pytest.mark.parametrize(("rounds", "noise"), [(1, 2.0), (100, 5.0)])
 def test_with_all_clients_in_each_round_epsilon_is_that_of_the_gaussian_mechanism(rounds: int, noise: float) -> None:
-    """Rényi's bound in closed form: the accountant's conversion is a little better."""
+    """Rényi's bound in closed form; the accountant's conversion is slightly tighter."""
     delta, cost = 1e-5, rounds / (2 * noise**2)
     bound = cost + 2 * sqrt(cost * log(1 / delta))
     assert 0.8 * bound < compute_epsilon(1.0, rounds, noise, delta) <= bound
@@ -76,7 +76,7 @@ def test_with_all_clients_in_each_round_epsilon_is_that_of_the_gaussian_mechanis
     ("part", "times", "noise"), [(0.01, 1000, 1.0), (0.1, 100, 1.5), (1.0, 20, 5.0)], ids=["rare", "some", "all"]
 )
 def test_epsilon_is_slightly_above_that_of_privacy_loss_distributions(part: float, times: int, noise: float) -> None:
-    """An accountant that works otherwise, and more tightly."""
+    """The oracle is a different, tighter accountant."""
     accountant = PLDAccountant()
     accountant.compose(PoissonSampledDpEvent(part, GaussianDpEvent(noise)), times)
     assert 1 <= compute_epsilon(part, times, noise, 1e-5) / accountant.get_epsilon(1e-5) < 1.25

@@ -24,7 +24,7 @@ WEIGHTS = run_kind("init", {}, {"model": MODEL}, CONTEXT)[0]["weights"]
 
 
 def delta(privacy: SamplePrivacy, batch_size: int = len(SAMPLES)) -> tuple[torch.Tensor, float]:
-    """How far one step with learning rate 1 goes, and how many gradients were bounded."""
+    """Return the update of one step with learning rate 1, and the number of clipped gradients."""
     model = CONTEXT.model(MODEL)
     model.load(WEIGHTS)
     plan = TrainingPlan(1, {"name": "sgd", "lr": 1.0})
@@ -89,7 +89,7 @@ def test_a_client_that_has_spent_its_budget_stops_participating() -> None:
 
 
 def test_the_budget_is_checked_against_all_planned_steps() -> None:
-    """One sample more than fill a batch are two steps here, though they would be one ordinary batch."""
+    """One sample more than a batch makes two steps here, although ordinary training would take one."""
     samples = CONTEXT.samples(Split.TRAIN)
     rate, steps = compute_sampling(samples, samples - 1, 1)
     assert steps == 2
@@ -107,7 +107,7 @@ def test_the_budget_is_checked_against_all_planned_steps() -> None:
 
 
 class Counting(nn.Module):
-    """Keeps in a buffer what it has seen."""
+    """Records its inputs in a buffer."""
 
     def __init__(self) -> None:
         super().__init__()

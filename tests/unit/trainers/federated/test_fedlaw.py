@@ -1,4 +1,4 @@
-"""FedLAW: zero epochs are FedAvg, the guards hold, buffers are never scaled, and proxies are what they should be."""
+"""FedLAW: zero epochs equal FedAvg, the guards hold, buffers are never scaled, and the proxy set is correct."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_after_an_accuracy_drop_only_the_client_weights_are_kept() -> None:
 
 @pytest.mark.parametrize(("accuracy", "guarded"), [(0.75, 0), (0.74, 1)])
 def test_the_guard_ignores_an_insignificant_drop(accuracy: float, guarded: int) -> None:
-    """Of 200 samples 160 were right before; two standard errors of that are 11."""
+    """160 of 200 samples were correct before; two standard errors of that are 11."""
     cohort = cohort_of([normal(5) + 0.1 * normal(1), normal(5) + normal(2)], [1.0, 1.0])
     accuracies = chain([0.5, 0.5, 0.5, accuracy, 0.8], repeat(0.5))
     assert FedLaw().combine(cohort, NearTarget(normal(5), accuracies)).metrics["guarded"] == guarded
@@ -259,7 +259,7 @@ def test_a_proxy_is_balanced_and_the_same_in_every_process() -> None:
 
 
 class Noisy(Digits):
-    """Draws each sample anew whenever it is asked for."""
+    """Applies a new random transform each time a sample is read."""
 
     def data(self, split: Split) -> Any:
         return _Drawn(super().data(split))

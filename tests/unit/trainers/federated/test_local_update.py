@@ -1,4 +1,4 @@
-"""A client's local epochs: an ordinary loop, on its own samples, with SCAFFOLD's part where it is asked for."""
+"""A client's local epochs equal a plain loop on its samples, with SCAFFOLD's correction if requested."""
 
 from __future__ import annotations
 

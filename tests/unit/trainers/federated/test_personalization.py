@@ -1,4 +1,4 @@
-"""Personal layers: what is sent, what stays on the client, and how clients are evaluated."""
+"""Personal layers: the parameters that are sent or stay on the client, and client evaluation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HEAD = ["3.*"]
 def trained(
     federation: Federation, personal: list[str], own: Tensors | None = None
 ) -> tuple[Mapping[str, Tensors], Mapping[str, float]]:
-    """What client ann, who has all samples, answers."""
+    """Return the result of client ann, which has all samples."""
     params: dict[str, Any] = {"client": "ann", "simulated": None, "epochs": 1, "batch_size": 64}
     params |= {"optimizer": federation.optimizer, "model": federation.arguments, "personal": personal}
     inputs = {"weights": federation.weights, **({"own": own} if own else {})}

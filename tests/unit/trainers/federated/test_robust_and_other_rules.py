@@ -22,7 +22,7 @@ ZERO = torch.zeros(3, dtype=torch.float64)
 
 
 def combined(rule: dict[str, Any], clients: Sequence[Tensor], reaches: Sequence[float] = ()) -> Combined:
-    """From weights 0; each client has as many samples as its number, from 1."""
+    """Aggregate from zero weights. Client i, counted from 1, has i samples."""
     base = {PARAMETERS: torch.zeros_like(clients[0])}
     updates = [
         Update(n, str(n), float(n), {PARAMETERS: sent}, base, reach=reaches[n - 1] if reaches else 1.0)
@@ -90,7 +90,7 @@ def test_fednova_weights_ten_local_steps_no_more_than_one() -> None:
 
 
 def test_fedawa_favors_agreeing_clients_per_the_papers_formulas() -> None:
-    """Its objective's gradient written out, and Adam, in NumPy."""
+    """The oracle is the objective's analytic gradient and Adam, in NumPy."""
     random = np.random.default_rng(0)
     weights, drawn = random.normal(size=8), random.normal(size=(4, 8))
     sent = weights + np.vstack([1 + 0.1 * drawn, np.full(8, -3.0)])
@@ -132,7 +132,7 @@ def test_a_server_optimizer_equals_torchs_on_the_aggregated_update(optimizer: di
 
 
 def test_fedprox_is_a_loss_with_the_distance_in_it() -> None:
-    """Of ½·a·(y - b)² the optimum is (a·b + μ·w)/(a + μ)."""
+    """The optimum for ½·a·(y - b)² is (a·b + μ·w)/(a + μ)."""
     from tests.unit.trainers.federated.test_scaffold import quadratics, task_of
 
     federation = quadratics(1, rule={"name": "fedavg"}, steps=400)

@@ -66,7 +66,7 @@ def task_of(federation: Federation) -> Quadratics:
 
 
 def mean_of_controls(federation: Federation) -> Tensor:
-    """Absent clients remember zero."""
+    """Absent clients have a zero control."""
     total = sum(state[PARAMETERS] for state in federation.states.values())
     assert isinstance(total, Tensor)
     return total / federation.clients

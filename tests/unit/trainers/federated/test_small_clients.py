@@ -83,7 +83,7 @@ def test_the_last_sample_joins_the_batch_before_or_is_left_out(drop_last: bool, 
 
 
 def test_a_federation_continues_without_clients_that_are_too_small() -> None:
-    """Nine samples of five clients: one of them has one only."""
+    """Five clients share nine samples, so one has a single sample."""
     values = MemoryValues()
     settings = FederationSettings(
         seed=1,

@@ -30,7 +30,7 @@ seeds = st.integers(0, 2**32)
 
 
 def quantiles(seed: int, members: int, samples: int = 60) -> tuple[list[Tensor], Tensor]:
-    """Of members that are wrong by a constant and by chance, and some of them too sure; and the truth."""
+    """Return predictions of biased, noisy and partly overconfident members, and the targets."""
     draw = torch.Generator().manual_seed(seed)
     truth = torch.randn(samples, 1, generator=draw)
     middles = (
@@ -63,7 +63,7 @@ def test_invalid_quantile_predictions_are_rejected(
 
 @given(seed=seeds, members=st.integers(2, 6))
 def test_no_member_lowers_the_minimal_pinball_loss(seed: int, members: int) -> None:
-    """Which is enough, for the loss is convex."""
+    """This suffices because the loss is convex."""
     predictions, truth = quantiles(seed, members)
     predicted = MemberPredictions.from_predictions(predictions, truth, LEVELS)
     weights = minimize_pinball_loss(predicted)
@@ -81,7 +81,7 @@ def test_no_member_lowers_the_minimal_pinball_loss(seed: int, members: int) -> N
 
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
 def test_each_quantile_has_its_nominal_coverage_on_new_samples(weighting: str) -> None:
-    """The oracle: of n + 1 samples in any order the last is as likely at each rank, whatever the members are worth."""
+    """Oracle: among n + 1 exchangeable samples the last has a uniform rank, however good the members are."""
     below, draws, samples = np.zeros(3), 60, 60
     for seed in range(draws):
         predictions, truth = quantiles(seed, 3, 1000)

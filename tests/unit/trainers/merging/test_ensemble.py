@@ -1,4 +1,4 @@
-"""The weights of an ensemble are the exact minimum of their quadratic, and the module computes what they weigh."""
+"""Ensemble weights minimize their quadratic exactly, and the module applies them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ seeds = st.integers(0, 2**32)
 
 
 class Constant(nn.Module):
-    """What it predicts hangs on nothing."""
+    """Predicts the same for any input."""
 
     def __init__(self, predictions: Tensor) -> None:
         super().__init__()

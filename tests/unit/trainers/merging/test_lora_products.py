@@ -11,7 +11,7 @@ A, B = "q.lora_A.default.weight", "q.lora_B.default.weight"
 
 
 def adapter(name: str, seed: int, rank: int = 2, used: int = 2) -> InMemory:
-    """used: how many of its rank add anything."""
+    """Return an adapter in which only `used` of its rank's components are nonzero."""
     rng = torch.Generator().manual_seed(seed)
     a, b = torch.randn(rank, 5, generator=rng), torch.randn(4, rank, generator=rng)
     b[:, used:] = 0

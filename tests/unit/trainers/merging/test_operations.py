@@ -28,7 +28,7 @@ def read_only(value: Tensors) -> Tensors:
 
 @cache
 def parents(architecture: str, count: int) -> tuple[Tensors, list[Tensors]]:
-    """A start, and models that some steps lead to from there, each with other data."""
+    """Return a base and models fine-tuned from it for a few steps, each on different data."""
     base = Training(architecture)
     for step in range(8):
         base.step(0, step)

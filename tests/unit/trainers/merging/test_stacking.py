@@ -40,7 +40,7 @@ def module_of(logits: list[Tensor], weights: Tensor) -> Stacked:
 
 @given(seed=seeds, members=st.integers(2, 5))
 def test_classification_stacking_reaches_a_stationary_point(seed: int, members: int) -> None:
-    """The slopes of what the module computes, by torch itself."""
+    """Checked with autograd's gradient of the module's loss."""
     logits, targets = classifiers(seed, members)
     weights = fit_stacked_weights(MemberPredictions.from_predictions([one.softmax(dim=1) for one in logits], targets))
     assert float(weights[:-1].min()) >= 0
@@ -109,7 +109,7 @@ def test_a_fresh_module_takes_all_members_for_equal() -> None:
 
 @pytest.mark.parametrize("kind", [partial(Stacked, outputs=3), partial(Quantiles, levels=(0.1, 0.5, 0.9))])
 def test_the_module_exports_for_any_batch_size(kind: Callable[..., nn.Module]) -> None:
-    """As the tracker leaves it with MLflow."""
+    """The module is exported as the tracker does for MLflow."""
     module = kind([nn.Linear(4, 3), nn.Linear(4, 3)]).eval()
     exported = export(module, (torch.randn(2, 4),), dynamic_shapes=({0: Dim.DYNAMIC},)).module()
     inputs = torch.randn(7, 4)

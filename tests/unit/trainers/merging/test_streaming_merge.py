@@ -127,7 +127,7 @@ def test_the_manifest_records_sources_method_and_options(tmp_path: Path) -> None
 
 
 class Counted(InMemory):
-    """A source that remembers what was read of it."""
+    """A source that records which tensors were read."""
 
     read: ClassVar[list[str]] = []
 
@@ -206,7 +206,7 @@ def test_the_manuals_example_merges_three_folders(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize("dtype", [pytest.param("float32", marks=pytest.mark.soak), "bfloat16"])
 @pytest.mark.slow
 def test_a_merge_stays_within_its_predicted_memory(dtype: str, tmp_path: Path) -> None:
-    """In a process of its own, whose allocator gives back at once what is freed, so that its peak is what is in use."""
+    """Runs in a separate process that returns freed memory at once, so that its peak is the memory in use."""
     command = [sys.executable, "-m", "tests.support.measure_merge_memory", str(tmp_path), dtype]
     environment = {**os.environ, "MALLOC_MMAP_THRESHOLD_": "65536"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

@@ -25,7 +25,7 @@ def saved(path: Path, tensors: Tensors) -> Source:
 
 
 def tuned(tmp_path: Path, rank: int = 3) -> tuple[Source, Source]:
-    """Of two matrices, a bias and a counter: a model, and the base that it has changed in few directions."""
+    """Return a model with two matrices, a bias and a counter, and a base that differs by a low-rank delta."""
     draw = torch.Generator().manual_seed(1)
     base = {"a": torch.randn(60, 80, generator=draw), "b": torch.randn(40, 6, 9, generator=draw)}
     base |= {"bias": torch.randn(60, generator=draw), "steps": torch.tensor(3)}

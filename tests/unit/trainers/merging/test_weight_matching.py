@@ -37,7 +37,7 @@ def convolutions() -> nn.Module:
 
 
 class Residual(nn.Module):
-    """Its stream has one order, each block another one inside."""
+    """Its residual stream has one permutation, and each block another."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ class Residual(nn.Module):
 
 
 class Attentive(nn.Module):
-    """Heads have an order, and so has what is in all of them; a sorting knows neither."""
+    """Heads are permutable, and so are the units within them, but a sort fixes both."""
 
     def __init__(self, *, sorts: bool = False) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ MODELS: Mapping[str, tuple[Callable[[], nn.Module], list[int]]] = {
     "attentive": (Attentive, [2, 4, 20]),
     "sorting": (lambda: Attentive(sorts=True), [2, 4, 20]),
 }
-"""And how many units there are along each factor that is free."""
+"""Models, with the number of units along each permutable factor."""
 
 
 def seen(module: nn.Module, inputs: Tensor) -> tuple[dict[str, Tensor], Symmetries]:

@@ -1,4 +1,4 @@
-"""Robust weight signatures: patches that are added to models, and taken away again."""
+"""Robust weight signatures: patches that are added to models and removed again."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def run(*arguments: str, expected: int = 0) -> None:
 
 
 def drawn(seed: int, dtype: torch.dtype, shape: list[int]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """A model, and what became of it elsewhere."""
+    """Return a model and a modified version of it."""
     draw = torch.Generator().manual_seed(seed)
     model = {name: torch.randn(shape, generator=draw) for name in ("0.weight", "2.weight", "2.running_mean")}
     other = {name: tensor + 0.1 * torch.randn(shape, generator=draw) for name, tensor in model.items()}
