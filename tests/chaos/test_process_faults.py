@@ -32,9 +32,7 @@ from tests.support.tracked_runs import expected_points, stored_points, until
 
 SOAK = os.environ.get("SOAK", "")
 FIRST = int(SOAK or "0") % 1_000_000 * SCHEDULES
-SEEDS = (
-    range(FIRST, FIRST + SCHEDULES) if SOAK else [39]
-)  # in which replies are lost, and the aggregator and the engine die
+SEEDS = range(FIRST, FIRST + SCHEDULES) if SOAK else [39]  # these seeds lose results, the aggregator and the engine
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +100,7 @@ def require_recorded(stage: FaultyRun, server: MlflowServer) -> None:
     assert sync_tracking(stage.files.path).complete
     batches = [record for record in stage.records() if isinstance(record, EventBatch)]
     history = []
-    with suppress(RunFailed):  # as the run did
+    with suppress(RunFailed):  # the run failed too
         history.extend(replay_actions(build_core(load(stage.files.spec)), batches, get_code_version()))
     stored = Counter(map(_get_key, stored_points(MlflowClient(server.uri), outcome.mlflow_run_id)))
     wanted = Counter(map(_get_key, expected_points(history)))

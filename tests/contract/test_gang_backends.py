@@ -111,7 +111,7 @@ def gang(request: pytest.FixtureRequest, fork_server: ForkServer) -> Iterator[Wo
         if "two hosts" in request.param:
             patch.setenv(PEER_HOSTS_ENV, stack.enter_context(simulate_peer_host(fork_server, TASK)))
         worker = Worker(TRAINERS[request.param], ranks)
-        patch.delenv(PEER_HOSTS_ENV, raising=False)  # it serves no other one
+        patch.delenv(PEER_HOSTS_ENV, raising=False)  # the fork server serves no peer host
         yield worker
 
 
@@ -162,7 +162,7 @@ def test_trials_equal_those_of_one_process(gang: Worker, alone: Worker) -> None:
 
 
 def test_a_client_update_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
-    alone.asked = gang.asked  # the order of its samples goes by the work's id
+    alone.asked = gang.asked  # the sample order depends on the work ID
     client = {"client": "a", "simulated": None, "epochs": 2, "batch_size": 20, "optimizer": SGD, "model": {}}
     client["trainer"] = {**gang.trainer, "clip_norm": None}  # federated clients do not clip gradients
     for params in (client, {**client, "stop_after": 3}):

@@ -95,7 +95,7 @@ class JournalContract:
         assert following.position == 40
         assert list(following.records(since=30)) == everything[30:]
         read: list[Record] = []
-        with suppress(JournalDamaged):  # a hole is never passed over; a file forgets by whole segments, so maybe none
+        with suppress(JournalDamaged):  # a gap is never skipped; files truncate whole segments, so maybe none
             read.extend(following.records())
         assert read
         assert read == everything[: len(read)]

@@ -129,7 +129,7 @@ class PoolContract:
         history.until(lambda: len(history.free) == WORKERS)
         deadline_s = history.wakes[-1].now_s + 0.01
         batch = history.wait(deadline_s)
-        while batch.events:  # the last newcomers, at most
+        while batch.events:  # drain the remaining joins
             batch = history.wait(deadline_s)
         assert batch.now_s >= deadline_s
 
@@ -228,7 +228,7 @@ class TestVirtualFaults:
 
     def test_a_worker_that_hangs_is_ended_for_it_and_another_takes_its_place(self) -> None:
         history = self.history(Faults(hang=1.0, lost_after_s=7.0, back_s=2.0))
-        history.pool.cancel([0])  # which it does not hear
+        history.pool.cancel([0])  # the worker does not receive this
         history.until(lambda: bool(history.results))
         last = history.wakes[-1]
         (result,) = history.results

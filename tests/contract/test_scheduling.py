@@ -80,7 +80,7 @@ def test_no_job_waits_for_lower_priorities_and_protected_jobs_keep_their_gpus(na
     for state, placed in simulate_cluster(Ranked(POLICIES[name]()), seed, shared=False, max_nodes=1):
         jobs = Ranked.seen(state).jobs
         given_up = state.gpus - sum(sum(held.values()) for held in placed.values())
-        for priority in range(3):  # the lowest first; given_up: what could be had from lower ones
+        for priority in range(3):  # lowest first; given_up counts the GPUs of lower priorities
             here = [job for job in jobs if job.priority == priority]
             assert all(job.sizes[0] > given_up or job.id in placed for job in here)
             for job in here:

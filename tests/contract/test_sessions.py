@@ -124,7 +124,7 @@ class SessionContract:
         session.folder.write("1.gradient", [b"g"])
         session.answer(first, done(first, gradient="1.gradient"))
         session.answer(second, done(second))
-        assert ("File too large" in events.next().damage) is not self.share  # where it shares, nothing is to be written
+        assert ("File too large" in events.next().damage) is not self.share  # shared memory needs no write
         assert events.next().damage == ""
 
     def test_a_worker_may_free_values_that_the_engine_has_released(

@@ -59,7 +59,7 @@ class ValuesContract:
         special = torch.frombuffer(bytearray(struct.pack("<6I", *bits)), dtype=torch.float32)
         values.put(A, {"x": special})
         assert values.get(A)["x"].view(torch.int32).tolist() == special.view(torch.int32).tolist()
-        values.put(A, {"x": special.clone()})  # equal bytes are no news, although NaN equals nothing
+        values.put(A, {"x": special.clone()})  # equal bytes are accepted, even with NaN
 
     def test_the_first_wins(self, values: TieredValues) -> None:
         values.put(A, tensors(1))

@@ -110,7 +110,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     with ExitStack() as stack:
         database = ""
         if find_programs() is not None:
-            server = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))  # nobody must get there
+            server = Server(Path(stack.enter_context(TemporaryDirectory(dir="/tmp"))))  # private permissions
             server.start()
             stack.callback(server.stop)
             database = server.url
@@ -140,7 +140,7 @@ def test_all_runs_end_once_though_a_controller_and_an_engine_are_killed(
     soon(lambda: "listening at" in (shell.folder / "leads").read_text())
     stands_by = shell.starts_another()
     output = shell.types("submit", "train.json", "--name", "held", "--detach")
-    assert "held" in output.splitlines(), output  # beside what gRPC may have to say of a busy machine
+    assert "held" in output.splitlines(), output  # gRPC may add warnings on a busy machine
     soon(lambda: (shell.folder / "runs" / "held" / "journal" / "segment-000002.log").exists())
     soon(lambda: shell.queue.get("held").pid != 0)
     held = shell.queue.get("held")

@@ -25,7 +25,7 @@ from tests.support.controller_deployment import CPUS, PATIENCE_S, eventually, st
 from tests.support.postgresql import find_programs
 
 SHARES = {"ann": 1, "ben": 2, "eve": 3}
-RUNS = 10  # of each
+RUNS = 10  # per user
 NODES = 3
 
 
@@ -46,7 +46,7 @@ def test_thirty_runs_end_once_whatever_is_killed(tmp_path: Path, monkeypatch: py
     monkeypatch.syspath_prepend(tmp_path)
     hold, runs = write_blocking_task(tmp_path), list[str]()
     with start_deployment(tmp_path, SHARES, monkeypatch) as deployment:
-        deployment.start_controller()  # of a cluster that has no CPUs yet
+        deployment.start_controller()  # the cluster has no CPUs yet
         queue = Queue(tmp_path / "runs", deployment.database.url)
         for name, spec in specs():
             for user in SHARES:
@@ -54,7 +54,7 @@ def test_thirty_runs_end_once_whatever_is_killed(tmp_path: Path, monkeypatch: py
                 runs.append(Client().submit(spec, name=f"{user}-{name}"))
         deployment.kill_controller()
         deployment.start_nodes(NODES)
-        for _ in range(3):  # of which two will be killed
+        for _ in range(3):  # two of them will be killed
             deployment.start_controller()
 
         def had() -> Counter[str]:

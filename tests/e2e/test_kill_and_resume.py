@@ -33,7 +33,7 @@ SPEC = """
     train: {workers: 2, batch_size: 20, quorum: dynamic, epochs: 3, optimizer: {name: sgd, lr: 0.1}}
     tracking: {enabled: false}
 """
-PATIENCE_S = 180.0  # of each wait in these tests; a healthy run needs a fraction
+PATIENCE_S = 180.0  # per wait; a healthy run needs a fraction
 
 
 def ripieno(*arguments: str) -> list[str]:
@@ -87,12 +87,12 @@ def until(true: Callable[[], bool], process: subprocess.Popen[str] | Command | N
             output = process.read_output() if isinstance(process, Command) else process.communicate()[0]
             raise AssertionError(f"ended with {process.returncode}:\n{output}")
         assert time.monotonic() < last_s, f"not within {PATIENCE_S:g} s"
-        time.sleep(0.2)  # a journal is read from its beginning
+        time.sleep(0.2)  # each poll reads the whole journal
 
 
 def results(folder: Path) -> int:
     """Count the results in a running run's journal."""
-    with suppress(FileNotFoundError, JournalDamaged):  # it is just being made
+    with suppress(FileNotFoundError, JournalDamaged):  # the journal is still being created
         records = JournalReader(folder / "journal", RUN).records()
         return sum(
             isinstance(event, Result) for record in records if isinstance(record, EventBatch) for event in record.events

@@ -70,7 +70,7 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
     for name in ("base", "code", "math"):
         (tmp_path / name).mkdir()
         save_file({"weight": torch.ones(8, 8)}, tmp_path / name / "model.safetensors")
-    typed = ["set -e", "ripieno run examples/fashion_mnist/train.yaml"]  # that there is a run
+    typed = ["set -e", "ripieno run examples/fashion_mnist/train.yaml"]  # pages assume that a run exists
     for block in blocks(page):
         if block.language == "sh":
             typed += [line for line in block.text.splitlines() if not OF_CI.search(line) and not FAR.search(line)]

@@ -38,7 +38,7 @@ def test_weights_equal_the_replay_after_sites_and_server_are_killed(ray_cluster:
         until(lambda: stage.held("south"), server)
         until(lambda: {"north", "west"} <= set(stage.answered("update")[2:]), server)
         before = stage.answered("update")
-        stage.reissue_certificates()  # with which those sites come again that began with others
+        stage.reissue_certificates()  # sites reconnect with these new certificates
         kill(server)  # in mid-round
         assert load_outcome(stage.state / RUN) is None
 

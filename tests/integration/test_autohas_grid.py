@@ -12,6 +12,6 @@ from benchmarks.method_accuracy.hyperparameter_grid import grid_cost, load_accur
 def test_the_pick_is_one_of_the_three_best_at_a_fifth_of_the_cost() -> None:
     """One seed; `python -m benchmarks method_accuracy --part autohas` runs the others."""
     accuracies = load_accuracies()
-    search = autohas("fresh", seed=100)  # not the benchmark's
+    search = autohas("fresh", seed=100)  # a seed that the benchmark does not use
     assert search.picked in sorted(accuracies, key=lambda cell: -accuracies[cell])[:3]
     assert search.cost <= 0.2 * grid_cost()

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.skipif(find_programs() is None, reason="PostgreSQL is n
 
 @pytest.fixture
 def server() -> Iterator[Server]:
-    with TemporaryDirectory(dir="/tmp") as folder:  # nobody must get there
+    with TemporaryDirectory(dir="/tmp") as folder:  # private permissions
         server = Server(Path(folder))
         server.start()
         yield server

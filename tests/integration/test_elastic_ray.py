@@ -60,7 +60,7 @@ class Fate:
         self.acts = acts
         self.rounds = 0
         self.present: set[str] = set()
-        self.used: set[str] = set()  # workers whose gradients were, since then
+        self.used: set[str] = set()  # workers whose gradients were used since then
         self.went: list[Left] = []
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:

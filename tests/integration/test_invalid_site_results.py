@@ -159,7 +159,7 @@ bodies: st.SearchStrategy[dict[str, Any]] = st.one_of(
                 attempt=pb.Attempt(work_id=number, attempt=attempt), outputs=outputs, metrics=metrics, failure=failure
             )
         },
-        st.integers(1000, 2000),  # none that was given
+        st.integers(1000, 2000),  # never assigned
         st.integers(0, 3),
         st.dictionaries(st.text(max_size=5), names, max_size=3),
         st.dictionaries(st.text(max_size=5), st.floats(), max_size=3),
@@ -198,7 +198,7 @@ def test_no_garbage_of_a_site_harms_its_own_work_or_anothers(shared_place: Serve
         place.history.until(lambda: {"north", "south"} <= set(place.history.free))
         ours, theirs = place.ask("north"), place.ask("south")
         for epoch, body in garbage:
-            if body.get("chunk", pb.Chunk()).name != f"{ours}.out":  # which would spoil its own work, rightly
+            if body.get("chunk", pb.Chunk()).name != f"{ours}.out":  # this would rightly fail its own work
                 north.send(epoch=None if epoch == "own" else epoch, **body)
         north.send(
             chunk=pb.Chunk(name=f"{ours}.out", size_bytes=4, data=b"good", crc32=crc32(b"good")),

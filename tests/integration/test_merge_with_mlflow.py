@@ -42,7 +42,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run(state: Path, name: str, **verb: Any) -> Outcome:
     spec = check({"task": TASK, "state": str(state), "tracking": {"experiment": "merge"}, **verb})
     outcome = start(spec, open_pool=open_inline_pool, name=name, fork_server=get_fork_server())
-    if not data_of(outcome):  # they come last, and a busy machine may be too slow for that
+    if not data_of(outcome):  # datasets are logged last, so a busy machine may miss them
         assert sync_tracking(outcome.folder).complete
     return outcome
 

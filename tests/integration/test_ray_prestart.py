@@ -15,7 +15,7 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from tests.support.remote_worker import wait_until
 
-begin = Prestart.begin  # tests have another one
+begin = Prestart.begin  # the original, which conftest.py replaces
 SPEC = {"task": "tests.support.digits_task:Digits", "train": {"workers": 1, "optimizer": {"name": "sgd", "lr": 0.1}}}
 pytestmark = pytest.mark.filterwarnings("ignore")  # Ray's own
 

@@ -156,7 +156,7 @@ def test_a_stopped_worker_is_noticed_within_two_heartbeats_and_rejoins_when_cont
     assert place.history.wakes[-1].now_s - before_s < 2 * place.pool.endpoint.heartbeat_s + 1
     stopped.resume()
     assert place.event(Joined).worker == "worker-0"
-    (tmp_path / "go").touch()  # what it does now, nobody waits for any more
+    (tmp_path / "go").touch()  # its result is no longer awaited
     place.ask(1, "worker-0")
     assert causes(place.results(0, 1)) == [Cause.LOST_WORKER, None]
 

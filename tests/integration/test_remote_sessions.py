@@ -214,7 +214,7 @@ def test_a_cut_stream_that_heals_in_time_loses_and_repeats_nothing(
             session.folder.write(name, [name.encode()])
         proxy.cut()
         wait_until(lambda: peer.stream is None)
-        peer.assign([assignment(3, weights="0.weights")])  # given while it is away
+        peer.assign([assignment(3, weights="0.weights")])  # assigned while it is disconnected
         answer(session, done_meanwhile, "1.out")
         proxy.heal()
         answered = events.next()

@@ -36,7 +36,7 @@ from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.fork_server import get_fork_server
 
-STEPS = 6  # before something happens
+STEPS = 6  # before the fault
 
 
 class Saboteur:

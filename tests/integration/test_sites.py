@@ -550,7 +550,7 @@ def test_unexpected_messages_are_ignored_up_to_a_limit(
     assert server.foreign == 1
     for _ in range(MAX_UNEXPECTED):
         north.send(result=answer(99))
-    assert north.receive() is not None  # the assignment of the beginning
+    assert north.receive() is not None  # the first assignment
     assert north.receive() is None
 
 

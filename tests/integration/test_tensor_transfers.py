@@ -235,7 +235,7 @@ def test_a_late_gradient_is_answered_and_not_sent(link: Link, events: Recorder, 
     late = link.take()
     link.peer.discard([(2, 1)])
     link.peer.assign([assignment(3)])
-    link.take()  # so the worker has been told
+    link.take()  # the worker has now received it
     link.answer(late, VALUE)
     answered = events.next()
     assert (answered.result.attempt.work_id, answered.damage, answered.result.unsent_bytes) == (2, "", SIZE)

@@ -73,7 +73,7 @@ def unheard(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_run_unknown_to_mlflow_is_synced_completely(unheard: Path) -> None:
     report = sync_tracking(unheard)
     assert report.complete, report.message
-    assert sync_tracking(unheard) == report  # nothing twice, and no word against it
+    assert sync_tracking(unheard) == report  # no duplicates and no warning
     client = MlflowClient(sqlite_uri(unheard.parent.parent))
     run = only_run(client, "digits")
     assert (run.info.status, run.data.tags["ripieno.outcome"]) == ("FINISHED", "done")

@@ -118,7 +118,7 @@ def test_the_model_gives_the_same_outputs_from_mlflow_and_from_safetensors(
     place = Path(logged.artifact_location.removeprefix("file://"))
     kept = load_file(place / "model.safetensors")
     assert all(torch.equal(tensor, model.state_dict()[name]) for name, tensor in kept.items())
-    assert "+" not in (place / "requirements.txt").read_text()  # builds that other machines cannot get
+    assert "+" not in (place / "requirements.txt").read_text()  # local builds cannot be installed elsewhere
 
     monkeypatch.setenv("MLFLOW_ALLOW_PICKLE_DESERIALIZATION", "false")
     mlflow.set_tracking_uri(sqlite_uri(folder.parent.parent))

@@ -33,7 +33,7 @@ from tests.support.tracked_runs import (
     until,
 )
 
-PATIENCE_S = 100.0  # of each wait; machines may be busy
+PATIENCE_S = 100.0  # per wait; the machine may be busy
 
 
 @pytest.fixture
@@ -194,7 +194,7 @@ def test_a_blocked_writer_loses_metrics_but_does_not_slow_the_run(
     monkeypatch.setattr(sys, "executable", str(folder / "deaf"))
     tracker = Tracker.start(started(), folder, Destination("http://127.0.0.1:1", "experiment"))
     history = rounds(0)
-    for _ in range(300):  # more than the line and the outbox hold
+    for _ in range(300):  # more than the pipe and the outbox hold
         track(tracker, history)
     report = tracker.finish(FinalRecord("done"), timeout_s=0.5)
     assert not report.complete

@@ -62,7 +62,7 @@ def test_a_run_is_tracked_completely_across_a_resume(
     monkeypatch.setenv(VARIABLE, encode_queue_tags("ann", waited_s=2.5, evictions=1, part="GPU H100")[VARIABLE])
     monkeypatch.setenv(COMMIT_ENV, "f" * 40)
     tracker = Tracker.start(started(), folder, destination)
-    track(tracker, history[half - 20 :])  # what came after the last snapshot is seen again
+    track(tracker, history[half - 20 :])  # events after the last snapshot are observed again
     last = history[-1][1].rows[-1].metrics
     report = tracker.finish(FinalRecord("done", {**last, "goodput": 0.8}), PATIENCE_S)
     assert report.complete, report.message
@@ -87,7 +87,7 @@ def test_a_run_is_tracked_completely_across_a_resume(
     whole = set(expected_points(history))
     missing = whole - set(stored)
     assert set(stored) - whole == {point for point in stored if point.key == "goodput"}
-    assert len({point.step for point in missing}) <= 2  # spans that nobody saw all of
+    assert len({point.step for point in missing}) <= 2  # spans that no engine saw completely
     assert all("/" in point.key for point in missing)
     assert len(stored) == len(whole) - len(missing) + 1
     assert [point.value for point in stored if point.key == "goodput"] == [0.8]

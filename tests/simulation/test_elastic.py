@@ -108,7 +108,7 @@ def test_a_newcomer_is_used_at_once(joins: Times, leaves: Times) -> None:
 
     A worker that left its gradient behind has taken part in the step and waits for it.
     """
-    came_s: dict[str, float] = {}  # of those who wait
+    came_s: dict[str, float] = {}  # join times of waiting workers
     answered: set[str] = set()  # in this step
     given: set[tuple[object, object]] = set()  # blocks of data
     for batch, actions in Run("full", joins, leaves).steps:
@@ -165,5 +165,5 @@ def test_shrinking_to_the_minimum_loses_nothing(left_s: int, away_s: int) -> Non
     assert [closed.met_s for closed in run.closed if closed.met_s > left_s + away_s]
     alone = Run("full")
     assert len(alone.steps) > 0
-    # it is asked anew for what it lost
+    # its lost work is requested again
     assert run.core.state.now_s <= alone.core.state.now_s + away_s + 2 * (GRADIENT_S + STEP_S)

@@ -68,7 +68,9 @@ def parameters(strategy: Federation | SecureFederation, values: MemoryValues) ->
 
 
 def test_weights_equal_plain_averaging_up_to_the_quantization_step() -> None:
-    whole = replace(SETTINGS, local={**SETTINGS.local, "batch_size": 2000})  # so that no order counts
+    whole = replace(
+        SETTINGS, local={**SETTINGS.local, "batch_size": 2000}
+    )  # full batches, so that order does not matter
     plain, secure = Federation(whole), SecureFederation(whole)
     (plainly, _), (securely, works) = played(plain), played(secure)
     difference = parameters(plain, plainly) - parameters(secure, securely)

@@ -61,7 +61,7 @@ def test_in_time_results_are_those_delivered_to_the_strategy(history: list[tuple
         for one in attendance.answers(batch, actions):
             verdicts[one.verdict] += one.counts is Counts.QUORUM
         results += sum(t.work.counts is Counts.QUORUM and t.result.failure is None for t in actions.told)
-    assert 0 <= verdicts[Verdict.IN_TIME] - results <= 4  # some may be in of a round that never closed
+    assert 0 <= verdicts[Verdict.IN_TIME] - results <= 4  # a round that never closed may have some
 
 
 @given(histories)

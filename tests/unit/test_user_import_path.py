@@ -42,7 +42,7 @@ def test_import_folders_have_one_order_whatever_their_previous_position(project:
     for _ in range(2):
         add_import_paths(project, "/more")
         assert sys.path[1:] == [pythons, f"{pythons}/lib-dynload", str(project), "/more", "/venv/site-packages"]
-    assert list_user_folders() == (str(ROOT), str(project))  # the other is not there
+    assert list_user_folders() == (str(ROOT), str(project))  # the other does not exist
 
 
 def test_the_order_of_the_starting_process_counts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,7 +62,7 @@ def test_a_run_is_found_from_any_folder(home: Path) -> None:
     assert list_state_folders() == [home / "project" / "runs"]
     for name in ("r-7", "last"):
         assert ripieno("show", name)[1].startswith("stopped  r-7f3")
-    with pytest.raises(SourceMissing):  # the run is found from Python too, and has left no model
+    with pytest.raises(SourceMissing):  # Python finds the run too; it has no model
         load("r-7")
     assert f"ripieno list --state {home}/project/runs" in ripieno("list")[1]
     assert ripieno("show", "r-7f3", "--state", "other")[0] == 2

@@ -23,7 +23,7 @@ def test_a_curve_with_the_line_for_the_spec_and_no_run(tmp_path: Path, monkeypat
     code, out, _ = ripieno("range-test", "train.yaml")
     assert code == 0
     assert "ripieno run train.yaml --set train.optimizer.lr=" in out
-    assert imread(tmp_path / "range-test.png").std() > 0.05  # not one colour
+    assert imread(tmp_path / "range-test.png").std() > 0.05  # not blank
     assert not (tmp_path / "runs").exists()
     code, out, _ = ripieno("range-test", "train.yaml", "--json")
     assert code == 0

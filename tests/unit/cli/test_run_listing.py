@@ -38,7 +38,7 @@ def append(files: RunFolder, *records: Record) -> None:
     with closing(FileJournal(files.journal, files.run)) as journal:
         for record in records:
             journal.append(record)
-    (files.journal / "lock").write_text("")  # nobody's
+    (files.journal / "lock").write_text("")  # no owner
 
 
 @pytest.fixture

@@ -41,7 +41,7 @@ def test_simulate_writes_a_table_and_a_plot_but_no_run(spec: str, tmp_path: Path
     ):
         assert expected in out
     image = imread(tmp_path / "there" / "simulation.png")
-    assert image.std() > 0.05  # not one colour
+    assert image.std() > 0.05  # not blank
     assert not (tmp_path / "runs").exists()
 
 

@@ -69,7 +69,7 @@ def test_a_file_under_the_number_of_a_private_one_stays_open_in_forks() -> None:
     private, other = os.open("/dev/null", os.O_RDONLY), os.open("/dev/zero", os.O_RDONLY)
     close_on_fork(private)
     file = os.fstat(other)
-    os.dup2(other, private)  # the private one was closed without a word, and the next file has got its number
+    os.dup2(other, private)  # the private descriptor was closed silently and its number reused
     assert in_a_fork(lambda: is_open(private, file))
     os.close(private)
     os.close(other)
@@ -83,10 +83,10 @@ def test_a_fork_does_not_hold_the_lock_of_a_journal_beyond_its_parent(tmp_path: 
     if pid == 0:
         os.close(writer)
         os.write(here, b".")
-        os.read(reader, 1)  # until it may end
+        os.read(reader, 1)  # wait for permission to exit
         os._exit(0)
     os.read(read_end, 1)
-    os.close(lock._descriptor)  # as the end of a process does, which asks nobody
+    os.close(lock._descriptor)  # as a process exit does, without the lock's knowledge
     cancel_close_on_fork(lock._descriptor)
     try:
         JournalLock(tmp_path).release()

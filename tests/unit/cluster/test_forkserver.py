@@ -29,7 +29,7 @@ def describe(argument: str) -> None:
         *given,
         os.getpriority(os.PRIO_PROCESS, 0),
         WARM in sys.modules,
-        psutil.Process(os.getppid()).num_threads(),  # or what is forked could hang
+        psutil.Process(os.getppid()).num_threads(),  # or a forked child could hang
         psutil.Process().name(),
         os.getsid(0) == os.getpid(),
         os.umask(0o077),
@@ -138,7 +138,7 @@ def test_a_detached_child_outlives_its_requester(fork_server: ForkServer, stayin
     pid = child.pid
     child.close()
     with fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as later:
-        later.wait(60)  # by now the other's end was seen
+        later.wait(60)  # the other's exit has been noticed by now
     assert lives(pid)
     os.kill(pid, signal.SIGKILL)
 
@@ -187,7 +187,7 @@ def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
         assert user.stdin is not None
         assert user.stdout.readline() == "there\n"
         with fork_server.held(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
-            child.wait()  # so it has imported all
+            child.wait()  # its imports are now done
             user.stdin.write("\n")
             user.stdin.close()
             assert user.stdout.read() == ""

@@ -27,7 +27,7 @@ class Owing(RuleBasedStateMachine):
         self.unsent = []  # answered, and not on this stream yet
         self.wire: list[int] = []  # results on this stream
         self.acknowledged = 0
-        self.owed: set[int] = set()  # given in this era and not acknowledged
+        self.owed: set[int] = set()  # assigned by this engine and not acknowledged
 
     @rule(count=integers(1, 3))
     def work_comes(self, count: int) -> None:

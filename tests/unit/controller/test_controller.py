@@ -50,7 +50,7 @@ class Cluster:
         self._controller.reconcile(now_s)
         for run in self.engines.running:
             self.engines.done[run] += 0 if self.engines.stuck else self.engines.workers[run]
-            for _ in range(2):  # the second says that it has done as it was told
+            for _ in range(2):  # the second heartbeat confirms the resize
                 self.engines.beat(run, self._beats)
 
 
@@ -266,7 +266,7 @@ def test_autoscaling_is_requested_only_for_waiting_runs_and_within_its_limits(qu
 
     def request_capacity(needs: Sequence[ResourceRequest]) -> bool:
         requests.append(needs)
-        return len(requests) > 1  # the first time it does not hear
+        return len(requests) > 1  # the first request fails
 
     cluster = Cluster(queue, capacity, growth=Autoscaling({"CPU": 4, "GPU H100": 4}, request_capacity))
     for run, size, kind in (

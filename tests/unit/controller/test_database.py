@@ -25,7 +25,7 @@ def test_a_queue_of_an_older_version_is_brought_up_to_date_or_left_as_it_was(tmp
         for index in inspect(connection).get_indexes("runs"):
             connection.exec_driver_sql(f"drop index {index['name']}")
         connection.exec_driver_sql("create index ix_runs_status on runs (status)")
-        for column in ("hosts", "cpus", "memory_each", "ran_s"):  # cpus_each will be in the way
+        for column in ("hosts", "cpus", "memory_each", "ran_s"):  # cpus_each will conflict
             connection.exec_driver_sql(f"alter table runs drop column {column}")
         connection.exec_driver_sql("alter table users drop column expires_s")
         for table in ("settings", "notifications", "usage"):

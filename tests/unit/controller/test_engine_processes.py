@@ -75,5 +75,5 @@ def test_an_engine_waits_for_nodes_that_are_just_away(monkeypatch: pytest.Monkey
     spec, ahead = Spec.model_validate(wide), Prestart(None)
     with pytest.raises(NoPlace, match=r"needs 1000 GPUs at once"):
         require_capacity(spec, ahead)
-    monkeypatch.setenv(NODES_VARIABLE, "{}")  # by a controller, which has found room
+    monkeypatch.setenv(NODES_VARIABLE, "{}")  # as set by a controller that placed the run
     require_capacity(spec, ahead)

@@ -67,9 +67,7 @@ def test_only_late_quorum_work_is_interrupted() -> None:
     stage = Stage(Script(gradient(0, "a"), late, background, other), WaitFor(1), workers="ab")
     assert list_cancelled_work(stage.core) == []
     assert stage.wake(answer(0, "a")).cancel == [1]
-    assert list_cancelled_work(stage.core) == [
-        1
-    ]  # until it is answered, so that an engine that resumes can say it again
+    assert list_cancelled_work(stage.core) == [1]  # repeated until answered, for a resumed engine
     stage.wake(answer(1, "b", failure=failing(Cause.CANCELLED)))
     assert list_cancelled_work(stage.core) == []
 
@@ -318,7 +316,7 @@ def test_under_random_events_kept_results_are_delivered_once_and_snapshots_are_c
             with pytest.raises(RunFailed, match=re.escape(failed.reason)):
                 twin.handle(wake)
             if "stalled" not in failed.reason:
-                return  # chance took the aggregator three times from one work
+                return  # the aggregator was lost three times in one work item
             break
         assert twin.handle(wake) == actions
         assert (twin.state, twin.strategy.state) == (core.state, core.strategy.state)

@@ -70,7 +70,7 @@ def test_work_begins_when_all_that_are_expected_are_ready_and_no_round_trip_know
     trips = {worker: [trip.duration_s for trip in window] for worker, window in evidence.round_trips.items()}
     assert trips == {"a": [1.0], "b": [1.5]}
     assert strategy.told[0].dispatched_s == 9.0
-    assert [told.work.id for told in strategy.told] == [0, 1]  # of getting ready nobody is told
+    assert [told.work.id for told in strategy.told] == [0, 1]  # warm-up results are not delivered
 
 
 def test_a_worker_that_joins_late_is_not_waited_for_before_it_is_ready() -> None:

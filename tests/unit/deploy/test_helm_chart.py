@@ -32,7 +32,7 @@ LARGE = {
 }
 EXTERNAL_RAY = {"ray": {"address": "ray.example:6379"}}
 
-# KubeRay's resources are unknown to the schemas of Kubernetes: what we use of them, by KubeRay 1.6.
+# Kubernetes' schemas lack KubeRay's resources, so this lists the fields that we use, as of KubeRay 1.6.
 GROUP = {"rayStartParams", "template"}
 FIELDS = {
     "cluster": {"rayVersion", "authOptions", "upgradeStrategy", "headGroupSpec", "workerGroupSpecs"},

@@ -110,7 +110,7 @@ def test_a_search_after_training_starts_every_trial_from_the_trained_model(tmp_p
     whole = run_chain(spec, do=Stages(10**9).do, name="c")
     trained, searched, merged = (load_outcome(tmp_path / name) for name in list_stage_names(spec, "c"))
     assert whole.outcome == "done"
-    for outcome in (trained, searched, merged):  # steps that small change nothing that shows
+    for outcome in (trained, searched, merged):  # such small steps have no visible effect
         assert outcome is not None
         assert outcome.metrics["test_accuracy"] == whole.metrics["test_accuracy"] > 0.8
     assert all(replay(folder).same for folder in list_stage_folders(tmp_path / "c"))

@@ -35,9 +35,7 @@ def test_a_resumed_run_keeps_what_the_uninterrupted_one_would(tmp_path: Path) ->
     spec = digits_spec(tmp_path / "cut", **EVERY)
     cut = start(spec, open_pool=open_inline_pool, name="r", stop=(stop := StopAfter(25)), observers=[stop])
     assert cut.outcome == "interrupted"
-    (
-        cut.folder / "checkpoints" / "step-00000001.safetensors"
-    ).touch()  # of an engine that was killed before it removed it
+    (cut.folder / "checkpoints" / "step-00000001.safetensors").touch()  # left by a killed engine
     resumed = resume(cut.folder, open_pool=open_inline_pool)
     assert files(resumed.folder) == files(whole.folder)
     for name in files(whole.folder):

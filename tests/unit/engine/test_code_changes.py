@@ -86,7 +86,7 @@ def test_decisions_since_the_last_snapshot_are_compared_too(
         for file in (run.folder / "snapshots").iterdir():
             file.unlink()
     monkeypatch.setattr(Static, "decide", other_decision)
-    if snapshot:  # the same code, so nothing before it is doubted
+    if snapshot:  # same code, so earlier decisions are trusted
         assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
     else:
         with pytest.raises(DecidesOtherwise):

@@ -113,7 +113,7 @@ def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path
     assert load_outcome(done.folder) == done
     assert replay(done.folder).same
     summary = summarize_journal(spec_of("train", tmp_path), JournalReader(done.folder / "journal").records())
-    assert not summary.failovers.engine_s  # its engine was ended by the run's failure, and not killed
+    assert not summary.failovers.engine_s  # the engine failed; it was not killed
     assert resume(done.folder, open_pool=open_inline_pool) == done
 
 

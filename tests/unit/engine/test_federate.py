@@ -74,7 +74,7 @@ def test_a_federation_with_faults_learns_and_equals_its_replay(tmp_path: Path, r
     again = replay(outcome.folder)
     assert again.same
     assert again.weights_sha256 == outcome.weights_sha256 != ""
-    assert outcome.metrics["test_accuracy"] > 0.25  # by chance 0.1; a few rounds are few
+    assert outcome.metrics["test_accuracy"] > 0.25  # chance is 0.1, and there are few rounds
 
 
 def test_a_journal_that_forgets_leaves_tables_of_the_rounds_that_it_knows(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_personalized_clients_are_evaluated_with_their_own_heads_and_replay_exac
     assert replay(outcome.folder).same
     with pa.OSFile(str(outcome.folder / "results" / "rounds.arrow")) as file:
         *_, last = pa.ipc.open_file(file).read_all().to_pylist()
-    assert last["own_accuracy"] > 0.6 > outcome.metrics["test_accuracy"]  # whose head nobody trains
+    assert last["own_accuracy"] > 0.6 > outcome.metrics["test_accuracy"]  # the global head is never trained
     assert last["own_accuracy_worst"] <= last["own_accuracy_q10"] <= last["own_accuracy_q90"]
 
 

@@ -61,7 +61,7 @@ def test_the_next_engine_trains_nothing_again_that_was_journalled(
         records = list(journal.records())
         assert not any(isinstance(record, Snapshot) for record in records)
         assert isinstance(records[0], Started)
-        patched.setattr(Digits, "loss", None)  # nobody can train
+        patched.setattr(Digits, "loss", None)  # training would fail
         with open_run(files, Spec.model_validate(records[0].spec), records[0], journal) as run:
             needed = find_live_refs(restore_core(run, None)[0])
             assert len(needed) > 5

@@ -83,7 +83,9 @@ def test_parents_trained_here_are_merged_by_every_method_and_the_best_is_the_mod
     values = [row["value"] for row in rows if row["kind"] == "candidate"]
     (chosen,) = [row for row in rows if row["kind"] == "candidate" and row["best"]]
     assert chosen["value"] == max(values)
-    assert outcome.metrics["validation_accuracy"] == chosen["validation_accuracy"]  # an ensemble is chosen by another
+    assert (
+        outcome.metrics["validation_accuracy"] == chosen["validation_accuracy"]
+    )  # ensembles use a cross-validated score
     tried = [json.loads(row["options"]) for row in rows if row["recipe"] == "breadcrumbs"]
     assert [0.1 <= options["density"] <= 0.9 and options["alpha"] == 0.5 for options in tried] == [True, True]
     assert {row["recipe"] for row in rows} >= {"ties", "model_stock", "ensemble", "atlas", "greedy_soup", *SEEING_DATA}
@@ -160,7 +162,7 @@ def test_runs_files_and_folders_are_sources_and_the_manifest_names_them(tmp_path
     assert manifest["sources"][0]["run"] == "start"
     assert manifest["sources"][0]["weights_sha256"] == manifest["sources"][2]["weights_sha256"]
     assert manifest["weights_sha256"] == outcome.weights_sha256
-    one.model_file.unlink()  # the run has kept what it was given
+    one.model_file.unlink()  # the run keeps a copy of its sources
     assert replay(outcome.folder).same
 
 

@@ -24,7 +24,7 @@ from ripieno.trainers.operations.federate.secure_aggregation import SCALE
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 
 SITES, LEAVE = 20, 4
-LENGTH = 16  # numbers in a row that nobody finds by chance
+LENGTH = 16  # consecutive values that cannot match by accident
 
 
 class Watched:

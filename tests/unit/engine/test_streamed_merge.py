@@ -126,7 +126,7 @@ def test_twenty_kills_change_no_bit_and_no_part_passes_for_the_whole(tmp_path: P
         if ended_after(random.randrange(5), plan, out) == signal.SIGKILL:
             kills += 1
             assert [path.name for path in out.iterdir()] == [UNFINISHED]
-            if random.random() < 0.2:  # and the machine lost what it had not written yet
+            if random.random() < 0.2:  # the machine also lost unflushed data
                 whole = max((out / UNFINISHED).glob("*.safetensors"))
                 os.truncate(whole, whole.stat().st_size // 2)
             if random.random() < 0.2:
@@ -176,7 +176,7 @@ def test_a_merge_larger_than_the_disk_is_refused_before_it_starts(tmp_path: Path
     start_, _ = make_safetensors_header({str(number): torch.empty(1 << 29, device="meta") for number in range(count)})
     for name in ("one", "other"):
         (tmp_path / name).write_bytes(start_)
-        os.truncate(tmp_path / name, len(start_) + (count << 31))  # holes, which take no room
+        os.truncate(tmp_path / name, len(start_) + (count << 31))  # sparse files take no space
     section = {"sources": [str(tmp_path / name) for name in ("one", "other")], "method": "uniform"}
     with pytest.raises(SpecInvalid, match=r"state: .* GB in .*runs, .* GB"):
         check({"merge": section, "state": str(tmp_path / "runs")})

@@ -21,7 +21,7 @@ def test_each_timed_worker_takes_its_own_time_whatever_it_is_called(
 ) -> None:
     monkeypatch.setattr(
         "ripieno.orchestrator.replay.time_saved_by_backup_workers.MAX_SIMULATED_STEPS", most
-    )  # some stand for all of a longer run
+    )  # a sample stands for a longer run
     fast, middle, slow = names
     timings = Timings(
         gradients_s={fast: [1.0], middle: [2.0], slow: [8.0]},
@@ -60,7 +60,7 @@ def test_a_worker_that_never_finished_a_gradient_takes_at_least_as_long_as_it_wa
     (never_s,) = timings.unfinished_s().values()
     assert list(timings.gradients_s) == ["worker-0", "worker-1", "worker-2"]
     assert timings.collect_gradient_times()["worker-3"] == [never_s]
-    assert never_s == pytest.approx(len(timings.waited_for))  # it was at it from the first round to the last
+    assert never_s == pytest.approx(len(timings.waited_for))  # it was busy from the first round to the last
     saved = estimate_time_saved(spec, timings)
     assert saved is not None
     assert (saved.workers, saved.unfinished) == (4, 1)

@@ -25,7 +25,7 @@ ALL = ("train", "validation", "test")
         (
             {"federate": {"workers": 1, "clients": "sites"}, "serve": {"sites": ["lyon"]}},
             ALL[1:],
-        ),  # theirs is their own
+        ),  # sites have their own data
     ],
 )
 def test_all_training_and_evaluation_splits_are_listed(verb: Mapping[str, Any], used: tuple[str, ...]) -> None:

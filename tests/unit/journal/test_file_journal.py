@@ -142,7 +142,7 @@ class TestDamage:
         return folder
 
     @given(data=st.data())
-    @settings(any_place, max_examples=5 * settings.default.max_examples)  # a place is soon missed
+    @settings(any_place, max_examples=5 * settings.default.max_examples)  # a failing position is easy to miss
     def test_a_changed_byte_never_yields_another_record(
         self, whole: Path, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
     ) -> None:
@@ -220,7 +220,7 @@ class TestLock:
         finally:
             holder.send_signal(signal.SIGKILL)
             holder.communicate()
-        journal = FileJournal(tmp_path, RUN)  # the kernel let go
+        journal = FileJournal(tmp_path, RUN)  # the kernel released the lock
         assert journal.fence == 2
         journal.close()
 

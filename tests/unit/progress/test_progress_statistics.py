@@ -64,7 +64,7 @@ def test_workers_are_counted_instead_of_work_items() -> None:
 
 
 def test_nothing_is_left_to_do_once_a_run_has_ended_wherever_that_is() -> None:
-    tracker = ProgressTracker(Goal("epoch", 9.0, "epochs"))  # as of a run that stops early: it will come to one
+    tracker = ProgressTracker(Goal("epoch", 9.0, "epochs"))  # an early stop leaves one epoch to run
     for batch, actions in record_event_batches(make_spec(quorum={"static": {"k": 3}})):
         assert not tracker.frame().is_saving
         tracker.add(batch, actions)

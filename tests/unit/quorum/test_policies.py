@@ -83,7 +83,7 @@ def test_times_are_refreshed_every_fourth_round_and_when_the_number_of_workers_c
     joined = Dynamic().decide(evidence(5, memory=decision.memory, round=4, round_trips=slower))
     assert times(joined) == [2.0] * 5
     another = Dynamic().decide(evidence(6, memory=joined.memory, round=4, round_trips=slowest))
-    assert set(times(another)) == {2.0}  # once a round at most, however many join in it
+    assert set(times(another)) == {2.0}  # at most once per round, however many join
     next_round = Dynamic().decide(evidence(6, memory=joined.memory, round=5, round_trips=slowest))
     assert times(next_round) == [4.0] * 6
 

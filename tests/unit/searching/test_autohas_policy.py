@@ -394,7 +394,7 @@ def test_a_slow_option_that_is_better_wins() -> None:
     assert fmean(ends) > 0.85
 
 
-# -- figures --------------------------------------------------------------------------------------------------------
+# -- metrics --------------------------------------------------------------------------------------------------------
 
 
 def test_metrics_cover_every_choice_and_the_log_mean_of_positive_options() -> None:

@@ -120,7 +120,7 @@ def test_every_member_trains_to_the_end_and_the_upper_part_never_changes(size: i
             super().check(segment)
             if segment.source is None:
                 return
-            latest = {place.trial: value for place, value in self.scores.items()}  # of each, the last that was told
+            latest = {place.trial: value for place, value in self.scores.items()}  # each trial's latest score
             below = sum(value < latest[segment.trial] for value in latest.values())
             if below >= len(latest) // 2:
                 assert segment.source.trial == segment.trial

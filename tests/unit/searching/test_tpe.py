@@ -91,7 +91,7 @@ def test_a_history_of_nothing_but_diverged_trials_can_be_drawn_from() -> None:
 def test_a_draw_looks_at_a_bounded_part_of_the_history() -> None:
     history = [TrialRecord({}, None if trial % 100 == 7 else float(trial % 100)) for trial in range(2000)]
     seen = truncate_history(history, NEWEST)
-    assert len(seen) <= BEST + NEWEST + 20  # those that run
+    assert len(seen) <= BEST + NEWEST + 20  # plus the running ones
     assert {tried.score for tried in seen} >= {None, 99.0}
 
 

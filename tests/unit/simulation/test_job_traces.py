@@ -24,7 +24,7 @@ def test_waiting_order_and_waiting_times() -> None:
     """Decisions are made every 60 s, and a start takes 30 s."""
     assert simulate_trace([FIRST, WIDE, SMALL], Fifo(), 2, 4).outcomes == [
         JobOutcome(FIRST, 60.0, 660.0, 0),
-        JobOutcome(WIDE, 650.0, 950.0, 0),  # it gets all 8 that there are
+        JobOutcome(WIDE, 650.0, 950.0, 0),  # it gets all 8 GPUs
         JobOutcome(SMALL, 890.0, 950.0, 0),
     ]
     small = simulate_trace([FIRST, WIDE, SMALL], Las(), 2, 4).outcomes[0]

@@ -86,7 +86,7 @@ def test_an_unusable_previous_stage_is_rejected(stages: list[Mapping[str, Any]],
     [
         [search(keep=2), merge()],
         [search(space=WIDTHS), merge(method="ensemble")],
-        [search(space=WIDTHS), federate(model={"width": 4})],  # nobody knows yet which the search will choose
+        [search(space=WIDTHS), federate(model={"width": 4})],  # the search's choice is not known yet
         [NARROW, federate(model={"width": 3}), search(), merge()],
         [search(keep=1), merge(base="run:x")],
         [search(keep=1), merge(parents={"count": 2})],

@@ -99,7 +99,7 @@ def test_every_verb_is_rehearsed(verb: str, task: str, tmp_path: Path) -> None:
 def test_a_valid_task_passes_and_torch_settings_are_unchanged(
     verb: str, task: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(randomness, "_claimed", False)  # another test's worker in this process may have
+    monkeypatch.setattr(randomness, "_claimed", False)  # an earlier test's worker may have claimed them
     before = torch.get_rng_state(), torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()
     assert problems(task, tmp_path, **VERBS[verb]) == []
     state, threads, refused = before

@@ -236,7 +236,7 @@ GOOD: list[dict[str, Any]] = [
     {"together": 20, "aggregation": "fedavg"},
     {"quorum": {"static": {"k": 7}}},
     {"quorum": "rate", "deadline_s": 10.0, "at_least": 5},
-    {"proxy": {"split": "test"}, "aggregation": "fedavg"},  # which looks at none
+    {"proxy": {"split": "test"}, "aggregation": "fedavg"},  # this rule uses no proxy data
     {"evaluate_every": {"rounds": 5}, "local": {"epochs": 3, "decay": 0.9}},
 ]
 

@@ -216,7 +216,7 @@ def test_a_merge_in_a_chain_uses_the_previous_stage_unless_it_names_sources(befo
         section = resolve_stage(spec, 1, "r.1", {"width": 3}).merge
         assert section is not None
         assert section.sources == (own or sources)
-        assert section.model == ({} if own else {"width": 3})  # of models named here the one before says nothing
+        assert section.model == ({} if own else {"width": 3})  # named sources do not inherit arguments
 
 
 def test_a_merge_after_tuning_has_the_model_that_the_search_left_too_since_its_trials_were_stopped_early() -> None:

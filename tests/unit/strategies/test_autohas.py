@@ -123,7 +123,7 @@ def test_young_weights_are_reinitialized_and_trained_between_updates() -> None:
     assert [work.round for work in made] == [1, 4, 7, 10]
     assert all(work.params["models"] == [] and work.params["first_models"] for work in made)
     training = [work for work in played.of("share") if work.inputs]
-    assert [work.round for work in training] == [1, 2, 4, 5, 7, 8, 10, 11]  # not where the next would throw it away
+    assert [work.round for work in training] == [1, 2, 4, 5, 7, 8, 10, 11]  # not if the next would discard it
     for work in training:
         tried = [candidate.params["model"] for candidate in played.of("candidate") if candidate.round == work.round]
         assert work.params["models"] == tried
@@ -136,7 +136,7 @@ def test_kept_weights_are_initialized_once_and_warmed_up_before_the_first_update
     shares = played.of("share")
     assert [work.round for work in shares if not work.inputs] == [1]
     assert min(work.round for work in played.of("candidate")) == 4
-    assert [work.round for work in shares] == list(range(1, 15))  # all but the last, which nobody would use
+    assert [work.round for work in shares] == list(range(1, 15))  # except the last, which would be unused
     assert shares[0].params["first_models"] == [{"depth": depth} for depth in (1, 2, 3)]
 
 

@@ -308,7 +308,7 @@ def test_a_search_scores_all_candidates_on_a_subset_and_the_best_on_all_data(see
     assert play.merging.chosen is not None
     assert play.merging.chosen.value("loss") == pytest.approx(best)
     assert {"1,667 samples" in entry.note for entry in behind} == {True}
-    assert play.rows[-1].step == len(play.merging.sources) + 10 + 6  # judged, and trained
+    assert play.rows[-1].step == len(play.merging.sources) + 10 + 6  # evaluated and trained
 
 
 @pytest.mark.parametrize(

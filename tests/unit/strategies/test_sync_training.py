@@ -88,7 +88,7 @@ def test_late_gradients_are_interrupted_and_their_workers_restart_at_once() -> N
 
 def test_the_scale_of_the_loss_falls_until_nothing_overflows_and_no_data_are_lost() -> None:
     run = Run(strategy(backward={"precision": "float16"}))
-    assert run.of("loss_scale")[-1] == 2.0**10  # what the bowl bears in every block
+    assert run.of("loss_scale")[-1] == 2.0**10  # the largest scale that never overflows
     assert run.of("epoch") == Run(strategy()).of("epoch")
     assert run.strategy.order == Run(strategy()).strategy.order
 
@@ -137,7 +137,7 @@ def test_a_bell_for_all_is_full_bit_for_bit() -> None:
 
 def test_the_final_model_is_the_weight_average_if_enabled() -> None:
     plain, averaged = Run(strategy()), Run(strategy(ema=0.9))
-    assert averaged.of("loss") == plain.of("loss")  # training goes its way
+    assert averaged.of("loss") == plain.of("loss")  # training is unaffected
     assert plain.strategy.model is not None
     assert averaged.strategy.model is not None
     assert (averaged.weights(averaged.strategy.model.weights) != plain.weights(plain.strategy.model.weights)).any()
@@ -161,7 +161,7 @@ def test_early_stopping_ends_the_run_with_its_best_version() -> None:
     seen = run.of("validation_loss")
     assert run.of("epoch")[-1] < 100
     assert min(seen[-4:]) >= min(seen)
-    assert run.of("test_loss")[-1] == pytest.approx(min(seen))  # the bowl's height is the same on every split
+    assert run.of("test_loss")[-1] == pytest.approx(min(seen))  # the toy loss is equal on every split
     assert "best" in run.strategy.checkpoints
 
 

@@ -53,8 +53,8 @@ class Run:
     metrics: Metrics = by_rate
     workers: int = 3
     test_samples: float = 2500.0
-    samples: float = 10.0  # of a work of a trial
-    thrifty: bool = True  # whoever is beaten puts out no weights
+    samples: float = 10.0  # per segment
+    thrifty: bool = True  # outperformed trials output no weights
     done: list[Work] = field(default_factory=list)
     told: list[WorkResult] = field(default_factory=list)
     rows: list[Row] = field(default_factory=list)
@@ -118,7 +118,7 @@ def test_the_best_trial_is_tested_once_and_becomes_the_model(method: str) -> Non
 @pytest.mark.slow
 def test_skipping_unneeded_weight_outputs_does_not_change_the_search(method: str) -> None:
     if method == "gp":
-        pytest.importorskip("torch")  # Optuna's process is made of it, and .ci/other_pythons has none
+        pytest.importorskip("torch")  # Optuna's GP needs it; .ci/other_pythons lacks it
     settings = replace(SETTINGS, trials=60)
     thrifty, lavish = (Run(method, settings, thrifty=thrifty).go() for thrifty in (True, False))
     assert method not in ("asha", "random") or any("beaten" in completed.result.metrics for completed in thrifty.told)
@@ -355,7 +355,7 @@ def test_the_work_timeout_grows_with_the_epochs_and_the_slowest_time_so_far() ->
     for key, end in enumerate((1.0, 8.0, 1.0)):
         chains.begin(TrainingSegment(key, key, {}, end))
     first = chains.ask(0, plan)
-    assert first.timeout_s is None  # nobody knows yet what is long
+    assert first.timeout_s is None  # no durations are known yet
     outputs = {"weights": Ref("0.weights"), "optimizer": Ref("0.optimizer")}
     chains.tell(WorkResult(first, Result(0, 1, "w", outputs, {}, 50.0, 50.0), 0.0))
     assert chains.ask(1, plan).timeout_s == 100 * 50.0 * 4.0
@@ -387,7 +387,7 @@ def test_a_budget_of_steps_or_gpu_seconds_is_of_all_trials_together(limit: dict[
     ]
     spent = [
         1.0 if "budget_steps" in limit else 2 * completed.result.computed_s for completed in works
-    ]  # a work is a step here
+    ]  # one step per work item
     assert sum(spent[: -run.workers]) < next(iter(limit.values())) <= sum(spent)
     assert run.trials.chosen.confirmed
 

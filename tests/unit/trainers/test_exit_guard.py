@@ -78,6 +78,6 @@ def test_a_forked_child_that_returns_from_user_code_exits(ending: Callable[[], N
         pid = os.fork()
         if pid == 0:
             ending()
-    assert pid  # or there would be two of these tests from here on
+    assert pid  # or the test session would be duplicated
     _, ended = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(ended) == status

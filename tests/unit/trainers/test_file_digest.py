@@ -25,7 +25,7 @@ def test_a_file_changed_during_its_digest_is_reread(tmp_path: Path) -> None:
     file = tmp_path / "a.safetensors"
     file.write_bytes(b"before")
     start_background_digest([str(file)])
-    get_file_digest(Path(__file__))  # the first that is asked for ends what is done meanwhile
+    get_file_digest(Path(__file__))  # the first lookup stops the background hashing
     file.write_bytes(b"afterwards")
     assert finished(file) == sha256(b"afterwards").hexdigest()
 

@@ -153,7 +153,7 @@ def test_a_trial_that_diverges_is_a_result_without_a_checkpoint() -> None:
     assert set(metrics) == {"diverged", "samples"}
     assert metrics["diverged"] == 1
     assert 0 < metrics["samples"] < 3 * 1300
-    again, _ = segment(0, 0.1)  # and the process goes on as if nothing had been
+    again, _ = segment(0, 0.1)  # the process is unaffected
     assert again
 
 

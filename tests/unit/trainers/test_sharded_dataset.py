@@ -63,7 +63,7 @@ def test_an_epoch_has_every_sample_once_and_reads_every_part_once() -> None:
     assert noted.read != [0, 1, 2, 3]
     before = noted.read[-2:]
     shards[int(order[-1])]
-    shards[int(order[len(order) - SIZES[before[1]] - 1])]  # of a block that came back
+    shards[int(order[len(order) - SIZES[before[1]] - 1])]  # as for a requeued block
     assert noted.read[-2:] == before
 
 

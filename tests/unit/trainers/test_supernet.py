@@ -147,7 +147,7 @@ def test_flattened_channels_of_the_examples_networks_are_leading_columns(
     flatten = [type(layer) for layer in narrow].index(nn.Flatten)
     with torch.no_grad():
         channels = narrow[:flatten](torch.randn(4, *sample))  # [4, 32, ...]
-        silent = torch.zeros(4, 96, *channels.shape[2:])  # the wide network's further channels
+        silent = torch.zeros(4, 96, *channels.shape[2:])  # the wide network's extra channels
         flat = torch.cat([channels, silent], dim=1).flatten(1)
         torch.testing.assert_close(wide[flatten + 1](flat), narrow[flatten + 1](channels.flatten(1)))
 
@@ -221,7 +221,7 @@ def test_gradients_are_zero_outside_the_used_slices() -> None:
     assert not gradient["blocks.1.weight"].any()
 
 
-# -- what is not alike ----------------------------------------------------------------------------------------------
+# -- incompatible layers --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ NUMBERS = torch.arange(12.0).view(6, 2)
         (Squared(), nn.Identity(), (torch.rand(6), torch.rand(6))),
         (Squared(), nn.Identity(), (NUMBERS, NUMBERS)),
         (Squared(), nn.Identity(), (torch.rand(6, 6, 1), torch.randint(2, (6, 6)))),  # class numbers in another place
-        (Words(), nn.Identity(), (torch.rand(6, 4, 4), torch.randint(4, (6, 4)))),  # or in this one, who knows
+        (Words(), nn.Identity(), (torch.rand(6, 4, 4), torch.randint(4, (6, 4)))),  # an ambiguous class dimension
         (Digits(), nn.Identity(), (torch.rand(6, 3), torch.rand(6, 3))),  # probabilities
         (Distance(), Between(), (NUMBERS, NUMBERS + 1)),
         (Distance(), Between(), {"one": NUMBERS, "other": NUMBERS + 1}),

@@ -40,7 +40,7 @@ class NearTarget:
 
     target: Tensor
     accuracies: Iterator[float] = field(default_factory=lambda: iter([0.5] * 99))
-    sign: float = 1.0  # -1: what is learnt leads away from the target
+    sign: float = 1.0  # -1 learns away from the target
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
         away = weights[PARAMETERS] - self.target
@@ -116,7 +116,7 @@ def test_after_an_accuracy_drop_only_the_client_weights_are_kept() -> None:
     target = normal(5)
     models = [target + 0.1 * normal(1), target + normal(2)]
     cohort = cohort_of(models, [1.0, 1.0])
-    # the mean, two while it learns, what is learnt, the weights before, two while it learns the shares, they alone
+    # In order: the mean, two while learning, the result, the previous weights, two while learning λ only, its result.
     falling = iter([0.5, 0.5, 0.5, 0.2, 0.4, 0.5, 0.5, 0.3])
     guarded = FedLaw().combine(cohort, NearTarget(target, falling))
     free = FedLaw().combine(cohort, NearTarget(target))

@@ -146,7 +146,7 @@ def test_regmean_of_models_equals_its_formula_on_the_layer_inputs(recipe: str) -
     hidden = [module[:3](image) for module, image in zip(before, images, strict=True)]  # type: ignore[index]
     for name, inputs in (("1", images), ("3", hidden)):
         expected = solved([module.get_submodule(name).weight for module in modules], inputs)
-        seen = sum(given_to.abs().sum(0) for given_to in inputs) > 0.1  # of what is always 0 any weight will do
+        seen = sum(given_to.abs().sum(0) for given_to in inputs) > 0.1  # an always-zero input allows any weight
         torch.testing.assert_close(merged.get_submodule(name).weight[:, seen], expected[:, seen], rtol=1e-3, atol=1e-3)
     assert metrics == {"layers": 2}
 
