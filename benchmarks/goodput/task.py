@@ -19,7 +19,7 @@ FOLDER = "RIPIENO_GOODPUT_FOLDER"
 
 
 class Problem(Task):
-    """A task without evaluation. Both systems are judged by their training loss."""
+    """A task without evaluation. Both systems are compared by their training loss."""
 
     def model(self) -> nn.Module:
         return model_and_data.model()

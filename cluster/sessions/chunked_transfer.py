@@ -70,12 +70,12 @@ def split(
             yield Chunk(name=name, offset=offset, size_bytes=total, copy=copy)
         else:
             length = min((ahead.offset if ahead else total) - offset, size.size_bytes if size else CHUNK_BYTES)
-            data, began_s = bytes(value[offset : offset + length]), monotonic()
+            data, started_s = bytes(value[offset : offset + length]), monotonic()
             if total > PIECE_BYTES:
                 drop_pages(value[offset : offset + length])
             yield Chunk(name=name, offset=offset, size_bytes=total, data=data, crc32=crc32(data))
             if size is not None and length == size.size_bytes:
-                size.adapt(monotonic() - began_s)
+                size.adapt(monotonic() - started_s)
         offset += length
         if offset >= total:
             return

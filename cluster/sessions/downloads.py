@@ -53,7 +53,7 @@ class Downloads:
         self.damage: dict[str, str] = {}
         self.segments = Segments()
         self._awaited: dict[str, str] = {}  # source folder by value; "": the engine
-        self._joiner = ChunkAssembler(folder.draft, self.segments.kept)
+        self._assembler = ChunkAssembler(folder.draft, self.segments.kept)
 
     def is_ready(self, assignment: pb.Assignment) -> bool:
         """Return whether all inputs of an assignment have arrived."""
@@ -70,7 +70,7 @@ class Downloads:
     def restart(self) -> list[pb.Transfer]:
         """Return the transfers to request on a new stream, the unfinished one first. Stops waiting for neighbors."""
         self._awaited = dict.fromkeys(self._awaited, "")
-        partial = [progress for progress in self._joiner.progress if progress.name in self._awaited]
+        partial = [progress for progress in self._assembler.progress if progress.name in self._awaited]
         return partial + [pb.Transfer(name=name) for name in self._awaited if not partial or name != partial[0].name]
 
     def release(self, names: Iterable[str]) -> None:
@@ -79,19 +79,19 @@ class Downloads:
             self.known.discard(name)
             self.damage.pop(name, None)
             self._awaited.pop(name, None)
-            self._joiner.forget(name)
+            self._assembler.forget(name)
 
     def clear(self) -> None:
         """Forget all values, because they belong to a previous engine."""
         self.release([*self.known, *self.damage, *self._awaited])
-        self._joiner.forget()
+        self._assembler.forget()
 
     def add(self, chunk: pb.Chunk, announced: bool) -> None:
         """Store a chunk, on the stream's thread. If `announced`, chunks of unannounced values are dropped."""
         if announced and chunk.name not in self._awaited:
             return
         try:
-            draft = self._joiner.add(chunk)
+            draft = self._assembler.add(chunk)
             if draft is None:
                 (self._folder.path / RECEIVING).write_text(f"{chunk.name}/{chunk.offset}")
                 return
@@ -112,7 +112,7 @@ class Downloads:
                 self.known.add(name)
             self._arrived()
 
-    def _borrow(self, name: str, neighbour: Path) -> None:
+    def _borrow(self, name: str, neighbor: Path) -> None:
         """Hard-link a value as soon as the neighbor has it, or else fetch it from the engine."""
         seen, moved_s = "", monotonic()
         while True:
@@ -120,12 +120,12 @@ class Downloads:
                 if not self._awaited.get(name):
                     return
                 with suppress(OSError):
-                    if self._folder.link(name, neighbour):
+                    if self._folder.link(name, neighbor):
                         break
-                    mark = (neighbour / RECEIVING).read_text()
+                    mark = (neighbor / RECEIVING).read_text()
                     if mark != seen and mark.startswith(f"{name}/"):
                         seen, moved_s = mark, monotonic()
-                if monotonic() - moved_s > STALLED_S or not os.access(neighbour, os.R_OK):
+                if monotonic() - moved_s > STALLED_S or not os.access(neighbor, os.R_OK):
                     self._awaited[name] = ""
                     self._fetch(name)
                     return

@@ -15,7 +15,7 @@ from ripieno.cluster.mmap_cache import iter_pieces
 FROZEN = "frozen."
 """Prefix of the tensors that every version of a model's weights repeats."""
 
-LEAST_BYTES = 1 << 16
+MIN_BYTES = 1 << 16
 HEADER_BYTES = 1 << 24
 
 MAX_SEGMENTS = 8
@@ -67,7 +67,7 @@ def has_segments(value: memoryview) -> bool:
 
 def _find_frozen_ranges(value: memoryview) -> list[tuple[int, int]]:
     """Return the runs of adjacent frozen tensors in a safetensors file; none if the value is anything else."""
-    if len(value) < LEAST_BYTES:
+    if len(value) < MIN_BYTES:
         return []
     start = 8 + struct.unpack_from("<Q", value)[0]
     header = bytes(value[8:start]) if start <= HEADER_BYTES else b""
@@ -80,7 +80,7 @@ def _find_frozen_ranges(value: memoryview) -> list[tuple[int, int]]:
             runs.append((runs.pop()[0] if runs and runs[-1][1] == first else first, last))
     except (ValueError, TypeError, KeyError, AttributeError):
         return []
-    return [(first, last) for first, last in runs if start <= first <= last - LEAST_BYTES and last <= len(value)]
+    return [(first, last) for first, last in runs if start <= first <= last - MIN_BYTES and last <= len(value)]
 
 
 def _equal(one: memoryview, other: memoryview) -> bool:

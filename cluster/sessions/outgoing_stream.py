@@ -20,9 +20,9 @@ class Uplink:
 
     def put(self, messages: Iterable[pb.FromWorker] | None) -> None:
         """Queue messages ahead of all unsent bulk data. None ends the stream once everything is sent."""
-        made = list(messages or ())
+        pending = list(messages or ())
         with self._changed:
-            self._control.extend(made)
+            self._control.extend(pending)
             self._closed = self._closed or messages is None
             self._changed.notify()
 

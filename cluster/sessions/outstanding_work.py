@@ -16,17 +16,17 @@ def get_attempt_key(attempt: pb.Attempt) -> Key:
 
 
 class ReceivedWork(NamedTuple):
-    """A received work item. `era` identifies the engine that sent it; results for an earlier engine are dropped."""
+    """A received work item. `generation` identifies its engine; results for an earlier one are dropped."""
 
     assignment: pb.Assignment
-    era: int
+    generation: int
 
 
 class Ledger:
     """Work item states: pending, taken, answered, sent, and forgotten once the engine acknowledges the result."""
 
     def __init__(self) -> None:
-        self._era = 0
+        self._generation = 0
         self._pending: deque[ReceivedWork] = deque()
         self._taken: dict[Key, ReceivedWork] = {}
         self._unwanted: set[Key] = set()  # taken, then cancelled
@@ -53,7 +53,7 @@ class Ledger:
         self._unsent = {get_attempt_key(result.attempt): result for result in self._sent} | self._unsent
         self._sent.clear()
         if not resumed:
-            self._era += 1
+            self._generation += 1
             self._pending.clear()
             self._taken.clear()
             self._unwanted.clear()
@@ -64,7 +64,7 @@ class Ledger:
 
     def give(self, items: Iterable[pb.Assignment]) -> None:
         """Queue work items. The control items among them count as taken; see `pop_control`."""
-        given = [ReceivedWork(item, self._era) for item in items]
+        given = [ReceivedWork(item, self._generation) for item in items]
         self._pending.extend(item for item in given if not item.assignment.control)
         control = [item for item in given if item.assignment.control]
         self._taken.update((get_attempt_key(item.assignment.attempt), item) for item in control)
@@ -96,7 +96,7 @@ class Ledger:
         return key in self._unwanted or self._taken.get(key) is not given
 
     def answer(self, given: ReceivedWork, result: pb.Result) -> bool:
-        """Record a result, and return whether it is the first one for an item taken in this era."""
+        """Record a result, and return whether it is the first one for an item taken from this engine."""
         key = get_attempt_key(given.assignment.attempt)
         if self._taken.get(key) is not given:
             return False

@@ -10,14 +10,14 @@ class StreamRateLimit:
     """A token bucket per site: a burst of BURST streams, then one every REFILL_S."""
 
     def __init__(self) -> None:
-        self._paid_s: dict[str, float] = {}  # by site: when its bucket is full again
+        self._refilled_s: dict[str, float] = {}  # by site: when its bucket is full again
 
     def begin(self, site: str, now_s: float) -> float:
         """Count a new stream and return the seconds that it must wait."""
-        paid_s = max(self._paid_s.get(site, now_s), now_s) + REFILL_S
-        self._paid_s[site] = paid_s
-        return max(0.0, paid_s - now_s - BURST * REFILL_S)
+        refilled_s = max(self._refilled_s.get(site, now_s), now_s) + REFILL_S
+        self._refilled_s[site] = refilled_s
+        return max(0.0, refilled_s - now_s - BURST * REFILL_S)
 
     def give_up(self, site: str) -> None:
         """Refund a stream that closed while waiting."""
-        self._paid_s[site] -= REFILL_S
+        self._refilled_s[site] -= REFILL_S

@@ -45,27 +45,27 @@ class PendingHandshakes:
 
     def __init__(self) -> None:
         self._origins: dict[Hashable, str] = {}  # in order of arrival
-        self._of_sites: dict[str, str] = {}  # last origin of each site
+        self._site_origins: dict[str, str] = {}  # last origin of each site
 
     def register(self, connection: Hashable, origin: str) -> Hashable | None:
         """Register a connection and return the one to evict, if any."""
         victim = self._choose_victim(origin)
         if victim is not None:
-            self.left(victim)
+            self.discard(victim)
         self._origins[connection] = origin
         return victim
 
-    def left(self, connection: Hashable) -> None:
+    def discard(self, connection: Hashable) -> None:
         """Forget a connection that closed or finished its handshake. Unknown ones are ignored."""
         self._origins.pop(connection, None)
 
     def record_site_origin(self, site: str, origin: str) -> None:
         """Record that a site authenticated from this origin."""
-        self._of_sites[site] = origin
+        self._site_origins[site] = origin
 
     def patience_s(self, origin: str) -> float:
         """Return the handshake timeout for this origin."""
-        return PATIENT_S if origin in self._of_sites.values() else IMPATIENT_S
+        return PATIENT_S if origin in self._site_origins.values() else IMPATIENT_S
 
     def _choose_victim(self, origin: str) -> Hashable | None:
         same = [connection for connection, source in self._origins.items() if source == origin]
@@ -73,7 +73,7 @@ class PendingHandshakes:
             return same[0]
         if len(self._origins) < MAX_HANDSHAKES:
             return None
-        known, per_origin = set(self._of_sites.values()), Counter(self._origins.values())
+        known, per_origin = set(self._site_origins.values()), Counter(self._origins.values())
         return max(
             self._origins,
             key=lambda connection: (self._origins[connection] not in known, per_origin[self._origins[connection]]),
@@ -110,12 +110,12 @@ class TlsProxy:
     """
 
     def __init__(self, sites: Sites, server: str) -> None:
-        self._server, self._listening, self._tell = server, sites.address, sites.refused
+        self._server, self._listening, self._report = server, sites.address, sites.refused
         self._tls = ServerTls(sites.identity, sites.address.host)
         self._names = (f"{server}-{number}" for number in count())
         self._sites: dict[str, str] = {}  # site by the name of its forwarding socket
-        self._strangers = PendingHandshakes()
-        self._carried: set[asyncio.Task[None]] = set()
+        self._handshakes = PendingHandshakes()
+        self._forwarding: set[asyncio.Task[None]] = set()
 
     async def open(self) -> str:
         """Start listening and return host:port. Raises OSError."""
@@ -131,7 +131,7 @@ class TlsProxy:
         """Stop accepting, flush the server's last messages, and close all connections. Takes at most 2 * CLOSE_S."""
         self._accepting.cancel()
         self._listener.close()
-        carried = list(self._carried)
+        carried = list(self._forwarding)
         if carried:
             await asyncio.wait(carried, timeout=CLOSE_S)
         for task in carried:
@@ -149,9 +149,9 @@ class TlsProxy:
                 continue
             await asyncio.sleep(0)  # accept() does not yield while connections are queued
             task = loop.create_task(self._receive(connection, _format_address(address), get_origin(address[0])))
-            self._carried.add(task)
-            task.add_done_callback(self._carried.discard)
-            crowded_out = self._strangers.register(task, get_origin(address[0]))
+            self._forwarding.add(task)
+            task.add_done_callback(self._forwarding.discard)
+            crowded_out = self._handshakes.register(task, get_origin(address[0]))
             if isinstance(crowded_out, asyncio.Task):
                 crowded_out.cancel(EVICTED)
 
@@ -165,7 +165,7 @@ class TlsProxy:
                 lambda: protocol,
                 connection,
                 ssl=self._tls.context(),
-                ssl_handshake_timeout=self._strangers.patience_s(origin),
+                ssl_handshake_timeout=self._handshakes.patience_s(origin),
                 ssl_shutdown_timeout=CLOSE_S,
             )
         except OSError as error:  # includes TLS errors
@@ -178,20 +178,20 @@ class TlsProxy:
                 self._report_rejection(peer, EVICTED)
             raise
         finally:
-            self._strangers.left(asyncio.current_task())
+            self._handshakes.discard(asyncio.current_task())
         try:
             sites = _get_peer_sites(transport)
             if reason := self._check_connection(sites):
                 self._report_rejection(peer, reason)
                 return
-            self._strangers.record_site_origin(sites[0], origin)
+            self._handshakes.record_site_origin(sites[0], origin)
             await self._forward_connection(sites[0], reader, asyncio.StreamWriter(transport, protocol, reader, loop))
         finally:
             transport.abort()
 
     def _report_rejection(self, peer: str, reason: str) -> None:
         log.warning("site_refused", peer=peer, reason=reason)
-        self._tell(peer.rpartition(":")[0], reason)
+        self._report(peer.rpartition(":")[0], reason)
 
     def _check_connection(self, sites: tuple[str, ...]) -> str:
         if len(sites) != 1:
@@ -245,9 +245,9 @@ def _explain_handshake_error(error: OSError) -> str:
         if error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
             return "the client presented no certificate"
         return f"the TLS handshake failed: {error.reason or error}"
-    why = str(error) or type(error).__name__
+    reason = str(error) or type(error).__name__
     return (
-        f"the client disconnected or timed out before presenting a certificate ({why}); this happens when a site's "
+        f"the client disconnected or timed out before presenting a certificate ({reason}); this happens when a site's "
         "certificates come from a different CA"
     )
 
@@ -281,7 +281,7 @@ class ServerTls:
 
     def __init__(self, identity: Identity, host: str) -> None:
         self._identity, self._host = identity, host
-        self._shown = _read_files(identity)
+        self._served_files = _read_files(identity)
         self._context = _make_context(identity)
 
     def context(self) -> ssl.SSLContext:
@@ -291,8 +291,8 @@ class ServerTls:
         """
         try:
             now = _read_files(self._identity)
-            if now != self._shown:
-                self._shown = now
+            if now != self._served_files:
+                self._served_files = now
                 self._context = _make_context(load_server(self._identity.folder, self._host))
                 log.info("certificates_renewed", folder=str(self._identity.folder))
         except (CertificateInvalid, OSError) as error:

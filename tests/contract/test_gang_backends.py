@@ -122,14 +122,14 @@ def alone() -> Worker:
 
 def test_steps_equal_those_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
     (expected, theirs), (found, metrics) = (one.do("local_steps", FIRST, weights=weights) for one in (alone, gang))
-    assert_alike(found["gradient"], expected["gradient"])
+    assert_close(found["gradient"], expected["gradient"])
     assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
 
 def test_the_gradient_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
     params = {**BLOCK, "trainer": {**gang.trainer, "optimizer": None, "clip_norm": None}}
     (expected, theirs), (found, metrics) = (one.do("gradient", params, weights=weights) for one in (alone, gang))
-    assert_alike(found["gradient"], expected["gradient"])
+    assert_close(found["gradient"], expected["gradient"])
     assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
 
@@ -139,7 +139,7 @@ def test_training_resumes_from_the_optimizer_state(gang: Worker, alone: Worker, 
         first, _ = one.do("local_steps", FIRST, weights=weights)
         moved = {**weights, "parameters": weights["parameters"] - first["gradient"]["parameters"]}
         both.append(one.do("local_steps", SECOND, weights=moved, inner=first["inner"])[0]["gradient"])
-    assert_alike(both[1], both[0])
+    assert_close(both[1], both[0])
 
 
 def test_weights_loaded_after_an_evaluation_take_effect(gang: Worker, weights: Tensors) -> None:
@@ -157,7 +157,7 @@ def test_trials_equal_those_of_one_process(gang: Worker, alone: Worker) -> None:
         ends.append(one.do("trial", {**TRIAL, "start": 0.4, "end": 1.2}, **first))
     (expected, theirs), (found, metrics) = ends
     assert found["weights"].keys() == expected["weights"].keys()
-    assert_alike(found["weights"], expected["weights"])
+    assert_close(found["weights"], expected["weights"])
     assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
 
@@ -169,7 +169,7 @@ def test_a_client_update_equals_that_of_one_process(gang: Worker, alone: Worker,
         (expected, theirs), (found, metrics) = (
             one.do("local_update", params, weights=weights) for one in (alone, gang)
         )
-        assert_alike(found["update"], expected["update"])
+        assert_close(found["update"], expected["update"])
         assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
 
 
@@ -188,7 +188,7 @@ def test_evaluation_equals_that_of_one_process(gang: Worker, alone: Worker, weig
 def test_passes_of_few_samples_add_up(gang: Worker, weights: Tensors) -> None:
     whole, _ = gang.do("local_steps", FIRST, weights=weights)
     parts, _ = gang.do("local_steps", {**FIRST, "micro_batch_size": 2}, weights=weights)
-    assert_alike(parts["gradient"], whole["gradient"], buffers=False)
+    assert_close(parts["gradient"], whole["gradient"], buffers=False)
 
 
 @pytest.mark.parametrize(
@@ -231,7 +231,7 @@ def test_training_resumes_with_another_backend_and_world_size(
     zero = Worker({"engine": "deepspeed", "options": {"stage": 3, "config": {}}}, ranks=3)
     chain = [Worker({"engine": "fsdp"}), zero, Worker({"engine": "ddp"}, ranks=1)]
     ends = [after_three(workers, weights) for workers in (chain, [alone] * 3)]
-    assert_alike(ends[0], ends[1])
+    assert_close(ends[0], ends[1])
 
 
 def after_three(workers: Sequence[Worker], weights: Tensors) -> Tensors:
@@ -244,7 +244,7 @@ def after_three(workers: Sequence[Worker], weights: Tensors) -> Tensors:
     return outputs["gradient"]
 
 
-def assert_alike(found: Tensors, expected: Tensors, *, buffers: bool = True) -> None:
+def assert_close(found: Tensors, expected: Tensors, *, buffers: bool = True) -> None:
     """Compare up to summation order, which Adam amplifies where a gradient is near zero."""
     difference = (found["parameters"] - expected["parameters"]).norm() / expected["parameters"].norm()
     assert difference < 1e-3
@@ -273,4 +273,4 @@ def test_deepspeed_steps_parameter_groups_as_one_process(
         first, _ = worker.do("local_steps", {**FIRST, "optimizer": optimizer}, weights=weights)
         second, _ = worker.do("local_steps", {**SECOND, "optimizer": optimizer}, weights=weights, inner=first["inner"])
         updates.append(second["gradient"])
-    assert_alike(*updates)
+    assert_close(*updates)

@@ -15,7 +15,7 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.workers.launch import open_remote_pool
 from tests.integration.test_collective_processes import StopAfterRounds, Watcher, require_replay
-from tests.integration.test_gangs import forked, spec_of
+from tests.integration.test_gangs import forked, make_spec
 from tests.support.digits_runs import open_inline_pool
 from tests.support.fork_server import get_fork_server
 
@@ -45,36 +45,36 @@ def soak(*values):
 )
 def test_sharded_workers_train_as_plain_ones_and_replay_bit_for_bit(tmp_path, trainer, more, sharded):
     train, watcher = {"workers": 2, "batch_size": 5, "quorum": "full", **more}, Watcher()
-    spec = spec_of(tmp_path, "Tiny", trainer=trainer, exchange="collective", **train)
+    spec = make_spec(tmp_path, "Tiny", trainer=trainer, exchange="collective", **train)
     together = start(spec, open_pool=forked, observers=[watcher])
     require_replay(together)
     watcher.require_equal_replicas()
     assert {result.metrics["sharded"] for result in watcher.answers("join")} == {float(sharded)}
-    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    alone = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
 
 
 @pytest.mark.parametrize("trainer", ["fsdp", soak({"deepspeed": {"stage": 3}})])
 def test_a_single_sharded_worker_sends_only_snapshots_and_resumes_with_another_number_of_ranks(tmp_path, trainer):
     train, stop, watcher = {"workers": 1, "batch_size": 6, "epochs": 2}, StopAfterRounds(5), Watcher()
-    spec = spec_of(tmp_path, "Tiny", trainer=trainer, exchange="collective", **train)
+    spec = make_spec(tmp_path, "Tiny", trainer=trainer, exchange="collective", **train)
     spec = spec.model_copy(update={"times": spec.times.model_copy(update={"snapshot_s": 0.01})})
     first = start(spec, open_pool=forked, observers=[stop, watcher], stop=stop)
     assert {watcher.works[result.work_id].kind for result in watcher.results if result.outputs} == {"init", "export"}
     done = resume(first.folder, Resources.model_validate({"per_worker": {"cpu": 3, "hosts": 3}}), open_pool=forked)
     require_replay(done)
-    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    whole = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     assert done.metrics["test_loss"] == pytest.approx(whole.metrics["test_loss"], rel=1e-4)
 
 
 @pytest.mark.soak
 def test_sharded_workers_average_a_model_whose_frozen_part_comes_from_a_file(tmp_path):
     train = {"workers": 2, "batch_size": 6, "quorum": "full", "optimizer": {"name": "sgd", "lr": 0.3}}
-    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    base = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     train |= {"start": str(base.folder / "model.safetensors"), "frozen": ["*blocks.0.*"], "average": "ema"}
-    sharded = start(spec_of(tmp_path, "Tiny", trainer="fsdp", exchange="collective", **train), open_pool=forked)
+    sharded = start(make_spec(tmp_path, "Tiny", trainer="fsdp", exchange="collective", **train), open_pool=forked)
     require_replay(sharded)
-    central = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    central = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     assert sharded.metrics["test_loss"] == pytest.approx(central.metrics["test_loss"], rel=1e-5)
 
 
@@ -87,7 +87,7 @@ def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from
             killed.append(os.kill(processes.pids()["worker-1"], signal.SIGKILL))
 
     train = {"workers": 3, "min_workers": 3, "batch_size": 6, "micro_batch_size": 1, "quorum": {"static": {"k": 2}}}
-    spec, watcher = spec_of(tmp_path, "Tiny", trainer="fsdp", exchange="collective", epochs=2, **train), Watcher(kill)
+    spec, watcher = make_spec(tmp_path, "Tiny", trainer="fsdp", exchange="collective", epochs=2, **train), Watcher(kill)
     require_replay(start(spec, open_pool=lambda *given: open_remote_pool(*given, processes), observers=[watcher]))
     watcher.require_equal_replicas()
     assert (watcher.left, len(watcher.answers("load"))) == (["worker-1"], 1)

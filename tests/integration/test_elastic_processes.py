@@ -23,7 +23,7 @@ from tests.support.digits_runs import digits_spec
 from tests.support.fork_server import get_fork_server
 
 
-class Watched:
+class ObservedRun:
     """A run on local processes that records its workers' events."""
 
     def __init__(self, paced: Path | None = None) -> None:
@@ -63,7 +63,7 @@ def test_a_run_begins_with_its_least_workers_and_uses_all(tmp_path: Path, monkey
     paced = tmp_path / "paced"
     paced.touch()
     monkeypatch.setenv("PACED_WHILE", str(paced))
-    watched = Watched(paced)
+    watched = ObservedRun(paced)
     spec = digits_spec(tmp_path, workers={"min": 1, "max": 3}, epochs=5, evaluate_every={"epochs": 5})
     watched.run(with_task(spec, "PacedDigits"))
     assert watched.used == {"worker-0", "worker-1", "worker-2"}
@@ -76,7 +76,7 @@ def test_a_worker_that_hangs_in_user_code_is_killed_and_the_run_continues(
     hang = tmp_path / "hang"
     hang.touch()
     monkeypatch.setenv("HANG_ONCE", str(hang))
-    watched = Watched()
+    watched = ObservedRun()
     watched.run(with_task(digits_spec(tmp_path, workers=2, epochs=4), "HangingDigits", hard_deadline_s=10.0))
     assert {left.cause for left in watched.went} == {Cause.TIMEOUT}
     assert not hang.exists()

@@ -50,13 +50,13 @@ def cluster(paced: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         yield cluster
 
 
-class Fate:
+class ActionScript:
     """A script of (condition, action) pairs for a run. Each action runs once its condition holds.
 
     `rounds` counts the rounds closed since the previous action.
     """
 
-    def __init__(self, acts: list[tuple[Callable[[Fate], bool], Callable[[], object]]]) -> None:
+    def __init__(self, acts: list[tuple[Callable[[ActionScript], bool], Callable[[], object]]]) -> None:
         self.acts = acts
         self.rounds = 0
         self.present: set[str] = set()
@@ -80,7 +80,7 @@ class Fate:
             self.rounds, self.used = 0, set()
 
 
-def spec_of(folder: Path, epochs: int) -> Spec:
+def make_spec(folder: Path, epochs: int) -> Spec:
     return Spec.model_validate(
         {
             "task": "tests.support.digits_task:PacedDigits",
@@ -114,19 +114,19 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
     def lose_node() -> None:
         next(removals)(nodes.pop(0))
 
-    def at_its_least(run: Fate) -> bool:
+    def at_its_least(run: ActionScript) -> bool:
         return run.present == {AGGREGATOR_0, "worker-0"} and run.rounds >= 3
 
-    def in_full(run: Fate) -> bool:
+    def in_full(run: ActionScript) -> bool:
         return run.used == {*WORKERS}
 
     on_cluster = make_ray_pool_opener(Prestart(cluster.address))
     with monkeypatch.context() as impatient:
         impatient.setattr("ripieno.orchestrator.workers.launch.READY_S", 0.5)
         with pytest.raises(NoPlace, match=r" 1 s.*`ripieno resume r`"):
-            start(spec_of(tmp_path, epochs=20), open_pool=on_cluster, name="r")
+            start(make_spec(tmp_path, epochs=20), open_pool=on_cluster, name="r")
     add_node()
-    fate = Fate([*[(at_its_least, add_node), (in_full, lose_node)] * losses, (at_its_least, paced.unlink)])
+    fate = ActionScript([*[(at_its_least, add_node), (in_full, lose_node)] * losses, (at_its_least, paced.unlink)])
     outcome = resume(tmp_path / "runs" / "r", open_pool=on_cluster, observers=[fate])
     assert not fate.acts, "the run ended before its fate was fulfilled"
     lost = [left for left in fate.went if left.cause is Cause.LOST_NODE]

@@ -25,7 +25,7 @@ from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.fork_server import get_fork_server
 
 
-class Lost:
+class Departures:
     """Records why workers left."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Lost:
         self.causes += [event.cause for event in batch.events if isinstance(event, Left)]
 
 
-def spec_of(folder: Path, task: str, *, inject: Mapping[str, Any] = {}, hosts: int = 1, **train: Any) -> Spec:
+def make_spec(folder: Path, task: str, *, inject: Mapping[str, Any] = {}, hosts: int = 1, **train: Any) -> Spec:
     """Return a spec whose workers have two cores each."""
     return Spec.model_validate(
         {
@@ -62,8 +62,8 @@ def test_weights_equal_the_replay_after_a_rank_is_killed(
     monkeypatch.setenv("KILL_ONCE", str(once))
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 2, "trainer": "ddp", "batch_size": 5, "local_steps": 2, "quorum": "full", "epochs": 1}
-    spec = spec_of(tmp_path, "Mortal", hosts=hosts, **train)
-    lost = Lost()
+    spec = make_spec(tmp_path, "Mortal", hosts=hosts, **train)
+    lost = Departures()
     outcome = start(spec, open_pool=forked, observers=[lost])
     assert (outcome.outcome, lost.causes) == ("done", [Cause.LOST_WORKER])
     assert replay(outcome.folder).weights_sha256 == outcome.weights_sha256 != ""
@@ -77,9 +77,9 @@ def test_a_run_resumes_with_more_or_fewer_ranks_and_hosts(
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "batch_size": 6, "epochs": 2}
-    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=forked)
+    whole = start(make_spec(tmp_path, "Tiny", **train), open_pool=forked)
     stop = StopAfter(8)
-    done = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked, observers=[stop], stop=stop)
+    done = start(make_spec(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked, observers=[stop], stop=stop)
     for processes, batches in ((3, 8), (1, 1000)):
         assert done.outcome == "interrupted"
         each = {"cpu": processes, "hosts": processes}
@@ -94,7 +94,7 @@ def test_a_run_resumes_with_more_or_fewer_ranks_and_hosts(
 def test_a_stragglers_slowdown_does_not_compound_across_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "trainer": "ddp", "batch_size": 5, "local_steps": 10, "epochs": 2}
-    spec = spec_of(tmp_path, "Tiny", inject={"slow": {"worker": 0, "factor": 5}}, **train)
+    spec = make_spec(tmp_path, "Tiny", inject={"slow": {"worker": 0, "factor": 5}}, **train)
     assert start(spec, open_pool=forked).outcome == "done"
 
 
@@ -120,8 +120,8 @@ def test_gangs_save_network_traffic_like_single_process_workers(
         "optimizer": {"name": "sgd", "lr": 0.1},
         **more,
     }
-    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
-    together = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
+    alone = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    together = start(make_spec(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
     assert together.outcome == "done", together.reason
     assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
     assert dict(together.rows).get("answers") == dict(alone.rows).get("answers")
@@ -136,10 +136,10 @@ def test_a_trained_model_is_fine_tuned_with_a_part_of_it_frozen(
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": workers, "batch_size": 6, "quorum": "full", "optimizer": {"name": "sgd", "lr": 0.3}}
-    base = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    base = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     train |= {"start": str(base.folder / "model.safetensors"), "frozen": ["*blocks.0.*"]}
-    alone = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
-    together = start(spec_of(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
+    alone = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    together = start(make_spec(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
     assert together.outcome == "done", together.reason
     assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-5)
 
@@ -163,7 +163,7 @@ def test_at_the_bell_a_slow_worker_answers_with_the_steps_that_it_has(
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     slow = {"slow": {"worker": 1, "factor": 6}}
     train = {"workers": 3, "trainer": trainer, "batch_size": 2, "local_steps": 20, "epochs": 10}
-    spec = spec_of(tmp_path, "Tiny", inject=slow, **train)
+    spec = make_spec(tmp_path, "Tiny", inject=slow, **train)
     steps = Steps()
     outcome = start(spec, open_pool=forked, observers=[steps])
     assert outcome.outcome == "done"
@@ -187,7 +187,7 @@ def test_trials_of_several_processes_are_searched_confirmed_and_replayed(
         "batch_size": 10,
         "confirm": {"top": 1, "seeds": 2},
     }
-    others = spec_of(tmp_path, "Tiny", workers=1).model_dump(mode="json", include={"task", "resources", "state"})
+    others = make_spec(tmp_path, "Tiny", workers=1).model_dump(mode="json", include={"task", "resources", "state"})
     spec = Spec.model_validate({**others, "search": search, "tracking": {"enabled": False}})
     outcome = start(spec, open_pool=forked)
     assert outcome.outcome == "done", outcome.reason
@@ -200,8 +200,8 @@ def test_trials_of_several_processes_are_searched_confirmed_and_replayed(
 def test_a_model_built_on_the_meta_device_trains_like_an_ordinary_one(tmp_path, monkeypatch, capfd, trainer):
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 1, "batch_size": 10, "epochs": 1}
-    whole = start(spec_of(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
-    sharded = start(spec_of(tmp_path, "OnMeta", trainer=trainer, **train), open_pool=forked)
+    whole = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
+    sharded = start(make_spec(tmp_path, "OnMeta", trainer=trainer, **train), open_pool=forked)
     assert sharded.outcome == "done", sharded.reason
     assert sharded.metrics["test_loss"] == pytest.approx(whole.metrics["test_loss"], rel=1e-4)
     assert "whole model" not in capfd.readouterr().err

@@ -16,7 +16,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.workers.launch import make_ray_pool_opener
 from ripieno.orchestrator.workers.ray_prestart import Prestart
-from tests.integration.test_gangs import Lost, forked, spec_of
+from tests.integration.test_gangs import Departures, forked, make_spec
 from tests.support.ray_cluster import NODE, start_ray_cluster
 from tests.support.remote_worker import wait_until
 
@@ -44,10 +44,10 @@ def test_weights_equal_those_of_one_host_after_a_rank_on_the_second_node_is_kill
     tmp_path: Path, once: Path, cluster: Cluster
 ) -> None:
     train = {"workers": 1, "trainer": "fsdp", "batch_size": 5, "local_steps": 2, "epochs": 1}
-    here = start(spec_of(tmp_path, "Mortal", **train), open_pool=forked)
+    here = start(make_spec(tmp_path, "Mortal", **train), open_pool=forked)
     once.touch()
-    lost = Lost()
-    on_nodes = spec_of(tmp_path, "Mortal", hosts=2, **train)
+    lost = Departures()
+    on_nodes = make_spec(tmp_path, "Mortal", hosts=2, **train)
     outcome = start(on_nodes, open_pool=make_ray_pool_opener(Prestart(cluster.address)), observers=[lost])
     assert (outcome.outcome, lost.causes) == ("done", [Cause.LOST_WORKER]), outcome.reason
     assert outcome.weights_sha256 == here.weights_sha256 != ""

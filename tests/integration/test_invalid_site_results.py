@@ -39,7 +39,7 @@ from tests.unit.engine.test_result_validation import METRICS as FIGURES
 NO_CREDENTIALS = SessionCredentials(run="", secret="", socket="", folder="")
 
 
-class Served:
+class SitePool:
     """A pool with two sites: north is scripted by the test, and south behaves correctly."""
 
     def __init__(self, folder: Path) -> None:
@@ -84,14 +84,14 @@ class Served:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Served]:
-    place = Served(tmp_path)
+def place(tmp_path: Path) -> Iterator[SitePool]:
+    place = SitePool(tmp_path)
     yield place
     place.close()
 
 
 @pytest.fixture
-def north(place: Served) -> Iterator[RawWorker]:
+def north(place: SitePool) -> Iterator[RawWorker]:
     with place.north() as worker:
         worker.welcome()
         place.history.until(lambda: set(place.history.free) == {"north", "south"})
@@ -116,7 +116,7 @@ def make_result(number: int, **changed: Any) -> pb.Result:
     ids=["unknown cause", "preempted", "cancelled", "user error", "nan", "inf", "another's value"],
 )
 def test_an_invalid_result_from_a_site_is_a_bad_reply(
-    place: Served, north: RawWorker, changed: dict[str, Any], reason: str
+    place: SitePool, north: RawWorker, changed: dict[str, Any], reason: str
 ) -> None:
     place.pool.folder.write("0.weights", [b"weights"])
     place.next_id = 1
@@ -130,13 +130,13 @@ def test_an_invalid_result_from_a_site_is_a_bad_reply(
 
 @pytest.mark.parametrize("computed_s", [-1.0, nan, inf, 1e300])
 def test_a_site_cannot_have_worked_longer_than_it_had_its_work(
-    place: Served, north: RawWorker, computed_s: float
+    place: SitePool, north: RawWorker, computed_s: float
 ) -> None:
     north.send(result=make_result(place.ask("north"), computed_s=computed_s))
     assert 0.0 <= place.result(0).computed_s < 60.0
 
 
-def test_cancelled_work_may_be_reported_as_cancelled(place: Served, north: RawWorker) -> None:
+def test_cancelled_work_may_be_reported_as_cancelled(place: SitePool, north: RawWorker) -> None:
     number = place.ask("north")
     place.pool.cancel([number])
     north.send(result=make_result(number, failure=pb.Failure(cause="cancelled", message="before it was begun")))
@@ -183,15 +183,15 @@ messages = st.tuples(st.sampled_from(["own", "own", "own", 0, 1, 2**63]), bodies
 
 
 @pytest.fixture(scope="module")
-def shared_place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    place = Served(tmp_path_factory.mktemp("sites"))
+def shared_place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SitePool]:
+    place = SitePool(tmp_path_factory.mktemp("sites"))
     yield place
     place.close()
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(garbage=st.lists(messages, max_size=12))
-def test_no_garbage_of_a_site_harms_its_own_work_or_anothers(shared_place: Served, garbage: list[Any]) -> None:
+def test_no_garbage_of_a_site_harms_its_own_work_or_anothers(shared_place: SitePool, garbage: list[Any]) -> None:
     place, seen = shared_place, len(shared_place.history.events)
     with place.north() as north:
         north.welcome()
@@ -237,7 +237,7 @@ def mutated(message: bytes, rng: Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_no_bytes_of_a_site_harm_the_engine_or_another_site(shared_place: Served, seed: int) -> None:
+def test_no_bytes_of_a_site_harm_the_engine_or_another_site(shared_place: SitePool, seed: int) -> None:
     place, rng = shared_place, Random(seed)
     value = chunk("0.out")
     result = make_result(
@@ -276,7 +276,7 @@ HEADERS: list[Any] = [
 
 
 @pytest.mark.parametrize("header", HEADERS, ids=lambda header: str(header)[:50].encode("unicode_escape").decode())
-def test_the_reason_of_a_refusal_can_be_journalled_and_is_short(place: Served, north: RawWorker, header: Any) -> None:
+def test_the_reason_of_a_refusal_can_be_journalled_and_is_short(place: SitePool, north: RawWorker, header: Any) -> None:
     place.pool.folder.write("given.start", encode(WEIGHTS))
     work = Work(0, 0, "local_update", {"weights": Ref("given.start")}, {}, Place("north"))
     place.pool.submit([Assignment(work, "north", 1)])
@@ -292,7 +292,7 @@ def test_the_reason_of_a_refusal_can_be_journalled_and_is_short(place: Served, n
     assert len(str(logs)) < 4000
 
 
-def test_a_site_that_answers_too_late_leaves_nothing_in_memory(place: Served, north: RawWorker) -> None:
+def test_a_site_that_answers_too_late_leaves_nothing_in_memory(place: SitePool, north: RawWorker) -> None:
     work = Work(0, 0, "noop", {}, {}, Place("north"), timeout_s=0.2)
     place.pool.submit([Assignment(work, "north", 1)])
     north.send(chunk=chunk("0.early"))

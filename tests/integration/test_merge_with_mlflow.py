@@ -42,7 +42,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run(state: Path, name: str, **verb: Any) -> Outcome:
     spec = check({"task": TASK, "state": str(state), "tracking": {"experiment": "merge"}, **verb})
     outcome = start(spec, open_pool=open_inline_pool, name=name, fork_server=get_fork_server())
-    if not data_of(outcome):  # datasets are logged last, so a busy machine may miss them
+    if not get_datasets(outcome):  # datasets are logged last, so a busy machine may miss them
         assert sync_tracking(outcome.folder).complete
     return outcome
 
@@ -71,26 +71,26 @@ def test_a_model_in_mlflow_is_a_source_and_the_merge_knows_its_parents(state: Pa
         *(f"results/{name}.arrow" for name in ("candidates", "classes", "cosines")),
         *(f"results/{name}" for name in ("candidates.png", "cosines.png", "merge.json")),
     }
-    assert data_of(outcome).keys() == {"validation", "test"}
-    assert data_of(outcome)["test"] == data_of(first)["test"]
-    assert inputs_of(outcome) == outputs_of(first) | outputs_of(second)
+    assert get_datasets(outcome).keys() == {"validation", "test"}
+    assert get_datasets(outcome)["test"] == get_datasets(first)["test"]
+    assert list_input_models(outcome) == list_output_models(first) | list_output_models(second)
     assert ("registered", "models:/soup@champion") in outcome.rows
     for name in ("models:/soup@champion", "models:/soup/1", "models:/soup/latest"):
         (found,) = find_models(name, state, outcome.tracking_uri)
         assert found.name == f"mlflow:{outcome.mlflow_run_id}"
         assert load_file(found.path).keys() == load_file(outcome.folder / "model.safetensors").keys()
-    (model,) = outputs_of(outcome)
-    assert set(json.loads(client.get_logged_model(model).tags["ripieno.parents"])) == inputs_of(outcome)
+    (model,) = list_output_models(outcome)
+    assert set(json.loads(client.get_logged_model(model).tags["ripieno.parents"])) == list_input_models(outcome)
 
 
-def outputs_of(outcome: Outcome) -> set[str]:
+def list_output_models(outcome: Outcome) -> set[str]:
     """Ids of the models that a run left."""
     outputs = MlflowClient(outcome.tracking_uri).get_run(outcome.mlflow_run_id).outputs
     assert outputs is not None
     return {model.model_id for model in outputs.model_outputs}
 
 
-def inputs_of(outcome: Outcome) -> set[str]:
+def list_input_models(outcome: Outcome) -> set[str]:
     """Ids of the models that a run began with."""
     return {
         model.model_id
@@ -98,16 +98,16 @@ def inputs_of(outcome: Outcome) -> set[str]:
     }
 
 
-def data_of(outcome: Outcome) -> dict[str, tuple[str, str, str]]:
+def get_datasets(outcome: Outcome) -> dict[str, tuple[str, str, str]]:
     """Return each logged dataset's name, digest and source, by its purpose."""
     inputs = MlflowClient(outcome.tracking_uri).get_run(outcome.mlflow_run_id).inputs.dataset_inputs
     return {
-        tags_of(used)["mlflow.data.context"]: (used.dataset.name, used.dataset.digest, used.dataset.source)
+        get_tags(used)["mlflow.data.context"]: (used.dataset.name, used.dataset.digest, used.dataset.source)
         for used in inputs
     }
 
 
-def tags_of(used: DatasetInput) -> dict[str, str]:
+def get_tags(used: DatasetInput) -> dict[str, str]:
     return {tag.key: tag.value for tag in used.tags}
 
 
@@ -116,17 +116,17 @@ def test_each_verb_logs_its_datasets_and_equal_data_have_equal_digests(state: Pa
     assert dict(outcome.rows)["registered"] == "models:/averaged/latest"
     assert len(MlflowClient(outcome.tracking_uri).search_model_versions("name = 'averaged'")) == 1
     inputs = MlflowClient(outcome.tracking_uri).get_run(outcome.mlflow_run_id).inputs.dataset_inputs
-    assert {tags_of(used).get("ripieno.partition") for used in inputs} == {"iid (minimum 1)", None}
-    federated = data_of(outcome)
-    assert federated == data_of(parents[0])
+    assert {get_tags(used).get("ripieno.partition") for used in inputs} == {"iid (minimum 1)", None}
+    federated = get_datasets(outcome)
+    assert federated == get_datasets(parents[0])
     assert federated.keys() == {"training", "validation", "test"}
     assert len({digest for _, digest, _ in federated.values()}) == 3
     name, digest, source = federated["test"]
     assert (name, TASK in source) == ("Digits.test", True)
-    assert digest == the_digest_of(list(Digits().data(Split.TEST)))  # type: ignore[call-overload]
+    assert digest == compute_digest(list(Digits().data(Split.TEST)))  # type: ignore[call-overload]
 
 
-def the_digest_of(samples: list[tuple[torch.Tensor, torch.Tensor]]) -> str:
+def compute_digest(samples: list[tuple[torch.Tensor, torch.Tensor]]) -> str:
     """Return the digest of the sample count and sixteen samples."""
     count = len(samples)
     parts = [part for number in range(16) for part in samples[count * number // 16]]
@@ -159,9 +159,9 @@ def test_lineage_links_a_search_to_its_start_and_a_merge_to_the_search(state: Pa
     )
     trials = {model.model_id for trial in nested for model in trial.outputs.model_outputs}
     assert len(trials) == 2
-    assert inputs_of(searched) == trials | outputs_of(parents[0])
+    assert list_input_models(searched) == trials | list_output_models(parents[0])
     merged = run(state, "of-trials", merge={"workers": 2, "sources": ["search:searched/top:2"], "method": "uniform"})
-    assert inputs_of(merged) == trials
+    assert list_input_models(merged) == trials
 
 
 def test_mlflow_opens_an_ensemble_as_one_module(state: Path, parents: list[Outcome]) -> None:

@@ -39,7 +39,7 @@ from tests.support.fork_server import get_fork_server
 STEPS = 6  # before the fault
 
 
-class Saboteur:
+class MemberKiller:
     """Kills one member's process after a few steps, and records joins and departures."""
 
     def __init__(self, processes: LocalProcesses, victim: str) -> None:
@@ -70,7 +70,7 @@ def on_processes(processes: LocalProcesses) -> OpenPool:
     return open_pool
 
 
-def require_the_bits_of_its_replay(outcome: Outcome) -> None:
+def require_equal_to_replay(outcome: Outcome) -> None:
     assert outcome.outcome == "done", outcome.reason
     again = replay(outcome.folder)
     assert again.same
@@ -82,10 +82,10 @@ def require_the_bits_of_its_replay(outcome: Outcome) -> None:
 def test_a_run_on_processes_ends_with_the_bits_of_its_replay(
     tmp_path: Path, processes: LocalProcesses, on_processes: Callable[..., Pool], victim: str
 ) -> None:
-    saboteur = Saboteur(processes, victim)
+    saboteur = MemberKiller(processes, victim)
     spec = digits_spec(tmp_path, workers=2, epochs=3, quorum={"static": {"k": 1}})
     outcome = start(spec, open_pool=on_processes, observers=[saboteur])
-    require_the_bits_of_its_replay(outcome)
+    require_equal_to_replay(outcome)
     assert saboteur.went == ([victim] if victim else [])
     if victim == f"{AGGREGATOR}-0":  # no step without one, so it must have come back
         assert saboteur.came.count(victim) == 2
@@ -110,8 +110,8 @@ def test_remote_workers_keep_their_state_and_the_run_equals_its_replay(tmp_path:
         return open_remote_pool(started, spec, values, processes, host="127.0.0.1")
 
     spec = digits_spec(tmp_path, workers=2, epochs=3, compression="int8", local_steps=2)
-    outcome = start(spec, open_pool=open_pool, observers=[Saboteur(processes, "worker-1")])
-    require_the_bits_of_its_replay(outcome)
+    outcome = start(spec, open_pool=open_pool, observers=[MemberKiller(processes, "worker-1")])
+    require_equal_to_replay(outcome)
     results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
     missing = [result for result in results if "lacked.residual" in result.metrics]
     assert [result.worker for result in missing] == ["worker-1"]
@@ -130,7 +130,7 @@ def test_pseudo_gradients_on_remote_hosts_are_lost_with_the_engine_and_the_resum
     stopped = start(spec, open_pool=open_pool, observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"
     outcome = resume(stopped.folder, open_pool=open_pool)
-    require_the_bits_of_its_replay(outcome)
+    require_equal_to_replay(outcome)
     results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
     assert any("lacked.inner" in result.metrics for result in results)
 
@@ -154,7 +154,7 @@ def test_inner_optimizers_stay_on_other_hosts_and_a_resume_has_their_state(
     assert stopped.outcome == "interrupted"
     assert 2 <= len(uploaded) < stopped.rounds
     outcome = resume(stopped.folder, open_pool=open_pool)
-    require_the_bits_of_its_replay(outcome)
+    require_equal_to_replay(outcome)
     results = [event for record in records(outcome) for event in record.events if isinstance(event, Result)]
     assert not any("lacked.inner" in result.metrics for result in results)
 
@@ -180,14 +180,14 @@ def test_optimizer_state_stays_on_a_remote_aggregator_and_is_recomputed_when_it_
     train = {"workers": 2, "epochs": 3, "exchange": "central", "quorum": "full", "model": {"width": 256}, **options}
     spec, saboteur = (
         digits_spec(tmp_path, optimizer={"name": "adamw", "lr": 0.01}, **train),
-        Saboteur(processes, f"{AGGREGATOR}-0"),
+        MemberKiller(processes, f"{AGGREGATOR}-0"),
     )
     with monkeypatch.context() as patch:
         patch.setattr(Peer, "take", note)
         patch.delattr(Digits, "model")  # in the engine only
         outcome = start(spec, open_pool=open_pool, observers=[saboteur])
     assert saboteur.went == [f"{AGGREGATOR}-0"]
-    require_the_bits_of_its_replay(outcome)
+    require_equal_to_replay(outcome)
     assert len(uploaded) <= STEPS + 4 < outcome.rounds  # the initial state, recomputed steps and the final snapshot
 
 
@@ -205,7 +205,7 @@ def test_a_resume_recomputes_on_the_workers_and_the_engine_never_builds_the_mode
         assert (stopped.outcome, stopped.rounds > 2) == ("interrupted", True)
         rmtree(stopped.folder / "values")
         outcome = resume(stopped.folder, open_pool=open_pool)
-    require_the_bits_of_its_replay(outcome)
+    require_equal_to_replay(outcome)
     assert "not written" not in dict(outcome.rows)
     assert list((outcome.folder / "checkpoints").iterdir())
 

@@ -58,7 +58,7 @@ def data(tmp_path: Path) -> Path:
     return folder
 
 
-class Served:
+class SitePool:
     """A pool that sites connect to and that requests their updates."""
 
     def __init__(self, folder: Path, certificates: Path, task: str = OWN, port: int = 0) -> None:
@@ -82,47 +82,47 @@ class Served:
 
 
 @pytest.fixture
-def served(tmp_path: Path, certificates: Path) -> Iterator[Served]:
-    served = Served(tmp_path / "shared", certificates)
+def served(tmp_path: Path, certificates: Path) -> Iterator[SitePool]:
+    served = SitePool(tmp_path / "shared", certificates)
     yield served
     served.pool.close()
 
 
-class Joining:
+class SiteThread:
     """A site that runs in a thread. It records its progress messages and its final error."""
 
     def __init__(self, site: SiteConfig) -> None:
-        self.said: list[str] = []
+        self.messages: list[str] = []
         self.error: Exception | None = None
         self._thread = Thread(target=self._join, args=(site,), daemon=True)
         self._thread.start()
 
     def _join(self, site: SiteConfig) -> None:
         try:
-            join(site, self.said.append)
+            join(site, self.messages.append)
         except Exception as error:
             self.error = error
 
     def end(self) -> Exception | None:
         self._thread.join(20)
-        assert not self._thread.is_alive(), self.said
+        assert not self._thread.is_alive(), self.messages
         return self.error
 
 
-def site(served: Served, certificates: Path, data: Path, name: str = "north", **options: Any) -> SiteConfig:
+def site(served: SitePool, certificates: Path, data: Path, name: str = "north", **options: Any) -> SiteConfig:
     return SiteConfig(served.pool.sites_at, certificates / f"site-{name}", data, **{"once": True, **options})
 
 
 def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
-    served: Served, certificates: Path, data: Path
+    served: SitePool, certificates: Path, data: Path
 ) -> None:
-    joining = Joining(site(served, certificates, data))
+    joining = SiteThread(site(served, certificates, data))
     for number in (1, 2):
         result = served.update(number)
         assert (result.failure, result.metrics["samples"]) == (None, 40.0)
     served.pool.close()
     assert joining.end() is None
-    first, *rounds, last = joining.said
+    first, *rounds, last = joining.messages
     assert first == f"joined run r-test at {served.pool.sites_at} as north: {OWN}, data {data}"
     assert [line.partition(" in ")[0] for line in rounds] == ["round 1: local_update done"] * 2
     assert all(", samples 40, loss " in line for line in rounds)
@@ -130,10 +130,10 @@ def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
 
 
 def test_a_site_may_be_several_processes_which_the_server_need_not_know(
-    served: Served, certificates: Path, data: Path, monkeypatch: pytest.MonkeyPatch
+    served: SitePool, certificates: Path, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
-    joining = Joining(site(served, certificates, data, processes=2))
+    joining = SiteThread(site(served, certificates, data, processes=2))
     for number, more in ((1, {}), (2, {"compression": {"name": "int8"}}), (3, {"proximal": 0.1})):
         result = served.update(number, **more)
         assert (result.failure, result.metrics["samples"], result.metrics["steps"]) == (None, 40.0, 4.0)
@@ -142,32 +142,32 @@ def test_a_site_may_be_several_processes_which_the_server_need_not_know(
     assert joining.end() is None
 
 
-def test_a_failure_is_reported_on_both_sides(served: Served, certificates: Path, data: Path) -> None:
+def test_a_failure_is_reported_on_both_sides(served: SitePool, certificates: Path, data: Path) -> None:
     (data / "samples").write_text("none")
-    joining = Joining(site(served, certificates, data))
+    joining = SiteThread(site(served, certificates, data))
     failure = served.update(1).failure
     assert failure is not None
     assert "user error: ValueError: invalid literal for int()" in failure.message
     assert "site_task.py" in failure.traceback
     served.pool.close()
     joining.end()
-    assert "round 1: local_update failed: ValueError: invalid literal" in joining.said[1]
+    assert "round 1: local_update failed: ValueError: invalid literal" in joining.messages[1]
 
 
 def test_after_a_run_a_site_waits_for_the_next_one_at_the_address(
     tmp_path: Path, certificates: Path, data: Path
 ) -> None:
-    first = Served(tmp_path / "first", certificates)
+    first = SitePool(tmp_path / "first", certificates)
     address = Address.from_text(first.pool.sites_at)
-    joining = Joining(site(first, certificates, data, once=False, patience_s=3.0))
+    joining = SiteThread(site(first, certificates, data, once=False, patience_s=3.0))
     first.update(1)
     first.pool.close()
-    wait_until(lambda: "waiting up to 3 s" in joining.said[-1])
-    second = Served(tmp_path / "second", certificates, port=address.port)
+    wait_until(lambda: "waiting up to 3 s" in joining.messages[-1])
+    second = SitePool(tmp_path / "second", certificates, port=address.port)
     assert second.update(1).failure is None
     second.pool.close()
     assert joining.end() is None
-    assert re.fullmatch(f"left: .*{address} .*3 s", joining.said[-1])
+    assert re.fullmatch(f"left: .*{address} .*3 s", joining.messages[-1])
 
 
 @pytest.mark.parametrize(
@@ -186,8 +186,8 @@ def test_after_a_run_a_site_waits_for_the_next_one_at_the_address(
 def test_a_site_that_cannot_participate_reports_why_and_leaves(
     tmp_path: Path, certificates: Path, data: Path, task: str, options: dict[str, Any], reason: str
 ) -> None:
-    served = Served(tmp_path / "shared", certificates, task)
-    joining = Joining(site(served, certificates, data, **options))
+    served = SitePool(tmp_path / "shared", certificates, task)
+    joining = SiteThread(site(served, certificates, data, **options))
     served.history.until(lambda: any(isinstance(event, Left) for event in served.history.events))
     error = joining.end()
     assert isinstance(error, CannotJoin)
@@ -215,16 +215,16 @@ def test_known_errors_are_reported_before_connecting(
         join(SiteConfig(**given), print)
 
 
-def test_an_unlisted_site_gets_the_reason_for_its_rejection(served: Served, certificates: Path, data: Path) -> None:
-    error = Joining(site(served, certificates, data, "stranger")).end()
+def test_an_unlisted_site_gets_the_reason_for_its_rejection(served: SitePool, certificates: Path, data: Path) -> None:
+    error = SiteThread(site(served, certificates, data, "stranger")).end()
     assert isinstance(error, SiteRejected)
     assert "list of sites" in str(error)
 
 
-def test_the_newer_of_two_processes_of_a_site_wins(served: Served, certificates: Path, data: Path) -> None:
-    older = Joining(site(served, certificates, data, once=False))
+def test_the_newer_of_two_processes_of_a_site_wins(served: SitePool, certificates: Path, data: Path) -> None:
+    older = SiteThread(site(served, certificates, data, once=False))
     served.update(1)
-    newer = Joining(site(served, certificates, data))
+    newer = SiteThread(site(served, certificates, data))
     error = older.end()
     assert isinstance(error, SiteRejected)
     assert "another process" in str(error)
@@ -242,11 +242,11 @@ def test_a_site_gives_up_on_an_unreachable_server(certificates: Path, data: Path
 
 
 def test_a_certificate_that_expires_during_a_run_is_reported(
-    served: Served, certificates: Path, data: Path, tmp_path: Path
+    served: SitePool, certificates: Path, data: Path, tmp_path: Path
 ) -> None:
     proxy = Proxy(served.pool.sites_at)
     with closing(proxy):
-        joining = Joining(SiteConfig(proxy.address, certificates / "site-north", data, patience_s=1.0))
+        joining = SiteThread(SiteConfig(proxy.address, certificates / "site-north", data, patience_s=1.0))
         served.update(1)
         proxy.cut()
         (certificates / "site-north").rename(tmp_path / "former")
@@ -257,9 +257,9 @@ def test_a_certificate_that_expires_during_a_run_is_reported(
 
 
 def test_a_site_evaluates_its_own_split_and_returns_only_numbers(
-    served: Served, certificates: Path, data: Path
+    served: SitePool, certificates: Path, data: Path
 ) -> None:
-    site = Joining(SiteConfig(served.pool.sites_at, certificates / "site-north", data, once=True))
+    site = SiteThread(SiteConfig(served.pool.sites_at, certificates / "site-north", data, once=True))
     served.history.until(lambda: "north" in served.history.free)
     params = {"client": "north", "simulated": None, "split": "train", "model": {}}
     work = Work(1, 1, "evaluate_client", {"weights": Ref("0.weights")}, params, Place("north"))

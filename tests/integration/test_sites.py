@@ -1,4 +1,4 @@
-"""Who is let in as a site, and what those who are can and cannot do to a run."""
+"""Authentication, admission and reconnection of sites."""
 
 from __future__ import annotations
 
@@ -6,85 +6,42 @@ import secrets
 import shutil
 import socket
 from base64 import b64encode
-from collections.abc import Iterator, MutableMapping, Sequence
+from collections.abc import MutableMapping, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, TypeAlias
-from zlib import crc32
 
 import grpc
 import pytest
 from structlog.testing import capture_logs
 
 from ripieno.cluster.certificates import load_server
-from ripieno.cluster.sessions import Address, EngineGone, Refused, SessionCredentials, WorkerSession, rate_limit
+from ripieno.cluster.sessions import Address, EngineGone, Refused, WorkerSession, rate_limit
 from ripieno.cluster.sessions.chunked_transfer import CHUNK_BYTES
-from ripieno.cluster.sessions.connected_worker import MAX_UNEXPECTED
 from ripieno.cluster.sessions.server import SessionServer
 from ripieno.cluster.sessions.site_authentication import Sites
 from ripieno.cluster.sessions.tls_proxy import MAX_HANDSHAKES, MAX_PER_ORIGIN, MAX_SITE_CONNECTIONS
-from ripieno.cluster.sessions.upload_quota import MIN_QUOTA_BYTES
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.http_connect_proxy import connect_proxy
 from tests.support.remote_worker import wait_until
 from tests.support.sessions import PeerJoined, PeerLeft, RawWorker, Recorder, assignment, raw_worker
-from tests.support.sites import HOST, load_credentials, make_authority, make_site_settings, open_channel
+from tests.support.site_server import NO_CREDENTIALS, SITE, certificates, events, folder, north, rejections, server
+from tests.support.sites import HOST, load_credentials, make_authority, open_channel
+
+__all__ = ["certificates", "events", "folder", "north", "rejections", "server"]  # fixtures
 
 Log: TypeAlias = Sequence[MutableMapping[str, Any]]
-NO_CREDENTIALS = SessionCredentials(run="", secret="", socket="", folder="")
-SITE = {"run": "", "secret": "", "worker": "north"}
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Iterator[SharedFolder]:
-    folder = SharedFolder(tmp_path / "shared", create=True)
-    yield folder
-    folder.close()
-
-
-@pytest.fixture
-def events() -> Recorder:
-    return Recorder()
-
-
-@pytest.fixture
-def certificates(tmp_path: Path) -> Path:
-    return make_authority(tmp_path / "authority", "north", "south", "stranger")
-
-
-@pytest.fixture
-def rejections() -> dict[str, str]:
-    """The reason for each rejection, as the server's operator sees it."""
-    return {}
-
-
-@pytest.fixture
-def server(
-    folder: SharedFolder, events: Recorder, certificates: Path, rejections: dict[str, str]
-) -> Iterator[SessionServer]:
-    sites = make_site_settings(certificates, "north", "south", refused=rejections.__setitem__)
-    server = SessionServer("r-test", folder.path, events, heartbeat_s=1.0, sites=sites)
-    yield server
-    server.close()
-
-
-@pytest.fixture
-def north(server: SessionServer, events: Recorder, certificates: Path) -> Iterator[RawWorker]:
-    """A scripted site of that name, already admitted."""
-    with raw_worker(
-        NO_CREDENTIALS, open_channel(server.sites_at, certificates, certificates / "site-north"), **SITE
-    ) as worker:
-        worker.welcome()
-        yield worker
 
 
 def refusals(logs: Log) -> list[str]:
     return [log["reason"] for log in logs if log["event"] in ("site_refused", "session_refused")]
 
 
-def turned_away(server: SessionServer, channel: grpc.Channel, **hello: Any) -> tuple[grpc.StatusCode, list[str]]:
+def connect_and_expect_rejection(
+    server: SessionServer, channel: grpc.Channel, **hello: Any
+) -> tuple[grpc.StatusCode, list[str]]:
     """Connect and return the site's status code and the reasons in the server's log."""
     with capture_logs() as logs, raw_worker(NO_CREDENTIALS, channel, **{**SITE, **hello}) as worker:
         assert worker.receive() is None
@@ -93,32 +50,34 @@ def turned_away(server: SessionServer, channel: grpc.Channel, **hello: Any) -> t
         return worker.error.code(), refusals(logs)
 
 
-def test_a_site_without_a_certificate_is_turned_away(
+def test_a_site_without_a_certificate_is_rejected(
     server: SessionServer, events: Recorder, certificates: Path, rejections: dict[str, str]
 ) -> None:
-    code, reasons = turned_away(server, open_channel(server.sites_at, certificates, None))
+    code, reasons = connect_and_expect_rejection(server, open_channel(server.sites_at, certificates, None))
     assert code is grpc.StatusCode.UNAVAILABLE
     assert reasons[0] == rejections[HOST]
     assert "no certificate" in reasons[0]
     assert events.is_empty()
 
 
-def test_a_site_of_another_authority_is_turned_away(
+def test_a_site_of_another_authority_is_rejected(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     other = make_authority(tmp_path / "other", "north")
-    code, reasons = turned_away(server, open_channel(server.sites_at, certificates, other / "site-north"))
+    code, reasons = connect_and_expect_rejection(
+        server, open_channel(server.sites_at, certificates, other / "site-north")
+    )
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "certificate is invalid" in reasons[0]
     assert "different CA" in reasons[0]
     assert events.is_empty()
 
 
-def test_a_site_whose_certificate_has_expired_is_turned_away(
+def test_a_site_whose_certificate_has_expired_is_rejected(
     server: SessionServer, events: Recorder, certificates: Path
 ) -> None:
     make_authority(certificates, "old", days=-1)
-    code, reasons = turned_away(
+    code, reasons = connect_and_expect_rejection(
         server, open_channel(server.sites_at, certificates, certificates / "site-old"), worker="old"
     )
     assert code is grpc.StatusCode.UNAVAILABLE
@@ -129,7 +88,9 @@ def test_a_site_whose_certificate_has_expired_is_turned_away(
 def test_a_server_certificate_is_rejected_for_a_site(
     server: SessionServer, events: Recorder, certificates: Path
 ) -> None:
-    code, reasons = turned_away(server, open_channel(server.sites_at, certificates, certificates / "server"))
+    code, reasons = connect_and_expect_rejection(
+        server, open_channel(server.sites_at, certificates, certificates / "server")
+    )
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "certificate purpose" in reasons[0]
     assert events.is_empty()
@@ -139,7 +100,7 @@ def test_an_unlisted_site_is_rejected_with_the_reason(
     server: SessionServer, events: Recorder, certificates: Path, rejections: dict[str, str]
 ) -> None:
     channel = open_channel(server.sites_at, certificates, certificates / "site-stranger")
-    code, reasons = turned_away(server, channel, worker="stranger")
+    code, reasons = connect_and_expect_rejection(server, channel, worker="stranger")
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert reasons == [rejections["stranger"]]
     assert "list of sites" in reasons[0]
@@ -164,7 +125,7 @@ def test_a_hello_must_match_the_certificate_and_the_site_role(
     server: SessionServer, events: Recorder, certificates: Path, hello: dict[str, Any], reason: str
 ) -> None:
     channel = open_channel(server.sites_at, certificates, certificates / "site-north")
-    code, reasons = turned_away(server, channel, **hello)
+    code, reasons = connect_and_expect_rejection(server, channel, **hello)
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert reason in reasons[0]
     assert events.is_empty()
@@ -194,7 +155,7 @@ def test_sites_and_launched_workers_cannot_share_a_name(
         assert launched.receive() is None
         assert isinstance(events.next(), PeerJoined)
         channel = open_channel(server.sites_at, certificates, certificates / "site-south")
-        code, reasons = turned_away(server, channel, worker="south")
+        code, reasons = connect_and_expect_rejection(server, channel, worker="south")
     assert (code, ["south is in use" in reason for reason in reasons]) == (grpc.StatusCode.PERMISSION_DENIED, [True])
 
 
@@ -206,7 +167,7 @@ def test_one_site_cannot_take_up_all_connections(server: SessionServer, events: 
         for _ in range(MAX_SITE_CONNECTIONS):
             worker = stack.enter_context(raw_worker(NO_CREDENTIALS, channel(), **SITE, process=b"the same"))
             worker.welcome()
-        code, reasons = turned_away(server, channel(), process=b"the same")
+        code, reasons = connect_and_expect_rejection(server, channel(), process=b"the same")
         assert code is grpc.StatusCode.UNAVAILABLE
         assert "'north'" in reasons[0]
         assert "8 connections" in reasons[0]
@@ -215,14 +176,12 @@ def test_one_site_cannot_take_up_all_connections(server: SessionServer, events: 
             other.welcome()
 
 
-@pytest.mark.parametrize(
-    "reply", [b"GET / HTTP/1.1\r\n\r\n", secrets.token_bytes(500), b""], ids=["http", "noise", "-"]
-)
-def test_a_client_without_tls_is_rejected(server: SessionServer, events: Recorder, reply: bytes) -> None:
+@pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", secrets.token_bytes(500), b""], ids=["http", "noise", "-"])
+def test_a_client_without_tls_is_rejected(server: SessionServer, events: Recorder, data: bytes) -> None:
     where = Address.from_text(server.sites_at)
-    with capture_logs() as logs, socket.create_connection((where.host, where.port)) as stranger:
-        stranger.sendall(reply)
-        stranger.shutdown(socket.SHUT_WR)
+    with capture_logs() as logs, socket.create_connection((where.host, where.port)) as intruder:
+        intruder.sendall(data)
+        intruder.shutdown(socket.SHUT_WR)
         wait_until(lambda: refusals(logs) != [])
     assert "TLS handshake failed" in refusals(logs)[0] or "disconnected" in refusals(logs)[0]
     assert events.is_empty()
@@ -236,9 +195,9 @@ def test_idle_connections_do_not_lock_out_a_site(server: SessionServer, events: 
         ]
         wait_until(lambda: len(refusals(logs)) == MAX_HANDSHAKES + 20 - MAX_PER_ORIGIN)
         assert {"TLS handshakes" in reason for reason in refusals(logs)} == {True}
-        for stranger in crowd:
-            stranger.setblocking(False)
-        assert [hung_up(stranger) for stranger in crowd] == [True] * (MAX_HANDSHAKES + 20 - MAX_PER_ORIGIN) + [
+        for intruder in crowd:
+            intruder.setblocking(False)
+        assert [hung_up(intruder) for intruder in crowd] == [True] * (MAX_HANDSHAKES + 20 - MAX_PER_ORIGIN) + [
             False
         ] * MAX_PER_ORIGIN
         channel = open_channel(server.sites_at, certificates, certificates / "site-north")
@@ -247,14 +206,14 @@ def test_idle_connections_do_not_lock_out_a_site(server: SessionServer, events: 
             assert isinstance(events.next(), PeerJoined)
 
 
-def hung_up(stranger: socket.socket) -> bool:
+def hung_up(intruder: socket.socket) -> bool:
     try:
-        return stranger.recv(1) == b""
+        return intruder.recv(1) == b""
     except BlockingIOError:
         return False
 
 
-def test_the_unix_socket_still_wants_the_secret(server: SessionServer, events: Recorder) -> None:
+def test_the_unix_socket_still_requires_the_secret(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint, None, **SITE) as worker:
         assert worker.receive() is None
     assert events.is_empty()
@@ -284,8 +243,8 @@ def test_a_site_does_not_speak_to_a_server_of_another_authority_or_name(
 def test_a_rejected_session_raises_and_an_unreachable_server_is_retried(
     server: SessionServer, certificates: Path, tmp_path: Path
 ) -> None:
-    stranger = load_credentials(certificates, "stranger", server.sites_at, tmp_path / "memory")
-    with WorkerSession(stranger, "stranger") as session, pytest.raises(Refused, match="list of sites"):
+    intruder = load_credentials(certificates, "stranger", server.sites_at, tmp_path / "memory")
+    with WorkerSession(intruder, "stranger") as session, pytest.raises(Refused, match="list of sites"):
         session.welcome()
     with socket.create_server((HOST, 0)) as free:
         closed_address = f"{HOST}:{free.getsockname()[1]}"
@@ -392,7 +351,7 @@ def test_replaced_certificates_apply_to_the_next_connection(
         reply = events.next()
         assert (reply.peer, reply.damage) == (peer, "")
         former = open_channel(server.sites_at, certificates, tmp_path / "former" / "site-north")
-        assert "different CA" in turned_away(server, former)[1][0]
+        assert "different CA" in connect_and_expect_rejection(server, former)[1][0]
 
 
 def test_the_old_certificates_are_served_while_the_new_ones_are_invalid(
@@ -425,140 +384,3 @@ def test_a_site_uses_the_proxy_from_its_environment(
             assert session.welcome() is not None
     as_clinic = f"Basic {b64encode(b'clinic:secret').decode()}"
     assert proxy.requests == [(server.sites_at, as_clinic)] * by_proxy
-
-
-def chunk(name: str, data: bytes = b"value", **changed: Any) -> pb.Chunk:
-    return pb.Chunk(
-        **{"name": name, "offset": 0, "size_bytes": len(data), "data": data, "crc32": crc32(data), **changed}
-    )
-
-
-def answer(number: int, **outputs: str) -> pb.Result:
-    return pb.Result(attempt=pb.Attempt(work_id=number, attempt=1), outputs=outputs)
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        "8.out",
-        "0.weights",
-        "given.start",
-        "7",
-        "7.",
-        ".7.out",
-        "7./etc/passwd",
-        "../7.out",
-        "7.\0",
-        "07.out",
-        "9" * 9999,
-    ],
-)
-def test_a_site_writes_outputs_of_its_own_work_only(
-    north: RawWorker, events: Recorder, folder: SharedFolder, name: str
-) -> None:
-    folder.write("0.weights", [b"weights"])
-    events.next().peer.assign([assignment(7)])
-    north.send(chunk=chunk(name))
-    north.send(result=answer(7, out=name))
-    damage = events.next().damage
-    assert "not an output" in damage or "before uploading" in damage
-    assert folder.names() == ["0.weights"]
-    assert bytes(folder.read("0.weights")) == b"weights"
-
-
-def test_a_value_that_is_counted_cannot_be_changed_after_it(
-    north: RawWorker, events: Recorder, folder: SharedFolder
-) -> None:
-    events.next().peer.assign([assignment(7), assignment(8)])
-    north.send(chunk=chunk("7.out", b"first"))
-    north.send(result=answer(7, out="7.out"))
-    assert events.next().damage == ""
-    north.send(chunk=chunk("7.out", b"later"))
-    north.send(result=answer(7, out="7.out"))
-    north.send(result=answer(8))
-    assert events.next().result.attempt.work_id == 8
-    assert bytes(folder.read("7.out")) == b"first"
-
-
-def test_uploads_that_a_result_does_not_name_are_freed(
-    north: RawWorker, events: Recorder, folder: SharedFolder
-) -> None:
-    events.next().peer.assign([assignment(7), assignment(8)])
-    for name in ("7.out", "7.more", "8.out"):
-        north.send(chunk=chunk(name))
-    north.send(result=answer(7, out="7.out"))
-    failed = pb.Result(attempt=pb.Attempt(work_id=8, attempt=1), outputs={"out": "8.out"}, failure=pb.Failure())
-    north.send(result=failed)
-    assert [events.next().damage for _ in range(2)] == ["", ""]
-    assert folder.names() == ["7.out"]
-
-
-def test_a_site_cannot_fill_the_memory(north: RawWorker, events: Recorder, folder: SharedFolder) -> None:
-    events.next().peer.assign([assignment(7), assignment(8)])
-    north.send(chunk=chunk("7.out", size_bytes=MIN_QUOTA_BYTES + 1))
-    north.send(result=answer(7, out="7.out"))
-    assert "17 MB" in events.next().damage
-    for number in range(100):
-        north.send(chunk=chunk(f"8.{number}"))
-    north.send(result=answer(8, out="8.99"))
-    assert "64 outputs" in events.next().damage
-    assert folder.names() == []
-
-
-def test_a_message_that_is_too_large_ends_its_stream_and_nothing_else(
-    north: RawWorker, server: SessionServer, events: Recorder, certificates: Path
-) -> None:
-    events.next()
-    with raw_worker(
-        NO_CREDENTIALS,
-        open_channel(server.sites_at, certificates, certificates / "site-south"),
-        **{**SITE, "worker": "south"},
-    ) as south:
-        south.welcome()
-        peer = events.next().peer
-        north.send(chunk=chunk("7.out", bytes(5 << 20)))
-        assert north.receive() is None
-        peer.assign([assignment(1)])
-        south.receive()
-        south.send(result=answer(1))
-        assert events.next().result.attempt.work_id == 1
-
-
-def test_a_result_that_is_too_large_counts_as_damaged(north: RawWorker, events: Recorder) -> None:
-    events.next().peer.assign([assignment(7)])
-    result = answer(7)
-    result.failure.traceback = "x" * 300_000
-    north.send(result=result)
-    assert "262,144" in events.next().damage
-
-
-def test_unexpected_messages_are_ignored_up_to_a_limit(
-    north: RawWorker, server: SessionServer, events: Recorder
-) -> None:
-    events.next().peer.assign([assignment(7)])
-    invalid: list[dict[str, Any]] = [
-        {"hello": pb.Hello(worker="south")},
-        {},
-        {"result": answer(99)},
-        {"chunk": chunk("99.out")},
-        {"epoch": 12345, "result": answer(7)},
-    ]
-    for message in invalid:
-        north.send(**message)
-    north.send(result=answer(7))
-    assert events.next().result == answer(7)
-    assert server.foreign == 1
-    for _ in range(MAX_UNEXPECTED):
-        north.send(result=answer(99))
-    assert north.receive() is not None  # the first assignment
-    assert north.receive() is None
-
-
-def test_a_site_gets_no_memory_of_the_engines_by_knowing_its_token(
-    server: SessionServer, events: Recorder, folder: SharedFolder, certificates: Path
-) -> None:
-    token = (folder.path / ".host-token").read_bytes()
-    channel = open_channel(server.sites_at, certificates, certificates / "site-north")
-    with raw_worker(NO_CREDENTIALS, channel, **SITE, host_token=token) as worker:
-        worker.welcome()
-        assert not events.next().peer.shares

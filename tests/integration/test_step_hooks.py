@@ -24,7 +24,7 @@ from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.hooks.sparse import apportion
 from ripieno.trainers.randomness import derive_seed
 from tests.integration.test_collective_processes import Watcher, Workers
-from tests.simulation.test_collective_exchange import World
+from tests.simulation.test_collective_exchange import Simulation
 from tests.support import standin
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
@@ -162,7 +162,11 @@ def test_newcomers_and_snapshots_of_replicas_have_the_memory(options):
     spec = make_spec("unused", DROPPING, train=train, times={"snapshot_s": 1.0}, sparse=sparse, watch=True)
     everyone = [f"worker-{number}" for number in range(5)]
     joins = [(1.5, everyone[4]), *((4.5, worker) for worker in everyone[:4])]
-    world = World(spec, faults=Faults(joins=joins, leaves=[(4.0, worker) for worker in everyone])).run().require_sound()
+    world = (
+        Simulation(spec, faults=Faults(joins=joins, leaves=[(4.0, worker) for worker in everyone]))
+        .run()
+        .require_sound()
+    )
     assert world.kinds["load"] > 1
     assert Rows(world.rows).get("hook/calls") == list(range(1, world.core.strategy.state.step + 1))
 

@@ -31,17 +31,17 @@ pytestmark = pytest.mark.usefixtures("forked_writers")
 def tracked(state: Path) -> Spec:
     """Beside an MLflow without runs."""
     sqlite_uri(state.parent)
-    return spec_of(state)
+    return make_spec(state)
 
 
-def spec_of(state: Path) -> Spec:
+def make_spec(state: Path) -> Spec:
     return Spec.model_validate({**digits_spec(state).model_dump(mode="json"), "tracking": {"experiment": "digits"}})
 
 
-def of_other_code(record: Record, run: str, how: str) -> Record:
+def rewrite_as_other_version(record: Record, run: str, how: str) -> Record:
     """Rewrite a run as if by a version with another `full` quorum, or without this kind of work."""
     if isinstance(record, Started):
-        spec = spec_of(Path("runs")).model_dump(mode="json")
+        spec = make_spec(Path("runs")).model_dump(mode="json")
         if how == "none that fit":
             spec["train"]["quorum"] = {"static": {"k": 2}}
         return record._replace(run=run, spec={**spec, "state": record.spec["state"]})
@@ -145,7 +145,7 @@ def test_metrics_that_this_version_would_not_reproduce_are_not_sent(unheard: Pat
         (files.path / file).write_bytes((unheard / file).read_bytes())
     with closing(FileJournal(files.journal, files.run)) as journal:
         for record in JournalReader(RunFolder(unheard).journal, "r-1").records():
-            journal.append(of_other_code(record, files.run, how))
+            journal.append(rewrite_as_other_version(record, files.run, how))
     report = sync_tracking(files.path)
     assert not report.complete
     assert all(part in report.message for part in ("round metrics", files.run))

@@ -79,7 +79,7 @@ def assert_recorded_once(client: MlflowClient, run_id: str, expected: list[Child
         )
 
 
-class Lost(Exception):
+class ResponseLost(Exception):
     """Simulates a lost response."""
 
 
@@ -93,7 +93,7 @@ class LosingClient(MlflowClient):
     def _answered(self, answer: Any) -> Any:
         self.answers -= 1
         if self.answers == -1:
-            raise Lost
+            raise ResponseLost
         return answer
 
     def create_run(self, *args: Any, **kwargs: Any) -> Run:
@@ -115,7 +115,7 @@ def test_a_child_is_recorded_once_whichever_answer_was_lost(folder: Path, state:
         run = open_run(hello, started(name))
         try:
             log_children(MlflowRun(LosingClient(hello.uri, answers), run.run_id), expected, [], STARTED_MS)
-        except Lost:
+        except ResponseLost:
             lost += 1
         log_children(run, expected, [], STARTED_MS)
         assert_recorded_once(run.client, run.run_id, expected)

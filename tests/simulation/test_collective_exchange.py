@@ -45,7 +45,7 @@ def make_spec(snapshot_s=4.0, **train):
     return spec.model_copy(update={"task": "tests.support.digits_task:MotleyDigits", "times": times})
 
 
-class World:
+class Simulation:
     """A run whose workers can use only the resident values that they hold, and lose them when they leave.
 
     `interfere(work, metrics)` may change a result's metrics or raise WorkFailed.
@@ -184,7 +184,7 @@ OPTIONS = [
 @pytest.mark.parametrize("seed", [*range(18), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(18, 90))])
 def test_weights_equal_the_replay_under_any_faults(seed):
     spec = make_spec(**{"epochs": 3, "min_workers": 1, **OPTIONS[seed % len(OPTIONS)]})
-    world = World(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0})
+    world = Simulation(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0})
     world.run(through_snapshots=seed % 4 == 0).require_sound()
     assert len(world.exchange.warnings) <= world.silences
 
@@ -192,14 +192,18 @@ def test_weights_equal_the_replay_under_any_faults(seed):
 @pytest.mark.parametrize("seed", range(6))
 def test_distributed_gradients_give_the_same_bits_under_any_membership_changes(seed):
     spec = make_spec(gradients_per_round=5, batch_size=60, epochs=2, min_workers=1)
-    world = World(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0}).run().require_sound()
-    assert world.weights == World(make_spec(gradients_per_round=5, batch_size=60, epochs=2, workers=1)).run().weights
+    world = (
+        Simulation(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0}).run().require_sound()
+    )
+    assert (
+        world.weights == Simulation(make_spec(gradients_per_round=5, batch_size=60, epochs=2, workers=1)).run().weights
+    )
 
 
 def test_one_worker_gives_the_bits_of_the_central_exchange():
     specs = [make_spec(workers=1, exchange=path, epochs=1, average="ema") for path in ("collective", "central")]
     first, second = (
-        World(spec.model_copy(update={"task": "tests.support.digits_task:Digits"})).run() for spec in specs
+        Simulation(spec.model_copy(update={"task": "tests.support.digits_task:Digits"})).run() for spec in specs
     )
     assert (first.kinds["step"], second.kinds["step"]) == (12, 0)
     assert first.weights == second.weights
@@ -209,8 +213,8 @@ def test_after_losing_every_replica_workers_compute_only_the_steps_since_the_sna
     workers = [f"worker-{number}" for number in range(4)]
     faults = Faults(leaves=[(20.0, worker) for worker in workers], joins=[(21.0, worker) for worker in workers])
     disturbed, undisturbed = (
-        World(make_spec(epochs=6), 0, faults).run().require_sound(),
-        World(make_spec(epochs=6)).run(),
+        Simulation(make_spec(epochs=6), 0, faults).run().require_sound(),
+        Simulation(make_spec(epochs=6)).run(),
     )
     assert disturbed.weights == undisturbed.weights
     assert disturbed.kinds["load"] == 2
@@ -219,8 +223,8 @@ def test_after_losing_every_replica_workers_compute_only_the_steps_since_the_sna
 
 def test_auto_switches_when_a_worker_on_another_host_joins():
     spec = make_spec(exchange="auto", epochs=3, min_workers=1, average={"lawa": {"every": {"rounds": 1}}})
-    assert World(spec).run().kinds["step"] == 0
-    world = World(spec, faults=Faults(joins=[(6.0, "worker-4")]), remote=["worker-4"]).run().require_sound()
+    assert Simulation(spec).run().kinds["step"] == 0
+    world = Simulation(spec, faults=Faults(joins=[(6.0, "worker-4")]), remote=["worker-4"]).run().require_sound()
     assert world.kinds["aggregate"] > 0 < world.kinds["step"]
 
 
@@ -240,10 +244,10 @@ def spoil(kind, worker, change, times=math.inf):
 
 @pytest.mark.parametrize(("times", "members"), [(1, 4), (math.inf, 3)])
 def test_a_wrong_checksum_is_reported_and_repaired_and_a_worker_that_keeps_drifting_is_excluded(times, members):
-    world = World(make_spec(min_workers=1), interfere=spoil("step", "worker-0", {"checksum": 1.0}, times)).run()
+    world = Simulation(make_spec(min_workers=1), interfere=spoil("step", "worker-0", {"checksum": 1.0}, times)).run()
     world.require_sound()
     assert "worker-0" in world.exchange.warnings[0]
-    assert world.kinds["transfer"] > World(make_spec()).run().kinds["transfer"]
+    assert world.kinds["transfer"] > Simulation(make_spec()).run().kinds["transfer"]
     assert len(world.exchange.members.hosts) == members
 
 
@@ -270,7 +274,7 @@ def test_of_two_replicas_that_differ_the_corrupt_one_is_never_copied_or_saved(la
             errors[worker] = number
         return {**metrics, **before, "unverified": 1.0} if late else {**metrics, "checksum": float(errors[worker])}
 
-    world = World(make_spec(workers=2, epochs=2), interfere=interfere).run().require_sound()
+    world = Simulation(make_spec(workers=2, epochs=2), interfere=interfere).run().require_sound()
     assert copied
     assert not any(copied)
     assert list(world.exchange.members.excluded) == ([faulty] if members == 1 else [])
@@ -278,7 +282,9 @@ def test_of_two_replicas_that_differ_the_corrupt_one_is_never_copied_or_saved(la
 
 
 def test_two_replicas_that_always_differ_alike_are_recomputed_only_once():
-    world = World(make_spec(workers=2), interfere=spoil("step", "worker-1", {"checksum": 1.0})).run().require_sound()
+    world = (
+        Simulation(make_spec(workers=2), interfere=spoil("step", "worker-1", {"checksum": 1.0})).run().require_sound()
+    )
     assert (world.kinds["load"], len(world.exchange.members.excluded)) == (2, 1)
 
 
@@ -301,7 +307,7 @@ def test_a_replica_whose_checksum_comes_late_is_checked_before_it_is_saved_or_co
             return {**metrics, "checksum": float(worker in corrupt)}
         return metrics
 
-    world = World(make_spec(min_workers=1), interfere=interfere).run()
+    world = Simulation(make_spec(min_workers=1), interfere=interfere).run()
     world.require_sound()
     assert any(caught)
     assert copied
@@ -324,7 +330,7 @@ def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded
             copied.discard(worker)
         return metrics
 
-    world = World(make_spec(min_workers=1), interfere=interfere).run()
+    world = Simulation(make_spec(min_workers=1), interfere=interfere).run()
     world.require_sound()
     assert committed
     assert not any(committed)
@@ -339,11 +345,11 @@ def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded
     ],
 )
 def test_unlike_or_unreachable_workers_end_a_collective_run_before_it_trains_and_make_auto_fall_back(interfere):
-    world = World(make_spec(), interfere=interfere)
+    world = Simulation(make_spec(), interfere=interfere)
     with pytest.raises(RunFailed, match="worker-2"):
         world.run()
     assert world.kinds["gradient"] == 0
-    world = World(make_spec(exchange="auto"), interfere=interfere, remote=["worker-1"]).run().require_sound()
+    world = Simulation(make_spec(exchange="auto"), interfere=interfere, remote=["worker-1"]).run().require_sound()
     assert (world.kinds["step"], len(world.exchange.warnings)) == (0, 1)
 
 
@@ -352,7 +358,7 @@ def test_an_unreachable_new_member_is_excluded_and_training_continues():
         cut_off = work.kind == "connect" and "worker-4" in work.params["members"]
         return {f"unreachable.{rank}.4": 1.0 for rank in range(4)} if cut_off else metrics
 
-    world = World(make_spec(), faults=Faults(joins=[(4.0, "worker-4")]), interfere=interfere).run().require_sound()
+    world = Simulation(make_spec(), faults=Faults(joins=[(4.0, "worker-4")]), interfere=interfere).run().require_sound()
     assert list(world.exchange.members.excluded) == ["worker-4"]
 
 
@@ -364,7 +370,7 @@ def test_a_host_with_a_slow_link_is_excluded_if_that_is_faster(gradient_bytes, e
             return {"bytes_per_s": 2e7 if slow else 1e9}
         return {"gradient_bytes": gradient_bytes} if work.kind == "reduce" else metrics
 
-    world = World(make_spec(min_workers=1), interfere=interfere)
+    world = Simulation(make_spec(min_workers=1), interfere=interfere)
     world.pool._latency = replace(world.pool._latency, by_kind={**world.pool._latency.by_kind, "reduce": Constant(3.0)})
     assert list(world.run().require_sound().exchange.members.excluded) == excluded
 
@@ -378,7 +384,7 @@ def test_a_counted_gradient_whose_backward_pass_fails_is_left_out():
             raise WorkFailed(Failure(Cause.NON_FINITE, "NaN"))
         return metrics
 
-    world = World(make_spec(), interfere=interfere).run().require_sound()
+    world = Simulation(make_spec(), interfere=interfere).run().require_sound()
     assert [row.metrics["waited_for"] for row in world.rows if "loss" in row.metrics][1:4] == [4, 3, 4]
 
 
@@ -389,4 +395,4 @@ def test_a_network_that_keeps_failing_ends_the_run():
         return metrics
 
     with pytest.raises(RunFailed, match="connection reset"):
-        World(make_spec(), interfere=interfere).run()
+        Simulation(make_spec(), interfere=interfere).run()

@@ -47,7 +47,7 @@ def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
     return {name: Ref(f"{work.id}.{name}") for name in ("weights", "optimizer")}, metrics
 
 
-def core_of(method: str, trials: int) -> Core:
+def make_core(method: str, trials: int) -> Core:
     settings = SearchSettings(PLAN, trials, epochs=9.0, top=0, seeds=0)
     return Core(Trials(settings, SEARCHERS[method](Scope(TRAINING, 0, trials, 9.0))), First(), independent=True)
 
@@ -77,7 +77,7 @@ class Run:
 @pytest.mark.parametrize("method", ["asha", *soak_only("random")])
 def test_ten_thousand_trials_of_any_length_keep_all_slots_busy_until_the_last_one_begins(method: str) -> None:
     pool = VirtualPool(SLOTS, execute, latency=Latency(ShiftedExponential(1.0, MEAN_S), by_kind=QUICK))
-    run = Run(core_of(method, 10_000), pool).go()
+    run = Run(make_core(method, 10_000), pool).go()
     completed = [completed for _, actions in run.steps for completed in actions.told if completed.work.kind == "trial"]
     trials = run.trials.table.trials.values()
     last_s = max(trial.began_s for trial in trials)
@@ -95,9 +95,9 @@ def test_a_seed_gives_one_search_for_each_number_of_workers_however_unequal(meth
 
     def again() -> Run:
         latency = Latency(ShiftedExponential(), factors={worker: 1.0 + worker for worker in range(workers)})
-        return Run(core_of(method, 40), VirtualPool(workers, execute, latency=latency)).go()
+        return Run(make_core(method, 40), VirtualPool(workers, execute, latency=latency)).go()
 
-    run, replay = again(), core_of(method, 40)
+    run, replay = again(), make_core(method, 40)
     assert again().steps == run.steps
     assert [replay.handle(batch) for batch, _ in run.steps] == [actions for _, actions in run.steps]
     configs = [repr(sorted(trial.config.items())) for trial in run.trials.table.trials.values()]

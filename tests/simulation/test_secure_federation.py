@@ -38,7 +38,7 @@ SETTINGS = FederationSettings(
 )
 
 
-def played(
+def simulate(
     strategy: Federation | SecureFederation,
     faults: Faults | None = None,
     before: Callable[[Work], None] = lambda work: None,
@@ -72,7 +72,7 @@ def test_weights_equal_plain_averaging_up_to_the_quantization_step() -> None:
         SETTINGS, local={**SETTINGS.local, "batch_size": 2000}
     )  # full batches, so that order does not matter
     plain, secure = Federation(whole), SecureFederation(whole)
-    (plainly, _), (securely, works) = played(plain), played(secure)
+    (plainly, _), (securely, works) = simulate(plain), simulate(secure)
     difference = parameters(plain, plainly) - parameters(secure, securely)
     assert 0 < float(difference.abs().max()) < 1e-6
     assert secure.figures == pytest.approx(plain.figures, rel=1e-4)
@@ -81,7 +81,7 @@ def test_weights_equal_plain_averaging_up_to_the_quantization_step() -> None:
 
 def test_no_uploaded_value_reveals_a_sites_weights() -> None:
     """These values are everything that the server has, in memory or kept for a resume."""
-    values, works = played(SecureFederation(SETTINGS))
+    values, works = simulate(SecureFederation(SETTINGS))
     sent = [work for work in works if work.kind == "secure_update"]
     assert all(work.lasting for work in works if work.place.worker)
     for work in sent:
@@ -94,7 +94,7 @@ def test_no_uploaded_value_reveals_a_sites_weights() -> None:
 def test_secure_aggregation_continues_while_sites_join_and_leave(seed: int) -> None:
     strategy = SecureFederation(SETTINGS)
     faults = Faults(crash=0.03, back_s=1.5, duplicate=0.1, slow=0.1)
-    values, _ = played(strategy, faults)
+    values, _ = simulate(strategy, faults)
     assert parameters(strategy, values).isfinite().all()
     assert strategy.figures is not None
     assert strategy.figures["test_accuracy"] > 0.15
@@ -109,7 +109,7 @@ def test_a_round_restarts_when_no_site_answers_a_protocol_step() -> None:
             left[work.kind] += 1
             raise WorkFailed(Failure(Cause.LOST_WORKER, "it left"))
 
-    values, works = played(strategy, before=leaving)
+    values, works = simulate(strategy, before=leaving)
     assert [work.kind for work in works].count("secure_keys") == SITES * (ROUNDS + len(KINDS) - 1)
     assert parameters(strategy, values).isfinite().all()
 
@@ -117,7 +117,7 @@ def test_a_round_restarts_when_no_site_answers_a_protocol_step() -> None:
 def test_sites_may_hide_their_samples_from_each_other_and_their_updates_from_the_server() -> None:
     private = {**SETTINGS.local, "privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}
     strategy = SecureFederation(replace(SETTINGS, local=private))
-    values, _ = played(strategy)
+    values, _ = simulate(strategy)
     assert parameters(strategy, values).isfinite().all()
     steps = strategy.state.versions.private_steps.steps
     assert len(steps) == SITES

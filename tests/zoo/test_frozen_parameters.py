@@ -11,7 +11,7 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from tests.support.digits_runs import open_inline_pool
 from tests.support.soak_marks import soak_only
-from tests.zoo.test_whole_runs import AUTOHAS, LOCAL, VERBS, require_delivered, spec_of
+from tests.zoo.test_whole_runs import AUTOHAS, LOCAL, VERBS, make_spec, require_delivered
 
 FROZEN = ["0.*", "1.*"]
 TRIALS = {"workers": 2, "space": {"optimizer.lr": {"choice": [0.1, 0.01]}}, "metric": "loss", "epochs": 1}
@@ -27,8 +27,10 @@ SECTIONS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", ["train", "federate", "search", *soak_only("local steps", "autohas", "merge")])
 def test_freezing_in_the_spec_equals_freezing_in_the_task(tmp_path: Path, name: str) -> None:
     ((verb, section),) = SECTIONS[name].items()
-    ours = start(spec_of(tmp_path, "NothingFrozen", {verb: {**section, "frozen": FROZEN}}), open_pool=open_inline_pool)
-    theirs = start(spec_of(tmp_path, "HeadAlone", {verb: section}), open_pool=open_inline_pool)
+    ours = start(
+        make_spec(tmp_path, "NothingFrozen", {verb: {**section, "frozen": FROZEN}}), open_pool=open_inline_pool
+    )
+    theirs = start(make_spec(tmp_path, "HeadAlone", {verb: section}), open_pool=open_inline_pool)
     require_delivered(ours, "NothingFrozen")
     assert ours.weights_sha256 == theirs.weights_sha256 != ""
     assert ours.model_file is not None

@@ -90,7 +90,7 @@ def gradient_of_halves(context: Context, arguments: Mapping[str, Any], weights: 
     return torch.stack(halves).mean(0)
 
 
-def told_by_the_gate(case: ModelCase, engine: str) -> list[FindingTopic]:
+def list_dry_run_topics(case: ModelCase, engine: str) -> list[FindingTopic]:
     part = DryRunPlan(
         model={}, trained_splits=(Split.TRAIN,), evaluated_splits=(), batch_size=BATCH, trainer=ENGINES[engine]
     )
@@ -108,7 +108,7 @@ def in_turn() -> Iterator[Any]:
 
 @pytest.mark.parametrize(("case", "engine"), list(in_turn()))
 def test_steps_optimizer_state_and_evaluation_equal_the_plain_loop(case: ModelCase, engine: str, pair: Pair) -> None:
-    assert told_by_the_gate(case, engine) == []
+    assert list_dry_run_topics(case, engine) == []
     context, model = Context(Zoo(), SEED).for_work(WORK), {"case": case.name}
     inputs = {"weights": run_kind("init", {}, {"model": model}, context)[0]["weights"]}
     params = {"model": model, "trainer": {**ENGINES[engine], "optimizer": SGD}}
@@ -129,7 +129,7 @@ def test_steps_optimizer_state_and_evaluation_equal_the_plain_loop(case: ModelCa
 
 @pytest.mark.parametrize(("engine", "name"), [(engine, name) for engine in BY_THE_GATE for name in BY_THE_GATE[engine]])
 def test_a_model_that_a_backend_cannot_shard_is_rejected_before_start(engine: str, name: str) -> None:
-    assert told_by_the_gate(find_case(name), engine) == [FindingTopic.TRAINER]
+    assert list_dry_run_topics(find_case(name), engine) == [FindingTopic.TRAINER]
 
 
 @pytest.mark.soak

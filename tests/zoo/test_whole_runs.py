@@ -39,7 +39,7 @@ VERBS: dict[str, dict[str, Any]] = {
 OFTEN = [("AssignedAnew", "train with an average"), ("Counting", "local steps"), ("MergedInEval", "federate")]
 
 
-def spec_of(state: Path, task: str, verb: dict[str, Any]) -> Spec:
+def make_spec(state: Path, task: str, verb: dict[str, Any]) -> Spec:
     about = {"task": f"tests.zoo.tasks:{task}", "state": str(state), "tracking": {"enabled": False}}
     return Spec.model_validate({**about, **verb})
 
@@ -68,13 +68,13 @@ def require_delivered(outcome: Outcome, task: str) -> None:
     ],
 )
 def test_a_run_saves_the_model_that_it_reports_and_equals_its_replay(tmp_path: Path, task: str, verb: str) -> None:
-    outcome = start(spec_of(tmp_path, task, VERBS[verb]), open_pool=make_virtual_opener(FAULTS))
+    outcome = start(make_spec(tmp_path, task, VERBS[verb]), open_pool=make_virtual_opener(FAULTS))
     require_delivered(outcome, task)
 
 
 def test_a_stopped_run_resumes_with_its_buffers_and_unused_parameters(tmp_path: Path) -> None:
     for task in ("AssignedAnew", "Experts"):
-        spec = spec_of(tmp_path / task, task, VERBS["train"])
+        spec = make_spec(tmp_path / task, task, VERBS["train"])
         whole = start(spec, open_pool=make_virtual_opener())
         stop = StopAfter(9)
         stopped = start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop, name="stopped")
@@ -89,7 +89,7 @@ def test_a_stopped_run_resumes_with_its_buffers_and_unused_parameters(tmp_path: 
 @pytest.mark.parametrize("rule", ["fedavg", "fedlaw", "fine_tuning", {"fedbuff": {"buffer": 2}}], ids=str)
 def test_no_aggregation_rule_changes_frozen_parameters(tmp_path: Path, rule: Any) -> None:
     outcome = start(
-        spec_of(tmp_path, "HeadAlone", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=open_inline_pool
+        make_spec(tmp_path, "HeadAlone", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=open_inline_pool
     )
     require_delivered(outcome, "HeadAlone")
     assert outcome.model_file is not None
@@ -112,5 +112,5 @@ def test_a_search_saves_frozen_parameters_with_the_trained_ones(tmp_path: Path, 
     space = {"optimizer.lr": {"log": [0.001, 0.1]}} if method == "pbt" else {"model.width": {"choice": [3, 5]}}
     search = {"workers": 2, "method": method, "space": space, "epochs": 2.0, "confirm": {"top": 2, "seeds": 2}}
     search |= {"metric": "loss"} if isinstance(method, dict) else {"metric": "loss", "trials": 4}
-    outcome = start(spec_of(tmp_path, "Wide", {"search": search}), open_pool=open_inline_pool)
+    outcome = start(make_spec(tmp_path, "Wide", {"search": search}), open_pool=open_inline_pool)
     require_delivered(outcome, "Wide")

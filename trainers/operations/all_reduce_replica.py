@@ -146,7 +146,7 @@ class Replica:
         """
         return {**self._measure_gradient(gradient), **self._unread, "checksum": self.checksum()}
 
-    def step(self, mean: MeanGradient, asked: StepParams, stepper: Stepper, context: Context) -> dict[str, float]:
+    def step(self, mean: MeanGradient, request: StepParams, stepper: Stepper, context: Context) -> dict[str, float]:
         """Clip the mean gradient and take one optimizer step, in place. Overwrites `mean`.
 
         Returns:
@@ -155,20 +155,20 @@ class Replica:
         Cost: One wait for the device, or none if `mean.measured` has the values of `measure`.
         Exact: The same update as the kind "aggregate" takes along the same mean.
         """
-        flat, clip_norm = self.weights[PARAMETERS], asked.clip_norm
-        shard = slice(len(flat) * asked.rank // asked.size, len(flat) * (asked.rank + 1) // asked.size)
-        compares = asked.keep_mean and shard == self._previous_slice
+        flat, clip_norm = self.weights[PARAMETERS], request.clip_norm
+        shard = slice(len(flat) * request.rank // request.size, len(flat) * (request.rank + 1) // request.size)
+        compares = request.keep_mean and shard == self._previous_slice
         self._previous = self._previous if compares else {}
         found = mean.measured or self._measure_gradient(mean.gradient)
         metrics = {name: value for name, value in found.items() if compares or name not in SUMMED}
         self._previous, self._previous_slice = {}, shard
-        if asked.keep_mean:
+        if request.keep_mean:
             self._previous = {"mean": mean.gradient[shard].clone(), "update": flat[shard].clone()}
-        options, state = get_step_options(asked, stepper, context), self.parts["optimizer"]
+        options, state = get_step_options(request, stepper, context), self.parts["optimizer"]
         in_place = {name: tensor if tensor.dim() else tensor.clone() for name, tensor in state.items()}
-        asked.transform_gradient(mean.gradient)
-        if clip_norm is not None and asked.mean_norm2 is not None:
-            mean.gradient.mul_(min(1.0, clip_norm / (asked.mean_norm2**0.5 + 1e-6)))  # as clip_grad_norm_ does
+        request.transform_gradient(mean.gradient)
+        if clip_norm is not None and request.mean_norm2 is not None:
+            mean.gradient.mul_(min(1.0, clip_norm / (request.mean_norm2**0.5 + 1e-6)))  # as clip_grad_norm_ does
             clip_norm = None
         buffers = {name: pin_for(buffer, flat.device) for name, buffer in mean.buffers.items()}
         weights = {
@@ -177,22 +177,22 @@ class Replica:
         }
         lr = float(options["lr"])
         state, logged = step_with_hooks(
-            FlatStep(asked.model, asked.optimizer, weights, mean.gradient, asked.progress, lr, mean.unused, True),
-            lambda state, room: stepper.step(flat, mean.gradient, state, clip_norm, options, room, mean.unused),
+            FlatStep(request.model, request.optimizer, weights, mean.gradient, request.progress, lr, mean.unused, True),
+            lambda state, out: stepper.step(flat, mean.gradient, state, clip_norm, options, out, mean.unused),
             state,
             in_place,
             context,
         )
         trained = strip_frozen(weights)
-        self.parts |= {"weights": weights, **average_weights(asked, self.parts, trained, state, context)}
-        if asked.lawa is not None:
-            versions = [*map(self.parts.pop, asked.lawa), {name: tensor.clone() for name, tensor in trained.items()}]
-            self.parts |= {f"kept.{number}": kept for number, kept in enumerate(versions[-asked.keep :])}
-        if asked.keep_mean:
+        self.parts |= {"weights": weights, **average_weights(request, self.parts, trained, state, context)}
+        if request.lawa is not None:
+            versions = [*map(self.parts.pop, request.lawa), {name: tensor.clone() for name, tensor in trained.items()}]
+            self.parts |= {f"kept.{number}": kept for number, kept in enumerate(versions[-request.keep :])}
+        if request.keep_mean:
             torch.sub(flat[shard], self._previous["update"], out=self._previous["update"])
-        metrics |= {"learning_rate": options["lr"], "members": asked.size}
+        metrics |= {"learning_rate": options["lr"], "members": request.size}
         rates: dict[str, Scalar] = {}
-        if asked.keep_mean or asked.measure_rate:
+        if request.keep_mean or request.measure_rate:
             gradient = self._previous.get("mean", mean.gradient[shard])
             rate = stepper.effective_learning_rate(gradient, state, shard.start)
             rates = {"slice_norm2": _start_dot(gradient, gradient), "effective_learning_rate": rate}

@@ -74,7 +74,7 @@ class Schedule:
     """
 
     def __init__(self, settings: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
-        self._settings, self._of = settings, optimizer
+        self._settings, self._base_settings = settings, optimizer
         self.end: int | None = None  # its last step, once stepped past it
         self._begin()
 
@@ -105,7 +105,9 @@ class Schedule:
         return total if isinstance(total, int) else None
 
     def _begin(self) -> None:
-        self._optimizer = make_optimizer(self._of, [nn.Parameter(torch.zeros(2, 2))], _get_required_options(self._of))
+        self._optimizer = make_optimizer(
+            self._base_settings, [nn.Parameter(torch.zeros(2, 2))], _get_required_options(self._base_settings)
+        )
         self._optimizer.param_groups[0]["lr"] = self._optimizer.defaults["lr"]
         self._schedule = _instantiate(self._settings, self._optimizer)
         self._optimizer._opt_called = True  # type: ignore[attr-defined]  # or the schedule warns: it never steps

@@ -47,17 +47,17 @@ def run_concurrently(calls: Sequence[Callable[[], T]]) -> list[T]:
     return [first, *(future.result() for future in futures)]
 
 
-def map_ranges(count: int, chunk: int, do: Callable[[int, int], T]) -> list[T]:
-    """Call `do(start, end)` in parallel on ranges that cover 0 … count, and return the results in order.
+def map_ranges(count: int, chunk: int, function: Callable[[int, int], T]) -> list[T]:
+    """Call `function(start, end)` in parallel on ranges that cover 0 … count, and return the results in order.
 
     There is one range per usable core, each of at least `MIN_ELEMENTS_PER_THREAD` elements. Ranges start at multiples
-    of `chunk`, so the chunks do not depend on the number of cores. Errors propagate. `do` should spend its time in
+    of `chunk`, so the chunks do not depend on the number of cores. Errors propagate. `function` should spend time in
     torch, which releases
     the GIL.
     """
     parts = count_useful_threads(count)
     bounds = [count * number // parts // chunk * chunk for number in range(parts)] + [count]
-    return run_concurrently([partial(do, *bound) for bound in pairwise(bounds)])
+    return run_concurrently([partial(function, *bound) for bound in pairwise(bounds)])
 
 
 @contextmanager
@@ -76,19 +76,21 @@ def open_single_threaded_pool(count: int) -> Iterator[ThreadPoolExecutor]:
         torch.set_num_threads(before)
 
 
-def map_with_prefetch(pool: ThreadPoolExecutor, do: Callable[[T], R], sizes: Mapping[T, int], room: int) -> Iterator[R]:
-    """Yield `do(key)` for each key in order, prefetching within a size budget.
+def map_with_prefetch(
+    pool: ThreadPoolExecutor, function: Callable[[T], R], sizes: Mapping[T, int], budget: int
+) -> Iterator[R]:
+    """Yield `function(key)` for each key in order, prefetching within a size budget.
 
-    The sizes of all pending results, including the one being consumed, sum to at most `room`, which must be at least
+    The sizes of all pending results, including the one being consumed, sum to at most `budget`, which must be at least
     the largest size.
     """
     pending: deque[tuple[int, Future[R]]] = deque()
     for item, size in sizes.items():
-        while size > room:
-            room += pending[0][0]
+        while size > budget:
+            budget += pending[0][0]
             yield pending.popleft()[1].result()
-        pending.append((size, pool.submit(do, item)))
-        room -= size
+        pending.append((size, pool.submit(function, item)))
+        budget -= size
     while pending:
         yield pending.popleft()[1].result()
 

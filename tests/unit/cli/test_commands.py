@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.summary.outcome_file import save_outcome
-from tests.unit.cli.test_run_listing import an_outcome, make
+from tests.unit.cli.test_run_listing import make, make_outcome
 
 TASK = """
 import torch
@@ -156,7 +156,7 @@ def test_invalid_usage_exits_with_code_2(arguments: list[str], message: str) -> 
 
 def test_list_and_show_read_stored_runs(here: Path) -> None:
     folder = make(here / "runs", "r-7f3", started_s=1.7e9)
-    save_outcome(an_outcome(folder))
+    save_outcome(make_outcome(folder))
     code, out, _ = ripieno("list")
     assert (code, out.splitlines()[1].split()[:3]) == (0, ["r-7f3", "done", "B"])
     code, out, _ = ripieno("show", "last")

@@ -22,7 +22,7 @@ from ripieno.orchestrator.models.model_references import SourceMissing
 from ripieno.orchestrator.storage.recent_state_folders import list_state_folders, remember_state_folder
 from tests.support.recorded_events import make_spec
 from tests.unit.cli.test_commands import ripieno
-from tests.unit.cli.test_run_listing import an_outcome, make
+from tests.unit.cli.test_run_listing import make, make_outcome
 
 
 @pytest.fixture(autouse=True)
@@ -89,7 +89,7 @@ def test_a_local_run_is_preferred_to_those_in_other_state_folders(home: Path) ->
 
 
 def test_a_quiet_run_prints_its_name_alone(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    outcome = an_outcome(home / "r-7f3")
+    outcome = make_outcome(home / "r-7f3")
     assert run_in_foreground(make_spec(), lambda observers, stop: outcome, show="quiet") is outcome
     print_outcome(outcome, "quiet")
     assert capsys.readouterr() == ("r-7f3\n", "")

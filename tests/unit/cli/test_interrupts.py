@@ -42,7 +42,7 @@ sys.exit({"done": 0, "interrupted": 130}[outcome.outcome])
 
 
 @contextmanager
-def a_run(*, wait: bool, show: str = "people", hold_s: float = 0.0) -> Iterator[subprocess.Popen[str]]:
+def start_run(*, wait: bool, show: str = "people", hold_s: float = 0.0) -> Iterator[subprocess.Popen[str]]:
     """Start a process in the middle of a run. With `wait`, it runs until asked to stop and then for `hold_s` more."""
     program = RUN.replace("WAIT", str(wait)).replace("SHOW", repr(show)).replace("HOLD", str(hold_s))
     pipe = subprocess.PIPE
@@ -68,7 +68,7 @@ def finish(process: subprocess.Popen[str]) -> tuple[str, str]:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_first_signal_stops_the_run_gracefully(number: signal.Signals) -> None:
-    with a_run(wait=True) as process:
+    with start_run(wait=True) as process:
         process.send_signal(number)
         out, err = finish(process)
     assert process.returncode == 130
@@ -77,7 +77,7 @@ def test_the_first_signal_stops_the_run_gracefully(number: signal.Signals) -> No
 
 
 def test_the_second_signal_ends_it_at_once() -> None:
-    with a_run(wait=True, hold_s=600) as process:
+    with start_run(wait=True, hold_s=600) as process:
         process.send_signal(signal.SIGTERM)
         assert process.stderr is not None
         assert "stopping" in process.stderr.readline()
@@ -88,7 +88,7 @@ def test_the_second_signal_ends_it_at_once() -> None:
 
 
 def test_json_has_standard_output_for_itself() -> None:
-    with a_run(wait=False, show="json") as process:
+    with start_run(wait=False, show="json") as process:
         out, err = finish(process)
     events = [json.loads(line) for line in out.splitlines()]
     assert process.returncode == 0
@@ -99,7 +99,7 @@ def test_json_has_standard_output_for_itself() -> None:
 
 
 def test_redirected_output_has_metric_lines_followed_by_the_report() -> None:
-    with a_run(wait=False) as process:
+    with start_run(wait=False) as process:
         out, _ = finish(process)
     assert "1 of 1 epoch · loss" in out
     assert out.index("1 of 1 epoch") < out.index("done  r-1  1 epoch · 25 rounds · 2.0 s")

@@ -11,7 +11,7 @@ from ripieno.orchestrator.cli.multi_seed_runs import render_seed_summary, run_wi
 from ripieno.orchestrator.cli.render_runs import render_text
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
-from tests.unit.cli.test_run_listing import an_outcome
+from tests.unit.cli.test_run_listing import make_outcome
 
 SPEC = Spec.model_validate({"task": "line:Line", "train": {"workers": 1}, "seed": 7})
 ENDS = {"done": [0.8, 0.9, 1.0], "failed": [0.8, None, 1.0], "interrupted": [0.8, None]}
@@ -24,7 +24,7 @@ def test_the_runs_that_are_done_have_a_mean_and_a_deviation(worst: str, tmp_path
     def do(spec: Spec) -> Outcome:
         accuracy = ENDS[worst][len(seeds)]
         seeds.append(spec.seed)
-        ended = replace(an_outcome(tmp_path / f"r-{spec.seed}"), metrics={"test_accuracy": accuracy or 0.0})
+        ended = replace(make_outcome(tmp_path / f"r-{spec.seed}"), metrics={"test_accuracy": accuracy or 0.0})
         return ended if accuracy else replace(ended, outcome=worst)
 
     result = run_with_seeds(SPEC, 3, do)
@@ -37,7 +37,7 @@ def test_the_runs_that_are_done_have_a_mean_and_a_deviation(worst: str, tmp_path
 
 
 def test_each_seed_is_reported_on_one_line(tmp_path: Path) -> None:
-    ended = replace(an_outcome(tmp_path / "r"), metrics={"test_loss": 0.25, "test_accuracy": 0.9})
+    ended = replace(make_outcome(tmp_path / "r"), metrics={"test_loss": 0.25, "test_accuracy": 0.9})
     text = render_text(render_seed_summary(run_with_seeds(SPEC, 2, lambda _: ended)))
     assert [line.split() for line in text.splitlines() if line.strip()] == [
         ["done", "2", "runs", "mean", "±", "standard", "deviation"],

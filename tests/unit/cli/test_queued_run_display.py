@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.queue import Entry, Queue
 from ripieno.orchestrator.progress import ProgressTracker
 from ripieno.orchestrator.strategies.progress_target import Goal
 from tests.unit.cli.test_commands import ripieno
-from tests.unit.cli.test_run_listing import an_outcome
+from tests.unit.cli.test_run_listing import make_outcome
 from tests.unit.cli.test_run_reports import printed
 
 WHY = "it needs 2 of 2 CPUs, of which 0 are free; it is next"
@@ -83,7 +83,7 @@ def test_a_run_whose_files_are_not_here_is_shown_as_its_controller_knows_it(tmp_
     for part in (WHY, " by ann\n", "priority        5\n", "preempted       twice", "mine:Digits", "0:01:12"):
         assert part in text
     assert "workers are starting" in printed(render_submitted(RUNNING, tmp_path / "sweep", now_s=172.0))
-    outcome = an_outcome(tmp_path / "elsewhere" / "sweep")
+    outcome = make_outcome(tmp_path / "elsewhere" / "sweep")
     done = structs.replace(RUNNING, status=Status.DONE, outcome=outcome)
     text = printed(render_submitted(done, tmp_path / "sweep", now_s=172.0))
     assert "controller" in text

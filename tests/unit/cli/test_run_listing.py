@@ -54,7 +54,7 @@ SPEC = {"task": "a:B", "storage": "s3://bucket"}
 DONE = Ended("done", "", "ab", "")
 
 
-def an_outcome(folder: Path) -> Outcome:
+def make_outcome(folder: Path) -> Outcome:
     return Outcome(
         folder.name,
         folder,
@@ -117,7 +117,7 @@ def test_runs_are_listed_newest_first(state: Path) -> None:
 
 
 def test_an_outcome_is_readable_after_its_folder_moved(state: Path) -> None:
-    outcome = an_outcome(state / "r-7f3")
+    outcome = make_outcome(state / "r-7f3")
     save_outcome(outcome)
     assert load_outcome(state / "r-7f3") == outcome
     moved = state.rename(state.with_name("moved")) / "r-7f3"
@@ -144,7 +144,7 @@ def test_an_outcome_counts_as_it_was_written_and_with_the_end_that_it_is_of(stat
     files, other = RunFolder(state / "r-7f3"), RunFolder(state / "r-7a1")
     for each in (files, other):
         append(each, DONE)
-        save_outcome(an_outcome(each.path))
+        save_outcome(make_outcome(each.path))
     ours = files.outcome.read_text()
     for not_ours in (other.outcome.read_text(), ours.replace("0.5", "0.9"), ours.replace('"done"', '"failed"')):
         files.outcome.write_text(not_ours)
@@ -157,7 +157,7 @@ def test_an_outcome_counts_as_it_was_written_and_with_the_end_that_it_is_of(stat
 def test_a_truncated_journal_is_reported_in_the_outcome_and_other_runs_are_listed(state: Path) -> None:
     files = RunFolder(state / "r-7f3")
     append(files, DONE)
-    save_outcome(an_outcome(files.path))
+    save_outcome(make_outcome(files.path))
     for segment in sorted(files.journal.glob("segment-*"))[1:]:
         segment.unlink()
     with pytest.raises(JournalDamaged, match=r"outcome\.json.*no end record"):
@@ -213,5 +213,5 @@ def test_a_run_has_ended_when_its_outcome_is_younger_than_its_lock(state: Path) 
     folder = state / "r-7f3"
     lock = RunFolder(folder).journal / "lock"
     lock.write_text(f"{os.getpid()} {socket.gethostname()}\n")
-    save_outcome(an_outcome(folder))
+    save_outcome(make_outcome(folder))
     assert read_status(folder).status == "done"

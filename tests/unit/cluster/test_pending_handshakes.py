@@ -47,8 +47,8 @@ def test_a_closed_handshake_frees_its_slot() -> None:
     handshakes = PendingHandshakes()
     for who in range(3 * MAX_PER_ORIGIN):
         assert handshakes.register(who, "a") is None
-        handshakes.left(who)
-        handshakes.left(who)
+        handshakes.discard(who)
+        handshakes.discard(who)
 
 
 @pytest.mark.parametrize(

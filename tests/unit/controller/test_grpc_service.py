@@ -37,7 +37,7 @@ from ripieno.orchestrator.tracking.run_id_file import save_identity
 from ripieno.protos import controller_pb2 as pb
 from tests.support.remote_worker import wait_until
 from tests.support.tracked_runs import started
-from tests.unit.cli.test_run_listing import DONE, an_outcome, append, make
+from tests.unit.cli.test_run_listing import DONE, append, make, make_outcome
 
 DIGITS = {"task": "tests.support.digits_task:Digits", "train": {"workers": {"min": 1, "max": 4}}}
 
@@ -90,8 +90,8 @@ def test_a_run_is_submitted_described_changed_and_read(controlled: Controlled) -
     assert controlled.queue.get("a").wish == "pause"
     folder = make(controlled.queue.state, "b", started_s=0.0)
     append(RunFolder(folder), DONE)
-    save_outcome(an_outcome(folder))
-    assert client.run("b").outcome == an_outcome(folder)
+    save_outcome(make_outcome(folder))
+    assert client.run("b").outcome == make_outcome(folder)
     assert [(run.run, run.outcome is None) for run in client.runs(over=9)] == [("a", True), ("b", False)]
     controlled.beats.record(pb.Progress(run="a", frame=b"\x80"))
     with pytest.raises(Refused, match="version of Ripieno"):

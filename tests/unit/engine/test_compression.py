@@ -22,7 +22,7 @@ from tests.support.digits_runs import StopAfter, digits_spec, make_deterministic
 from tests.support.soak_marks import soak_only
 
 
-class OfAnotherHost(SharedValues):
+class RemoteValues(SharedValues):
     """The values of a remote worker, whose resident state exists only in this object."""
 
     def __init__(self, folder: SharedFolder) -> None:
@@ -40,7 +40,7 @@ class OfAnotherHost(SharedValues):
 
 def open_remote(started: Started, spec: Spec, values: SharedFolder) -> Pool:
     return make_deterministic_pool(
-        spec.section.max_worker_count, LocalTask(spec, started.paths).execute(OfAnotherHost(values))
+        spec.section.max_worker_count, LocalTask(spec, started.paths).execute(RemoteValues(values))
     )
 
 

@@ -23,7 +23,7 @@ from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.soak_marks import soak_only
 from tests.unit.engine.test_chain import Stages
-from tests.unit.engine.test_reported_metrics import SPECS, require_own_figures, scores
+from tests.unit.engine.test_reported_metrics import SPECS, require_metrics_of_saved_model, scores
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +61,7 @@ def nothing_is_broken() -> Iterator[None]:
     BROKEN.clear()
 
 
-def spec_of(name: str, state: Path, **more: Any) -> Spec:
+def make_spec(name: str, state: Path, **more: Any) -> Spec:
     about = {
         "task": "tests.unit.engine.test_failures_after_training:Mistaken",
         "state": str(state),
@@ -73,7 +73,7 @@ def spec_of(name: str, state: Path, **more: Any) -> Spec:
 @pytest.mark.parametrize("name", ["federate", "merge", *soak_only("train, stopped early", "search", "search, autohas")])
 def test_a_failed_test_evaluation_keeps_the_model_and_is_redone_on_resume(tmp_path: Path, name: str) -> None:
     BROKEN.add("test")
-    failed = start(spec_of(name, tmp_path), open_pool=open_inline_pool)
+    failed = start(make_spec(name, tmp_path), open_pool=open_inline_pool)
     assert failed.outcome == "failed"
     assert "a label of the test data is -1" in failed.reason
     assert "resume" in failed.reason
@@ -85,7 +85,7 @@ def test_a_failed_test_evaluation_keeps_the_model_and_is_redone_on_resume(tmp_pa
     assert resume(failed.folder, open_pool=open_inline_pool).outcome == "failed"
     BROKEN.clear()
     done = resume(failed.folder, open_pool=open_inline_pool)
-    require_own_figures(done)
+    require_metrics_of_saved_model(done)
     assert done.weights_sha256 == failed.weights_sha256
     assert done.rounds >= failed.rounds
     again = replay(done.folder)
@@ -94,10 +94,10 @@ def test_a_failed_test_evaluation_keeps_the_model_and_is_redone_on_resume(tmp_pa
 
 
 def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path) -> None:
-    whole = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
+    whole = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     BROKEN.add("loss")
     Mistaken.calls = 0
-    failed = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
+    failed = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     assert (failed.outcome, failed.model_file) == ("failed", None)
     assert 0 < failed.rounds < whole.rounds
     for calls, where in ((0, "gradient"), (20, "recomputed")):
@@ -108,18 +108,18 @@ def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path
         assert where in again.reason
     BROKEN.clear()
     done = resume(failed.folder, open_pool=open_inline_pool)
-    require_own_figures(done)
+    require_metrics_of_saved_model(done)
     assert done.done == whole.done
     assert load_outcome(done.folder) == done
     assert replay(done.folder).same
-    summary = summarize_journal(spec_of("train", tmp_path), JournalReader(done.folder / "journal").records())
+    summary = summarize_journal(make_spec("train", tmp_path), JournalReader(done.folder / "journal").records())
     assert not summary.failovers.engine_s  # the engine failed; it was not killed
     assert resume(done.folder, open_pool=open_inline_pool) == done
 
 
 def test_a_chain_resumes_at_the_failed_stage(tmp_path: Path) -> None:
     BROKEN.add("test")
-    chain = spec_of("merge", tmp_path, then=[{"federate": {"workers": 2, "clients": 3, "rounds": 1}}])
+    chain = make_spec("merge", tmp_path, then=[{"federate": {"workers": 2, "clients": 3, "rounds": 1}}])
     failed = run_chain(chain, do=Stages(10**9).do, name="c")
     assert (failed.outcome, failed.done) == ("failed", 0.0)
     assert failed.model_file is not None
@@ -128,7 +128,7 @@ def test_a_chain_resumes_at_the_failed_stage(tmp_path: Path) -> None:
     assert (done.outcome, done.done) == ("done", 2.0)
 
 
-class InTheWay:
+class ResultsBlocker:
     """Creates a file where the run's plots and tables belong."""
 
     def __init__(self, state: Path) -> None:
@@ -141,8 +141,8 @@ class InTheWay:
 
 @pytest.mark.parametrize("name", ["federate", *soak_only("train", "search", "merge")])
 def test_plotting_errors_do_not_fail_the_run(tmp_path: Path, name: str) -> None:
-    done = start(spec_of(name, tmp_path), open_pool=open_inline_pool, observers=[InTheWay(tmp_path)])
-    require_own_figures(done)
+    done = start(make_spec(name, tmp_path), open_pool=open_inline_pool, observers=[ResultsBlocker(tmp_path)])
+    require_metrics_of_saved_model(done)
     missing = [text for what, text in done.rows if what == "not written"]
     assert missing
     assert all("FileExistsError" in text for text in missing)
@@ -150,6 +150,6 @@ def test_plotting_errors_do_not_fail_the_run(tmp_path: Path, name: str) -> None:
 
 def test_without_test_data_the_model_is_reported_with_validation_metrics(tmp_path: Path) -> None:
     BROKEN.add("no test data")
-    done = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
+    done = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     assert done.outcome == "done"
     assert done.metrics.keys() - {"loss"} == {"validation_accuracy", "validation_loss"}

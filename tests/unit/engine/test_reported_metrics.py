@@ -85,7 +85,7 @@ SELDOM = (
 )
 
 
-def spec_of(name: str, state: Path) -> Spec:
+def make_spec(name: str, state: Path) -> Spec:
     about = {"task": "tests.support.digits_task:Digits", "state": str(state), "tracking": {"enabled": False}}
     return check({**about, **SPECS[name]})
 
@@ -105,7 +105,7 @@ def scores(file: Path) -> dict[str, float]:
     return metrics
 
 
-def require_own_figures(outcome: Outcome) -> None:
+def require_metrics_of_saved_model(outcome: Outcome) -> None:
     assert outcome.outcome == "done", outcome.reason
     assert outcome.model_file is not None
     scored = dict(outcome.metrics)
@@ -117,9 +117,9 @@ def require_own_figures(outcome: Outcome) -> None:
 
 @pytest.mark.parametrize("name", [*(name for name in SPECS if name not in SELDOM), *soak_only(*SELDOM)])
 def test_reported_metrics_are_those_of_the_saved_model(tmp_path: Path, name: str) -> None:
-    spec = spec_of(name, tmp_path)
+    spec = make_spec(name, tmp_path)
     outcome = start(spec, open_pool=open_inline_pool)
-    require_own_figures(outcome)
+    require_metrics_of_saved_model(outcome)
     journalled = summarize_journal(spec, JournalReader(outcome.folder / "journal").records())
     assert (outcome.rounds, outcome.elapsed_s, outcome.time_saved) == (
         journalled.rounds,
@@ -134,17 +134,17 @@ def test_reported_metrics_are_those_of_the_saved_model(tmp_path: Path, name: str
     "name", ["train, stopped early", "search", *soak_only("federate, fedbuff", "merge, greedy soup")]
 )
 def test_reported_metrics_match_after_a_stop_and_resume(tmp_path: Path, name: str) -> None:
-    whole = start(spec_of(name, tmp_path), open_pool=open_inline_pool, name="whole")
+    whole = start(make_spec(name, tmp_path), open_pool=open_inline_pool, name="whole")
     stop = StopAfter(6)
-    stopped = start(spec_of(name, tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
+    stopped = start(make_spec(name, tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
     assert stopped.outcome == "interrupted"
     resumed = resume(stopped.folder, open_pool=open_inline_pool)
-    require_own_figures(resumed)
+    require_metrics_of_saved_model(resumed)
     assert resumed.metrics.keys() == whole.metrics.keys()
 
 
 def test_an_early_stop_is_reported_with_the_model_that_was_kept(tmp_path: Path) -> None:
-    outcome = start(spec_of("train, stopped early", tmp_path), open_pool=open_inline_pool)
+    outcome = start(make_spec("train, stopped early", tmp_path), open_pool=open_inline_pool)
     read = read_run(outcome.folder)
     history = [
         (row.step, row.metrics["validation_accuracy"])
@@ -163,7 +163,7 @@ def test_an_early_stop_is_reported_with_the_model_that_was_kept(tmp_path: Path) 
     printed = StringIO()
     Console(file=printed, width=200).print(render_outcome(outcome))
     assert format_progress(outcome.done, 9, "epochs") in printed.getvalue()
-    whole = start(spec_of("train", tmp_path), open_pool=open_inline_pool)
+    whole = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     assert "stopped early" not in dict(whole.rows)
 
 
@@ -176,7 +176,7 @@ class Unheard(Digits):
 
 def test_an_early_stop_on_an_always_nan_metric_is_reported(tmp_path: Path) -> None:
     stopping = {**TRAIN, "epochs": 9, "evaluate_every": {"rounds": 3}, "early_stopping": {"metric": "auc"}}
-    spec = spec_of("train", tmp_path).model_dump(mode="json")
+    spec = make_spec("train", tmp_path).model_dump(mode="json")
     outcome = start(check({**spec, "task": f"{__name__}:Unheard", "train": stopping}), open_pool=open_inline_pool)
     assert outcome.done < 9
     assert outcome.tags["ripieno.stopped_early"] == "true"
@@ -185,7 +185,7 @@ def test_an_early_stop_on_an_always_nan_metric_is_reported(tmp_path: Path) -> No
 
 def test_reported_metrics_match_for_a_chain(tmp_path: Path) -> None:
     """A chain reports the metrics of its last stage's model."""
-    spec = spec_of("search", tmp_path).model_dump(mode="json")
+    spec = make_spec("search", tmp_path).model_dump(mode="json")
     del spec["search"]["space"]["model.width"]
     chain = check({**spec, "then": [{"merge": {"workers": 2, "method": "ensemble"}}]})
-    require_own_figures(run_chain(chain, do=Stages(10**9).do))
+    require_metrics_of_saved_model(run_chain(chain, do=Stages(10**9).do))

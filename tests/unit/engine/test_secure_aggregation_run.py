@@ -27,7 +27,7 @@ SITES, LEAVE = 20, 4
 LENGTH = 16  # consecutive values that cannot match by accident
 
 
-class Watched:
+class SecureRunSpy:
     """Executes the work of all sites and the server. In round n, sites drop out at protocol step n.
 
     `clear` has the unmasked weights by round and site, which the server must not see. `sums` has the server's result by
@@ -73,10 +73,10 @@ class Watched:
 
 
 def test_the_server_learns_the_survivors_sum_and_no_single_update(tmp_path: Path) -> None:
-    watched: list[Watched] = []
+    watched: list[SecureRunSpy] = []
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-        watched.append(Watched(LocalTask(spec, started.paths), values, tmp_path))
+        watched.append(SecureRunSpy(LocalTask(spec, started.paths), values, tmp_path))
         return VirtualPool(SITES, watched[0], seed=1)
 
     federate = {

@@ -50,7 +50,7 @@ def models(folder: Path, count: int = 3) -> list[str]:
     return files
 
 
-def spec_of(folder: Path, **merge: Any) -> Spec:
+def make_spec(folder: Path, **merge: Any) -> Spec:
     base, *sources = models(folder)
     section = {"sources": sources, "base": base, "method": "ties", **merge}
     return check({"merge": section, "state": str(folder / "runs"), "tracking": {"enabled": False}})
@@ -61,7 +61,7 @@ def digests(folder: Path) -> dict[str, str]:
 
 
 def test_a_run_writes_the_same_files_as_the_command_and_is_a_valid_source(tmp_path: Path) -> None:
-    outcome = start(spec_of(tmp_path), open_pool=NO_POOL, name="first")
+    outcome = start(make_spec(tmp_path), open_pool=NO_POOL, name="first")
     assert (outcome.outcome, outcome.done) == ("done", 100)
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
     ties = method_of("ties")
@@ -69,17 +69,17 @@ def test_a_run_writes_the_same_files_as_the_command_and_is_a_valid_source(tmp_pa
     assert outcome.model_file == RunFolder(outcome.folder).merged
     assert digests(outcome.model_file) == digests(tmp_path / "out")
     assert replay(outcome.folder).same
-    again = start(spec_of(tmp_path, sources=["run:first", sources[0].name]), open_pool=NO_POOL, name="second")
+    again = start(make_spec(tmp_path, sources=["run:first", sources[0].name]), open_pool=NO_POOL, name="second")
     assert '["first"]' in again.tags["ripieno.parents"]
 
 
 def test_the_resources_needed_are_reported_in_advance(tmp_path: Path) -> None:
-    rows = dict(plan_run(spec_of(tmp_path, workers=1), None).rows)
+    rows = dict(plan_run(make_spec(tmp_path, workers=1), None).rows)
     assert rows["method"] == "ties"
     assert "35.2 kB" in rows["memory"]
 
 
-class Once:
+class StopOnce:
     """Requests a stop the first time that it is polled, and never again."""
 
     def __init__(self) -> None:
@@ -94,8 +94,8 @@ class Once:
 
 
 def test_a_stopped_merge_leaves_no_partial_model_and_restarts(tmp_path: Path) -> None:
-    whole = start(spec_of(tmp_path), open_pool=NO_POOL, name="whole")
-    stopped = start(spec_of(tmp_path), open_pool=NO_POOL, name="stopped", stop=Once())
+    whole = start(make_spec(tmp_path), open_pool=NO_POOL, name="whole")
+    stopped = start(make_spec(tmp_path), open_pool=NO_POOL, name="stopped", stop=StopOnce())
     assert stopped.outcome == "interrupted"
     assert [path.name for path in RunFolder(stopped.folder).merged.iterdir()] == [UNFINISHED]
     with pytest.raises(SourceMissing, match="not saved a model"):
@@ -167,7 +167,7 @@ def test_a_merge_resumes_after_its_last_complete_shard_unless_its_plan_changed(t
 )
 def test_options_that_need_a_task_are_rejected_without_one(tmp_path: Path, merge: dict[str, Any], message: str) -> None:
     with pytest.raises(SpecInvalid) as refused:
-        spec_of(tmp_path, **merge)
+        make_spec(tmp_path, **merge)
     assert message in str(refused.value)
 
 
@@ -183,7 +183,7 @@ def test_a_merge_larger_than_the_disk_is_refused_before_it_starts(tmp_path: Path
 
 
 def test_a_source_with_nan_fails_the_run_with_a_one_line_error(tmp_path: Path) -> None:
-    spec = spec_of(tmp_path)
+    spec = make_spec(tmp_path)
     broken = {f"{layer}.weight": torch.full((40, 20), torch.nan) for layer in range(6)}
     (tmp_path / "2.safetensors").write_bytes(b"".join(encode(broken)))
     outcome: Outcome = start(spec, open_pool=NO_POOL)

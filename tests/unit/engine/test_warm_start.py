@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 TRIED = {"value": [0.5, None, 0.9, 0.7], "config.optimizer.lr": [0.1, 0.2, 0.3, 9.0]}
 
 
-def spec_of(state: Path, **search: object) -> Spec:
+def make_spec(state: Path, **search: object) -> Spec:
     space = {"optimizer.lr": {"log": [0.01, 1.0]}}
     return Spec.model_validate(
         {
@@ -47,7 +47,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
     state = tmp_path_factory.mktemp("project") / "runs"
     files = RunFolder(state / "r-1")
     files.results.mkdir(parents=True)
-    files.spec.write_text(spec_of(state).model_dump_json())
+    files.spec.write_text(make_spec(state).model_dump_json())
     table = pa.table(TRIED)
     with pa.ipc.new_file(str(files.results / "trials.arrow"), table.schema) as file:
         file.write_table(table)
@@ -66,21 +66,21 @@ def in_mlflow(state: Path) -> str:
 
 def test_earlier_results_within_this_space_are_reused(state: Path, in_mlflow: str) -> None:
     for run in ("r-1", in_mlflow):
-        assert found(spec_of(state, start_from=run)) == [(0.1, 0.5), (0.3, 0.9)]
+        assert found(make_spec(state, start_from=run)) == [(0.1, 0.5), (0.3, 0.9)]
 
 
 def test_a_search_of_another_space_or_metric_cannot_be_reused(state: Path) -> None:
     with pytest.raises(WarmStartInvalid, match=r"r-1 .*space \(optimizer.lr\)"):
-        found(spec_of(state, start_from="r-1", space={"optimizer.lr": {"log": [0.001, 0.01]}}))
+        found(make_spec(state, start_from="r-1", space={"optimizer.lr": {"log": [0.001, 0.01]}}))
     with pytest.raises(WarmStartInvalid, match=r"r-1 .*accuracy.*loss"):
-        found(spec_of(state, start_from="r-1", metric="loss"))
+        found(make_spec(state, start_from="r-1", metric="loss"))
 
 
 def test_a_run_in_mlflow_without_trials_is_named(state: Path, in_mlflow: str) -> None:
     client = MlflowClient(sqlite_uri(state.parent))
     run = client.create_run("0").info.run_id
     with pytest.raises(SourceMissing, match=r"MLflow.*spec.json"):
-        found(spec_of(state, start_from=f"mlflow:{run}"))
+        found(make_spec(state, start_from=f"mlflow:{run}"))
 
 
 def test_every_choice_survives_the_trials_table(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_every_choice_survives_the_trials_table(tmp_path: Path) -> None:
         "model.norm": {"choice": [None, "batch", True, 3]},
         "model.head": {"choice": [{"value": None, "then": {"model.width": {"choice": [8, None]}}}, "1", "linear"]},
     }
-    spec = spec_of(tmp_path, space=space)
+    spec = make_spec(tmp_path, space=space)
     parsed, problems = read_space(space)
     assert not problems
     configs = [parsed.sample(Random(seed)) for seed in range(40)]
@@ -99,7 +99,7 @@ def test_every_choice_survives_the_trials_table(tmp_path: Path) -> None:
     files.spec.write_text(spec.model_dump_json())
     rows = [TrialRow(n, None, "done", float(n), 1.0, 1.0, "w", 0.0, 1.0, one, []) for n, one in enumerate(configs)]
     write_arrow(build_trial_table(rows), files.results / "trials.arrow")
-    later = spec_of(tmp_path, space=space, start_from="r-1")
+    later = make_spec(tmp_path, space=space, start_from="r-1")
     assert later.search is not None
     known = load_earlier_trials(later, later.search, parsed)
     assert [json.dumps(trial.config) for trial in known] == [json.dumps(config) for config in configs]

@@ -358,7 +358,7 @@ def test_a_rate_that_diverges_loses_its_probability() -> None:
 ARMS = (Category("arm", ("slow", "fast")),)
 
 
-def first_of(
+def train_on_first_results(
     seed: int, requested: int, used: int, rewards: Mapping[int, float], baseline: Baseline, late: bool
 ) -> float:
     """p(slow) after 400 updates by the first `used` of `requested` results; with `late`, the others follow."""
@@ -378,19 +378,19 @@ def first_of(
 
 @pytest.mark.parametrize("late", [True, *soak_only(False)])
 def test_a_slow_option_as_good_as_the_other_does_not_die_out(late: bool) -> None:
-    ends = [first_of(seed, 8, 4, {0: 0.9, 1: 0.9}, "leave_one_out", late) for seed in range(20)]
+    ends = [train_on_first_results(seed, 8, 4, {0: 0.9, 1: 0.9}, "leave_one_out", late) for seed in range(20)]
     assert abs(fmean(ends) - 0.5) < 0.1
 
 
 @pytest.mark.soak
 def test_without_a_baseline_the_slow_option_dies_out() -> None:
-    ends = [first_of(seed, 8, 4, {0: 0.9, 1: 0.9}, "none", late=False) for seed in range(20)]
+    ends = [train_on_first_results(seed, 8, 4, {0: 0.9, 1: 0.9}, "none", late=False) for seed in range(20)]
     assert fmean(ends) < 0.1
 
 
 @pytest.mark.soak
 def test_a_slow_option_that_is_better_wins() -> None:
-    ends = [first_of(seed, 8, 4, {0: 0.95, 1: 0.9}, "leave_one_out", late=True) for seed in range(20)]
+    ends = [train_on_first_results(seed, 8, 4, {0: 0.95, 1: 0.9}, "leave_one_out", late=True) for seed in range(20)]
     assert fmean(ends) > 0.85
 
 

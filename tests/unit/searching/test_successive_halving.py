@@ -22,7 +22,7 @@ def scope(trials: int, epochs: float) -> Scope:
     return Scope(TRAINING, 0, trials, epochs)
 
 
-def next_of(searcher: Asha | SuccessiveHalving) -> Segment:
+def next_segment(searcher: Asha | SuccessiveHalving) -> Segment:
     segment = searcher.next()
     assert segment is not None
     return segment
@@ -79,14 +79,14 @@ def test_a_rung_promotes_its_best_trials(trials: int, eta: float, seed: int) -> 
 def test_halving_waits_for_its_rung_and_drops_diverged_trials() -> None:
     searcher = SuccessiveHalving(scope(4, 4), 2, 1)
     for trial in range(4):
-        assert next_of(searcher).trial == trial
+        assert next_segment(searcher).trial == trial
     assert searcher.next() is None
     searcher.told(0, WORST)
     searcher.told(1, 0.5)
     searcher.failed(2)
     assert searcher.next() is None
     searcher.told(3, WORST)
-    segment = next_of(searcher)
+    segment = next_segment(searcher)
     assert (segment.trial, segment.source, segment.end) == (1, Checkpoint(1, 1), 2)
     searcher.told(1, 0.6)
     assert searcher.finished
@@ -95,26 +95,26 @@ def test_halving_waits_for_its_rung_and_drops_diverged_trials() -> None:
 def test_asha_promotes_none_after_two_results_and_one_after_three() -> None:
     searcher = Asha(scope(9, 9), 3, 1)
     for value in (0.1, 0.3):
-        segment = next_of(searcher)
+        segment = next_segment(searcher)
         assert segment.source is None
         searcher.told(segment.trial, value)
-    third = next_of(searcher)
+    third = next_segment(searcher)
     assert (third.trial, third.source) == (2, None)  # nothing was promotable
     searcher.told(2, 0.2)
-    promoted, fourth = next_of(searcher), next_of(searcher)
+    promoted, fourth = next_segment(searcher), next_segment(searcher)
     assert (promoted.trial, promoted.source, promoted.end) == (1, Checkpoint(1, 1), 3)
     assert (fourth.trial, fourth.source) == (3, None)
 
 
 def test_asha_may_promote_more_than_one_in_eta_in_the_end() -> None:
     searcher = Asha(scope(4, 2), 2, 1)
-    assert [next_of(searcher).trial for _ in range(4)] == [0, 1, 2, 3]
+    assert [next_segment(searcher).trial for _ in range(4)] == [0, 1, 2, 3]
     searcher.told(0, 1.0)
     searcher.told(1, 0.0)
-    assert next_of(searcher).trial == 0
+    assert next_segment(searcher).trial == 0
     searcher.told(2, 2.0)
     searcher.told(3, 3.0)
-    assert [next_of(searcher).trial for _ in range(2)] == [3, 2]
+    assert [next_segment(searcher).trial for _ in range(2)] == [3, 2]
     assert searcher.next() is None
 
 
@@ -147,7 +147,7 @@ def test_asha_drops_only_trials_that_could_never_be_promoted() -> None:
     scores: dict[int, float] = {}
     gone_on: set[int] = set()
     for _ in range(3500):
-        segment = next_of(searcher)
+        segment = next_segment(searcher)
         best = rank_trials(scores)[: len(scores) // 3]
         waiting = [trial for trial in best if trial not in gone_on]
         assert segment.source == (Checkpoint(waiting[0], 1) if waiting else None)
@@ -161,14 +161,14 @@ def test_asha_drops_only_trials_that_could_never_be_promoted() -> None:
 def test_asha_looks_at_higher_rungs_first() -> None:
     searcher = Asha(scope(100, 4), 2, 1)
     for _ in range(8):
-        searcher.told(next_of(searcher).trial, 1.0)
-    ends = [next_of(searcher).end for _ in range(3)]
+        searcher.told(next_segment(searcher).trial, 1.0)
+    ends = [next_segment(searcher).end for _ in range(3)]
     assert max(ends) == ends[0]
 
 
 def test_asha_releases_checkpoints_that_can_never_be_promoted() -> None:
     searcher = Asha(scope(9, 9), 3, 1)
-    started = [next_of(searcher).trial for _ in range(9)]
+    started = [next_segment(searcher).trial for _ in range(9)]
     for trial in started:
         searcher.told(trial, float(trial))
     assert set(searcher.needed()) == {Checkpoint(trial, 1) for trial in (6, 7, 8)}

@@ -33,7 +33,7 @@ REQUIRED: Mapping[str, Mapping[str, object]] = {
 }
 
 
-def spec_of(verb: str = "train", **section: Any) -> Spec:
+def make_spec(verb: str = "train", **section: Any) -> Spec:
     source = Source({"task": "package.module:Class", verb: {**REQUIRED.get(verb, {}), **section}})
     spec, problems = validate_fields(source)
     assert not problems
@@ -43,7 +43,7 @@ def spec_of(verb: str = "train", **section: Any) -> Spec:
 @pytest.mark.parametrize("verb", VERBS)
 @given(least=st.integers(1, 20), more=st.integers(0, 20))
 def test_a_range_begins_with_its_least_and_grows_to_its_most(verb: str, least: int, more: int) -> None:
-    spec = spec_of(verb, workers={"min": least, "max": least + more})
+    spec = make_spec(verb, workers={"min": least, "max": least + more})
     section = spec.section
     assert (section.initial_worker_count, section.min_worker_count, section.max_worker_count) == (
         least,
@@ -59,11 +59,11 @@ def test_a_range_begins_with_its_least_and_grows_to_its_most(verb: str, least: i
 
 def test_strictly_packed_workers_cannot_be_elastic() -> None:
     together = {"resources": Resources(placement="strict_pack")}
-    assert list_initial_resources(spec_of(workers=4).model_copy(update=together)) == [ResourceRequest(4.5)]
-    assert compute_run_resources(spec_of(workers=4).model_copy(update=together)) == RunResources(
+    assert list_initial_resources(make_spec(workers=4).model_copy(update=together)) == [ResourceRequest(4.5)]
+    assert compute_run_resources(make_spec(workers=4).model_copy(update=together)) == RunResources(
         "CPU", 0.0, 4.5, least=1, most=1
     )
-    (found,) = validate_spec(spec_of(workers={"min": 1, "max": 4}).model_copy(update=together))
+    (found,) = validate_spec(make_spec(workers={"min": 1, "max": 4}).model_copy(update=together))
     assert found.message == Mentions("train.workers … 1 … 4 … strict_pack")
 
 
@@ -72,7 +72,7 @@ def on_hosts(
 ) -> Spec:
     section = {"trainer": trainer} if verb in MULTI_PROCESS_VERBS else {}
     resources = Resources.model_validate({"per_worker": {**each, "hosts": hosts}, "placement": placement})
-    return spec_of(verb, workers=3, **section).model_copy(update={"resources": resources})
+    return make_spec(verb, workers=3, **section).model_copy(update={"resources": resources})
 
 
 @given(hosts=st.integers(1, 8), processes=st.integers(1, 8), gpu=st.booleans())
@@ -125,7 +125,7 @@ def test_invalid_host_counts_get_their_message(spec: Spec, facts: str) -> None:
 @pytest.mark.parametrize("verb", VERBS)
 @given(workers=st.integers(1, 20), least=st.none() | st.integers(1, 20))
 def test_a_single_number_fixes_the_worker_count(verb: str, workers: int, least: int | None) -> None:
-    section = spec_of(verb, workers=workers, min_workers=least).section
+    section = make_spec(verb, workers=workers, min_workers=least).section
     assert (section.initial_worker_count, section.min_worker_count, section.max_worker_count) == (
         workers,
         least or 1,
@@ -135,7 +135,7 @@ def test_a_single_number_fixes_the_worker_count(verb: str, workers: int, least: 
 
 @given(least=st.integers(1, 5), more=st.integers(0, 5), joined=st.integers(0, 9))
 def test_a_range_does_not_wait_for_more_than_its_least(least: int, more: int, joined: int) -> None:
-    core = build_core(spec_of(workers={"min": least, "max": least + more}))
+    core = build_core(make_spec(workers={"min": least, "max": least + more}))
     actions = core.handle(EventBatch(0.0, tuple(Joined(f"worker-{number}") for number in range(joined))))
     assert ("connected" in actions.waiting and "workers" in actions.waiting) == (joined < least)
 
@@ -158,11 +158,11 @@ def test_a_range_does_not_wait_for_more_than_its_least(least: int, more: int, jo
     ],
 )
 def test_conflicting_worker_counts_get_their_message(section: dict[str, Any], facts: str) -> None:
-    assert [violation.message for violation in validate_spec(spec_of(**section))] == [Mentions(facts)]
+    assert [violation.message for violation in validate_spec(make_spec(**section))] == [Mentions(facts)]
 
 
 def test_a_static_quorum_may_wait_for_more_than_the_least() -> None:
-    spec = spec_of(workers={"min": 2, "max": 8}, quorum={"static": {"k": 8}})
+    spec = make_spec(workers={"min": 2, "max": 8}, quorum={"static": {"k": 8}})
     assert list(validate_spec(spec)) == []
 
 

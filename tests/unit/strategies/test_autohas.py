@@ -33,7 +33,7 @@ Kind = Callable[[Mapping[str, Any], Any, int, int], Answer]
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
+class History:
     """A run on the virtual pool: its requested work, results and rows."""
 
     asked: Sequence[Work]
@@ -56,7 +56,7 @@ class Played:
 
 def play(
     autohas: Autohas, quorum: str = "full", kinds: Mapping[str, Kind] | None = None, workers: int = 4, **options: Any
-) -> Played:
+) -> History:
     values = MemoryValues()
     do = execute({**KINDS, **(kinds or {})}, values, seed=7)
     latency = Latency(ShiftedExponential(0.7), by_kind={kind: Constant(0.01) for kind in ("init", "share")})
@@ -71,7 +71,7 @@ def play(
         told.extend(actions.told)
         rows.extend(actions.rows)
         pool.submit(actions.submit)
-    return Played(asked, told, rows, values)
+    return History(asked, told, rows, values)
 
 
 def fresh(**changes: Any) -> Autohas:

@@ -35,7 +35,7 @@ def test_recipes_that_learn_are_kinds_of_work_of_their_names() -> None:
     )
 
 
-class Play:
+class MergeDriver:
     """Executes a strategy's work on the toy problem in a seeded order, `workers` items at a time."""
 
     def __init__(self, merging: Merging, seed: int = 0, workers: int = 3, kinds: Kinds = KINDS) -> None:
@@ -45,7 +45,7 @@ class Play:
         self.rows: list[Row] = []
         self.fail: Callable[[Work], bool] = lambda work: False
 
-    def to_end(self) -> Play:
+    def to_end(self) -> MergeDriver:
         waiting: list[Work] = []
         while not self.merging.finished:
             request = self.merging.ask(
@@ -74,7 +74,7 @@ class Play:
         return WorkResult(work, Result(work.id, 1, "w", refs, metrics, 0.0, 0.0), 0.0)  # type: ignore[arg-type]
 
 
-def story(merging: Merging) -> Any:
+def get_report(merging: Merging) -> Any:
     """Return everything that is reported at the end."""
     return [
         (entry.label, entry.members, entry.metrics, entry.note)
@@ -85,15 +85,15 @@ def story(merging: Merging) -> Any:
 
 @given(seed=st.integers(0, 2**32), workers=st.integers(1, 9))
 def test_the_outcome_depends_on_neither_the_order_of_answers_nor_the_workers(seed: int, workers: int) -> None:
-    first = Play(strategy(*ALL)).to_end()
-    other = Play(strategy(*ALL), seed, workers).to_end()
-    assert story(other.merging) == story(first.merging)
+    first = MergeDriver(strategy(*ALL)).to_end()
+    other = MergeDriver(strategy(*ALL), seed, workers).to_end()
+    assert get_report(other.merging) == get_report(first.merging)
     assert other.rows[-1].metrics == first.rows[-1].metrics
 
 
 @pytest.mark.parametrize("recipe", ALL)
 def test_each_recipe_alone_yields_a_model(recipe: str) -> None:
-    play = Play(strategy(recipe)).to_end()
+    play = MergeDriver(strategy(recipe)).to_end()
     model = play.merging.model
     assert model is not None
     assert model.weights in play.values
@@ -101,7 +101,7 @@ def test_each_recipe_alone_yields_a_model(recipe: str) -> None:
 
 
 def test_the_chosen_candidate_is_the_best_and_of_equals_the_first() -> None:
-    merging = Play(strategy(*ALL)).to_end().merging
+    merging = MergeDriver(strategy(*ALL)).to_end().merging
     evaluated = [entry for entry in merging.candidates if entry.is_evaluated]
     losses = [entry.metrics["validation"]["loss"] for entry in evaluated]
     assert merging.chosen is evaluated[losses.index(min(losses))]
@@ -118,7 +118,7 @@ def test_the_first_candidate_wins_a_tie(recipes: tuple[str, ...]) -> None:
     def evaluate(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
         return {}, {"loss": 0.5, "samples": float(params["count"])}
 
-    merging = Play(strategy(*recipes), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
+    merging = MergeDriver(strategy(*recipes), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
     assert merging.chosen is not None
     assert merging.chosen.recipe == recipes[0]
 
@@ -130,7 +130,7 @@ def test_a_candidate_fitted_to_validation_data_is_scored_by_cross_validation(cro
         assert params["cross_fit"]
         return outputs, {**metrics, "cross_fitted.loss": cross_fitted}
 
-    merging = Play(strategy("ensemble", "uniform"), kinds={**KINDS, "ensemble": ensemble}).to_end().merging
+    merging = MergeDriver(strategy("ensemble", "uniform"), kinds={**KINDS, "ensemble": ensemble}).to_end().merging
     assert merging.chosen is not None
     assert merging.chosen.recipe == recipe
     assert merging.figures is not None
@@ -150,7 +150,7 @@ def test_the_best_candidate_within_the_negative_flip_limit_is_chosen(most: float
         return outputs, {**metrics, "negative_flips": far / (1 + far)}
 
     settings = replace(strategy(*ALL).settings, negative_flips=most)
-    merging = Play(Merging(settings), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
+    merging = MergeDriver(Merging(settings), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
     values = [entry.metrics["validation"] for entry in merging.candidates if entry.is_evaluated]
     assert merging.chosen is not None
     assert merging.chosen.metrics["validation"]["loss"] == min(
@@ -159,7 +159,7 @@ def test_the_best_candidate_within_the_negative_flip_limit_is_chosen(most: float
 
 
 def test_a_greedy_soup_is_no_worse_than_its_best_source() -> None:
-    merging = Play(strategy("greedy_soup")).to_end().merging
+    merging = MergeDriver(strategy("greedy_soup")).to_end().merging
     assert merging.chosen is not None
     assert merging.best_source is not None
     for split in ("validation", "test"):
@@ -167,18 +167,18 @@ def test_a_greedy_soup_is_no_worse_than_its_best_source() -> None:
 
 
 def test_only_the_chosen_and_the_best_source_meet_the_test_data() -> None:
-    merging = Play(strategy(*ALL)).to_end().merging
+    merging = MergeDriver(strategy(*ALL)).to_end().merging
     tested = [entry for entry in (*merging.sources, *merging.candidates) if "test" in entry.metrics]
     assert {id(entry) for entry in tested} == {id(merging.chosen), id(merging.best_source)}
 
 
 def test_a_parent_that_diverged_is_left_out() -> None:
-    play = Play(strategy("uniform")).to_end()
+    play = MergeDriver(strategy("uniform")).to_end()
     assert [entry.label for entry in play.merging.sources] == ["parent 0", "parent 1", "parent 3", "parent 4"]
     (merge,) = [work for work in play.works if work.kind == "merge"]
     assert merge.params["sources"] == 4
     with pytest.raises(RunFailed, match="parent 0 diverged"):
-        Play(strategy("uniform", count=1), kinds={**KINDS, "trial": KINDS_OF_DIVERGENCE}).to_end()
+        MergeDriver(strategy("uniform", count=1), kinds={**KINDS, "trial": KINDS_OF_DIVERGENCE}).to_end()
 
 
 def KINDS_OF_DIVERGENCE(inputs: Any, params: Any, seed: int, work_id: int) -> Any:  # noqa: N802
@@ -186,14 +186,17 @@ def KINDS_OF_DIVERGENCE(inputs: Any, params: Any, seed: int, work_id: int) -> An
 
 
 def test_parents_may_start_from_fresh_weights_with_no_common_training() -> None:
-    play = Play(strategy("uniform", start_epochs=0.0)).to_end()
+    play = MergeDriver(strategy("uniform", start_epochs=0.0)).to_end()
     trials = [work for work in play.works if work.kind == "trial"]
     assert [work.params["number"] for work in trials] == [1, 2, 3, 4, 5]
     assert {work.inputs["weights"] for work in trials} == {"0.weights"}
 
 
 def test_speculation_uses_only_idle_workers_and_is_not_reported() -> None:
-    alone, many = Play(strategy("greedy_soup"), workers=1).to_end(), Play(strategy("greedy_soup"), workers=8).to_end()
+    alone, many = (
+        MergeDriver(strategy("greedy_soup"), workers=1).to_end(),
+        MergeDriver(strategy("greedy_soup"), workers=8).to_end(),
+    )
     merges = [sum(work.kind == "merge" for work in play.works) for play in (alone, many)]
     assert merges[0] == 3  # four parents: one best, three to try
     assert merges[1] > merges[0]
@@ -201,7 +204,7 @@ def test_speculation_uses_only_idle_workers_and_is_not_reported() -> None:
 
 
 def test_a_failing_evaluation_is_retried_and_finally_fails_the_run() -> None:
-    play = Play(strategy("uniform"))
+    play = MergeDriver(strategy("uniform"))
     failed: list[int] = []
 
     def twice(work: Work) -> bool:
@@ -211,14 +214,14 @@ def test_a_failing_evaluation_is_retried_and_finally_fails_the_run() -> None:
     play.fail = twice
     play.to_end()
     assert len(failed) == 2
-    play = Play(strategy("uniform"))
+    play = MergeDriver(strategy("uniform"))
     play.fail = lambda work: work.kind == "evaluate"
     with pytest.raises(RunFailed, match=r"validation .*sample 0 .*3 times"):
         play.to_end()
 
 
 def test_a_merge_that_fails_for_good_ends_the_run() -> None:
-    play = Play(strategy("uniform"))
+    play = MergeDriver(strategy("uniform"))
     play.fail = lambda work: work.kind == "merge"
     with pytest.raises(RunFailed, match=r"merge .*candidate\.0 .*lost worker: gone"):
         play.to_end()
@@ -228,7 +231,7 @@ def test_an_unknown_metric_fails_the_run_and_lists_the_known_ones() -> None:
     merging = strategy("uniform")
     merging.settings = MergingSettings([MethodChoice("uniform")], parents=merging.settings.parents, metric="accuracy")
     with pytest.raises(RunFailed, match=r"merge.metric.*'accuracy'.* loss"):
-        Play(merging).to_end()
+        MergeDriver(merging).to_end()
 
 
 def test_without_validation_data_nothing_can_be_chosen() -> None:
@@ -237,7 +240,7 @@ def test_without_validation_data_nothing_can_be_chosen() -> None:
         return outputs, {**metrics, "validation_samples": 0.0}
 
     with pytest.raises(RunFailed, match=r"validation data.*Task.data"):
-        Play(strategy("uniform"), kinds={**KINDS, "init": blind}).to_end()
+        MergeDriver(strategy("uniform"), kinds={**KINDS, "init": blind}).to_end()
 
 
 def test_without_test_data_the_run_reports_validation_metrics() -> None:
@@ -245,7 +248,7 @@ def test_without_test_data_the_run_reports_validation_metrics() -> None:
         outputs, metrics = KINDS["init"](inputs, params, seed, work_id)
         return outputs, {**metrics, "test_samples": 0.0}
 
-    play = Play(strategy("uniform"), kinds={**KINDS, "init": untested}).to_end()
+    play = MergeDriver(strategy("uniform"), kinds={**KINDS, "init": untested}).to_end()
     assert not any(name.startswith("test_") for name in play.rows[-1].metrics)
 
 
@@ -261,7 +264,7 @@ def test_given_sources_are_held_until_loaded_and_keep_their_own_arguments() -> N
         )
     )
     assert set(merging.held()) == {"given.source.0", "given.source.1", "given.base"}
-    play = Play(merging).to_end()
+    play = MergeDriver(merging).to_end()
     assert {work.kind: work.counts for work in play.works}["evaluate"] is Counts.ASIDE
     taken_in = [(dict(work.inputs), work.params["model"]) for work in play.works if work.kind == "init"]
     assert ({"given": "given.source.1"}, {"width": 2}) in taken_in
@@ -271,7 +274,7 @@ def test_given_sources_are_held_until_loaded_and_keep_their_own_arguments() -> N
 
 @given(seed=st.integers(0, 2**32))
 def test_the_state_can_be_saved_and_restored_at_any_time(seed: int) -> None:
-    play = Play(strategy(*ALL), seed)
+    play = MergeDriver(strategy(*ALL), seed)
     original_tell = play.merging.tell
 
     def reloaded(results: Sequence[WorkResult]) -> Sequence[Row]:
@@ -283,7 +286,7 @@ def test_the_state_can_be_saved_and_restored_at_any_time(seed: int) -> None:
 
     play.merging.tell = reloaded  # type: ignore[method-assign]
     play.to_end()
-    assert story(play.merging) == story(Play(strategy(*ALL)).to_end().merging)
+    assert get_report(play.merging) == get_report(MergeDriver(strategy(*ALL)).to_end().merging)
 
 
 @given(seed=st.integers(0, 2**32), workers=st.integers(1, 9))
@@ -294,7 +297,7 @@ def test_a_search_scores_all_candidates_on_a_subset_and_the_best_on_all_data(see
         outputs, metrics = KINDS["init"](inputs, params, seed, work_id)
         return outputs, {**metrics, "validation_samples": 5000.0}
 
-    play = Play(strategy("searched"), seed, workers, {**KINDS, "init": init}).to_end()
+    play = MergeDriver(strategy("searched"), seed, workers, {**KINDS, "init": init}).to_end()
     evaluations = [work.params for work in play.works if work.kind == "evaluate"]
     assert sorted(request["start"] for request in evaluations if "drawn" in request) == [0] * 10 + [1000] * 10
     whole = [request for request in evaluations if "drawn" not in request and request["split"] == "validation"]

@@ -14,26 +14,26 @@ def make_stream(*messages: Message) -> io.BytesIO:
     return io.BytesIO(b"".join(map(encode_frame, messages)))
 
 
-def all_of(inbox: Inbox) -> list[Message]:
+def drain(inbox: Inbox) -> list[Message]:
     return [message for batch in iter(inbox.take, []) for message in batch]
 
 
 def test_messages_arrive_in_order_followed_by_none() -> None:
     messages: list[Message] = [Report([str(number)], "") for number in range(50)]
     inbox = Inbox(make_stream(*messages))
-    assert all_of(inbox) == messages
+    assert drain(inbox) == messages
     assert inbox.take() == []
 
 
 def test_a_goodbye_without_a_timeout_leaves_no_time_to_wait() -> None:
     inbox = Inbox(make_stream(Goodbye(FinalRecord("done"), 0.0)))
-    all_of(inbox)
+    drain(inbox)
     assert not inbox.pause(60.0)
 
 
 def test_after_a_goodbye_with_time_a_pause_is_short() -> None:
     inbox = Inbox(make_stream(Goodbye(FinalRecord("done"), 60.0)))
-    all_of(inbox)
+    drain(inbox)
     assert inbox.pause(60.0)
 
 

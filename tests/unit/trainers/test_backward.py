@@ -27,13 +27,13 @@ def gradient(training: Training, **how: Any) -> tuple[torch.Tensor, float]:
 
 
 @cache
-def of_whole_batch(model: str) -> tuple[torch.Tensor, float]:
+def compute_whole_batch(model: str) -> tuple[torch.Tensor, float]:
     return gradient(Training(model))
 
 
 @given(size=st.integers(1, 60))
 def test_micro_batches_change_nothing_but_rounding(size: int) -> None:
-    whole, loss = of_whole_batch("cnn")
+    whole, loss = compute_whole_batch("cnn")
     parts, loss_of_parts = gradient(Training("cnn"), micro_batch_size=size)
     torch.testing.assert_close(parts, whole, rtol=1e-4, atol=1e-7)
     assert loss_of_parts == pytest.approx(loss, rel=1e-5)
@@ -55,7 +55,7 @@ def test_half_precision_is_near_and_its_gradients_stay_float32(precision: str) -
 
 @given(power=st.integers(1, 20))
 def test_the_scale_of_the_loss_cancels_exactly_in_float32(power: int) -> None:
-    assert torch.equal(gradient(Training("mlp"), loss_scale=2.0**power)[0], of_whole_batch("mlp")[0])
+    assert torch.equal(gradient(Training("mlp"), loss_scale=2.0**power)[0], compute_whole_batch("mlp")[0])
 
 
 def test_a_gradient_that_overflows_is_computed_again_at_half_the_scale_until_it_fits() -> None:

@@ -33,16 +33,16 @@ class Words(Dataset[Any]):
         return {"x": x, "word": self.ids["even" if index % 2 else "odd"], "text": f"sample {index}"}
 
 
-def of(dataset: Dataset[Any], samples: int = 20) -> float:
+def compute_fingerprint(dataset: Dataset[Any], samples: int = 20) -> float:
     found = fingerprint_dataset(partial(load_batch, dataset), samples, seed=3)
     assert found is not None
     return found
 
 
 def test_equal_data_have_equal_fingerprints_even_with_global_rng_transforms() -> None:
-    assert of(TensorDataset(X, Y)) == of(TensorDataset(X.clone(), Y.clone()))
+    assert compute_fingerprint(TensorDataset(X, Y)) == compute_fingerprint(TensorDataset(X.clone(), Y.clone()))
     ids = {"even": 1, "odd": 2}
-    assert of(Words(ids, noise=True)) == of(Words(dict(ids), noise=True))
+    assert compute_fingerprint(Words(ids, noise=True)) == compute_fingerprint(Words(dict(ids), noise=True))
 
 
 @pytest.mark.parametrize(
@@ -56,13 +56,15 @@ def test_equal_data_have_equal_fingerprints_even_with_global_rng_transforms() ->
     ],
 )
 def test_another_order_and_other_contents_have_another(other: Dataset[Any]) -> None:
-    assert of(other) != pytest.approx(of(TensorDataset(X, Y)), rel=1e-5)
+    assert compute_fingerprint(other) != pytest.approx(compute_fingerprint(TensorDataset(X, Y)), rel=1e-5)
 
 
 def test_a_different_vocabulary_or_missing_samples_change_the_fingerprint() -> None:
-    one = of(Words({"even": 1, "odd": 2}))
-    assert of(Words({"even": 2, "odd": 1})) != pytest.approx(one, rel=1e-5)
-    assert of(TensorDataset(X, Y), 19) != pytest.approx(of(TensorDataset(X, Y)), rel=1e-5)
+    one = compute_fingerprint(Words({"even": 1, "odd": 2}))
+    assert compute_fingerprint(Words({"even": 2, "odd": 1})) != pytest.approx(one, rel=1e-5)
+    assert compute_fingerprint(TensorDataset(X, Y), 19) != pytest.approx(
+        compute_fingerprint(TensorDataset(X, Y)), rel=1e-5
+    )
 
 
 def test_nondeterministic_data_have_no_fingerprint() -> None:
@@ -71,7 +73,7 @@ def test_nondeterministic_data_have_no_fingerprint() -> None:
 
 def test_nan_and_infinities_are_numbers_too() -> None:
     strange = torch.tensor([[float("nan")], [float("inf")], [1.0]])
-    assert of(TensorDataset(strange), 3) == of(TensorDataset(strange.clone()), 3)
+    assert compute_fingerprint(TensorDataset(strange), 3) == compute_fingerprint(TensorDataset(strange.clone()), 3)
 
 
 def test_warm_up_reports_the_fingerprint_if_all_workers_should_have_the_same_data() -> None:

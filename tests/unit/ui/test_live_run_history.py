@@ -32,7 +32,7 @@ def records(failed_at: int | None) -> list[Record]:
     return [STARTED, *EVENT_BATCHES[:failed_at], lost, FAILED, RESUMED, *EVENT_BATCHES[failed_at:]]
 
 
-def as_it_was() -> History:
+def observe_live() -> History:
     """Return the history as a live observer recorded it."""
     history = History()
     for batch, actions in record_event_batches(SPEC):
@@ -55,8 +55,8 @@ def test_followed_record_by_record_it_has_the_history_of_one_that_is_read_at_onc
         assert follower is not None
         while not follower.read_new_records(for_s=0.0):
             pass
-    assert follower.observer == as_it_was()
-    assert read_history(tmp_path / "followed").observer == as_it_was()
+    assert follower.observer == observe_live()
+    assert read_history(tmp_path / "followed").observer == observe_live()
 
 
 def test_a_failure_does_not_end_the_history_before_a_resume(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ def test_a_damaged_file_is_named_each_time_until_it_is_written_again(where: str)
     assert bytes(store.read(REF)) == b"whole"
 
 
-def store_of(files: MemoryFiles, **values: bytes) -> tuple[PersistedValues, dict[Ref, str]]:
+def make_store(files: MemoryFiles, **values: bytes) -> tuple[PersistedValues, dict[Ref, str]]:
     """Write these values, and return the store and their checksums."""
     store = PersistedValues(files)
     for name, data in values.items():
@@ -38,7 +38,7 @@ def store_of(files: MemoryFiles, **values: bytes) -> tuple[PersistedValues, dict
 
 def test_a_file_without_a_matching_checksum_counts_as_missing() -> None:
     files = MemoryFiles()
-    _, ours = store_of(files, a=b"ours", b=b"other")
+    _, ours = make_store(files, a=b"ours", b=b"other")
     later = PersistedValues(files)
     assert Ref("a") not in later
     with pytest.raises(ValueMissing, match="never saved"):
@@ -50,9 +50,9 @@ def test_a_file_without_a_matching_checksum_counts_as_missing() -> None:
 
 def test_another_runs_value_of_the_same_name_is_not_taken_for_ours() -> None:
     theirs_in = MemoryFiles()
-    _, theirs = store_of(theirs_in, a=b"theirs")
+    _, theirs = make_store(theirs_in, a=b"theirs")
     files = MemoryFiles()
-    _, ours = store_of(files, a=b"ours")
+    _, ours = make_store(files, a=b"ours")
     (our_file,), (their_file,) = files, theirs_in
     for foreign in ({their_file: b"theirs"}, {our_file: b"theirs"}):
         later = PersistedValues(MemoryFiles(foreign))
@@ -67,7 +67,7 @@ def test_another_runs_value_of_the_same_name_is_not_taken_for_ours() -> None:
 
 def test_one_value_copied_over_another_is_noticed() -> None:
     files = MemoryFiles()
-    _, ours = store_of(files, a=b"first", b=b"second")
+    _, ours = make_store(files, a=b"first", b=b"second")
     named = {name.partition(".")[0]: name for name in files}
     copied = MemoryFiles({named["a"]: b"first", named["b"]: b"first", named["a"].replace("a.", "b.", 1): b"first"})
     later = PersistedValues(copied)
@@ -79,8 +79,8 @@ def test_one_value_copied_over_another_is_noticed() -> None:
 
 def test_retain_also_deletes_unknown_values() -> None:
     files = MemoryFiles()
-    store_of(files, a=b"left by an engine that died before it could say so")
-    store, _ = store_of(files, b=b"ours")
+    make_store(files, a=b"left by an engine that died before it could say so")
+    store, _ = make_store(files, b=b"ours")
     store = PersistedValues(files)
     store.write(Ref("b"), memoryview(b"ours"))
     store.retain([Ref("b")])
@@ -91,7 +91,7 @@ def test_retain_also_deletes_unknown_values() -> None:
 def test_a_large_value_is_stored_in_shards(monkeypatch: pytest.MonkeyPatch, size_bytes: int) -> None:
     monkeypatch.setattr("ripieno.orchestrator.values.persistent_store.SHARD_BYTES", 4)
     files, data = MemoryFiles(), bytes(range(size_bytes))
-    _, checksums = store_of(files, weights=data)
+    _, checksums = make_store(files, weights=data)
     assert max(map(len, files.values())) == 4
     monkeypatch.undo()  # how it was cut is read from the files' names
     store = PersistedValues(files)
@@ -105,7 +105,7 @@ def test_a_large_value_is_stored_in_shards(monkeypatch: pytest.MonkeyPatch, size
 def test_a_value_with_a_missing_shard_counts_as_missing_and_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ripieno.orchestrator.values.persistent_store.SHARD_BYTES", 4)
     files = MemoryFiles()
-    _, checksums = store_of(files, rewritten=b"0123456789", abandoned=b"9876543210")
+    _, checksums = make_store(files, rewritten=b"0123456789", abandoned=b"9876543210")
     for name in [name for name in files if name.endswith("00002-of-00003")]:
         del files[name]
     store = PersistedValues(files)

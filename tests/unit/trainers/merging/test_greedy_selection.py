@@ -16,7 +16,7 @@ from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
 seeds = st.integers(0, 2**32)
 
 
-def of_classes(seed: int, members: int, samples: int = 40) -> MemberPredictions:
+def draw_classifiers(seed: int, members: int, samples: int = 40) -> MemberPredictions:
     draw = torch.Generator().manual_seed(seed)
     targets = torch.randint(0, 4, (samples,), generator=draw)
     skill = 3 * torch.rand(members, 1, 1, generator=draw)
@@ -24,7 +24,7 @@ def of_classes(seed: int, members: int, samples: int = 40) -> MemberPredictions:
     return MemberPredictions.from_predictions(list(logits.softmax(dim=2)), targets)
 
 
-def of_numbers(seed: int, members: int) -> MemberPredictions:
+def draw_regressors(seed: int, members: int) -> MemberPredictions:
     draw = torch.Generator().manual_seed(seed)
     targets = torch.randn(30, 2, generator=draw)
     return MemberPredictions.from_predictions(
@@ -36,7 +36,7 @@ def squared(errors: Tensor) -> Tensor:
     return errors.square().mean(dim=1)
 
 
-def by_hand(errors: np.ndarray, rounds: int) -> np.ndarray:
+def select_with_plain_loop(errors: np.ndarray, rounds: int) -> np.ndarray:
     """The same as a plain loop over lists of members."""
     taken: list[int] = []
     best: tuple[float, list[int]] = (np.inf, [])
@@ -51,7 +51,9 @@ def by_hand(errors: np.ndarray, rounds: int) -> np.ndarray:
 @given(seed=seeds, members=st.integers(1, 6))
 def test_selection_equals_a_plain_loop(seed: int, members: int) -> None:
     errors = np.random.default_rng(seed).normal(size=(members, 12))
-    np.testing.assert_allclose(select(torch.from_numpy(errors), squared, 12).numpy(), by_hand(errors, 12))
+    np.testing.assert_allclose(
+        select(torch.from_numpy(errors), squared, 12).numpy(), select_with_plain_loop(errors, 12)
+    )
 
 
 @given(seed=seeds, members=st.integers(1, 8))
@@ -68,7 +70,7 @@ def test_the_first_of_equal_members_is_selected() -> None:
     assert select(errors, squared).tolist() == [0, 1, 0]
 
 
-@pytest.mark.parametrize("predicted", [of_classes, of_numbers])
+@pytest.mark.parametrize("predicted", [draw_classifiers, draw_regressors])
 @given(seed=seeds, members=st.integers(2, 9))
 def test_the_order_of_the_members_changes_no_weight(predicted: object, seed: int, members: int) -> None:
     given_: MemberPredictions = predicted(seed, members)  # type: ignore[operator]
@@ -81,7 +83,7 @@ def test_the_order_of_the_members_changes_no_weight(predicted: object, seed: int
 
 
 def test_a_member_that_is_always_right_has_all_the_weight_of_its_bags() -> None:
-    predicted = of_classes(3, 4, samples=500)
+    predicted = draw_classifiers(3, 4, samples=500)
     with_truth = MemberPredictions(
         torch.cat([predicted.members, predicted.targets[None]]), predicted.targets, is_regression=False
     )

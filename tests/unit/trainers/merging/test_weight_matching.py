@@ -112,7 +112,7 @@ def test_inconsistently_factored_axes_are_not_permuted() -> None:
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
 def test_independently_trained_models_merge_well_after_alignment(architecture: str) -> None:
     _, (child,) = parents(architecture, 1)
-    unrelated = trained_apart(architecture)
+    unrelated = train_independently(architecture)
     both: dict[str, Any] = {"sources": 2, "options": {}}
     mean, _ = run("merge", sources([child, unrelated]), architecture, method="uniform", **both)
     merged, metrics = run("git_re_basin", sources([child, unrelated]), architecture, **both)
@@ -124,7 +124,7 @@ def test_independently_trained_models_merge_well_after_alignment(architecture: s
     assert fingerprint(same["weights"]) == fingerprint(expected["weights"])
 
 
-def trained_apart(architecture: str) -> Any:
+def train_independently(architecture: str) -> Any:
     training = Training(architecture, seed=CONTEXT.seed + 1)
     for step in range(13):
         training.step(0, step)
