@@ -128,6 +128,6 @@ def test_each_option_has_an_effect_or_the_pair_is_rejected(verb: str, first: str
 @pytest.mark.parametrize(
     "limit", [pytest.param(key, marks=[] if key == "budget_s" else pytest.mark.soak) for key in sorted(LIMITS)]
 )
-def test_a_limit_of_a_search_acts_beside_limits_that_are_not_reached(limit: str) -> None:
+def test_a_search_limit_applies_alongside_limits_that_are_not_reached(limit: str) -> None:
     loose = dict.fromkeys(sorted(LIMITS), 10_000)
     assert observe("search", limit, **loose) == observe("search", limit) != observe("search", **loose)

@@ -45,7 +45,7 @@ def mlflow_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MlflowSe
         server.stop()
 
 
-def test_the_schedules_hold_the_whole_list() -> None:
+def test_the_schedules_cover_every_fault() -> None:
     assert {fault for seed in range(SCHEDULES) for fault in draw_schedule(seed)} == set(Fault) == set(INJECTORS)
 
 
@@ -53,7 +53,7 @@ def test_the_schedules_hold_the_whole_list() -> None:
 @pytest.mark.parametrize("seed", SEEDS, ids=lambda seed: f"seed{seed}")
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("forked_writers")
-def test_whatever_happens_nothing_journalled_is_lost_and_nothing_is_left_behind(
+def test_no_fault_loses_journaled_records_or_leaks_resources(
     tmp_path: Path, seed: int, request: pytest.FixtureRequest
 ) -> None:
     faults, random = draw_schedule(seed), Random(seed)

@@ -25,7 +25,7 @@ def test_faults_do_not_change_the_outcome_of_a_run(seed: int) -> None:
         run_schedule(draw_schedule(seed), Path(folder))
 
 
-def test_every_fault_is_drawn_again_and_again() -> None:
+def test_every_fault_is_drawn_repeatedly() -> None:
     assert SOAK or {fault for seed in SEEDS for fault in draw_schedule(seed).faults} == set(Fault)
     injected = Counter(fault for seed in range(60) for fault in draw_schedule(seed).faults)
     assert injected.keys() == set(Fault)

@@ -106,7 +106,7 @@ class PoolContract:
         joined = [event.worker for event in history.events if isinstance(event, Joined)]
         assert len(joined) == len(set(joined))
 
-    def test_each_work_ends_in_exactly_one_result_with_its_outputs_and_metrics(self, history: History) -> None:
+    def test_each_work_item_gives_exactly_one_result_with_its_outputs_and_metrics(self, history: History) -> None:
         for number in range(20):
             history.give(work(number))
         history.until(lambda: len(history.results) >= 20)
@@ -226,7 +226,7 @@ class TestVirtualFaults:
         history.give(work(0))
         return history
 
-    def test_a_worker_that_hangs_is_ended_for_it_and_another_takes_its_place(self) -> None:
+    def test_a_hanging_worker_is_killed_and_replaced(self) -> None:
         history = self.history(Faults(hang=1.0, lost_after_s=7.0, back_s=2.0))
         history.pool.cancel([0])  # the worker does not receive this
         history.until(lambda: bool(history.results))

@@ -112,7 +112,7 @@ class SessionContract:
         assert events.next().damage == ""
         assert folder.read("1.gradient") == value + b"!"
 
-    def test_a_value_that_the_engine_cannot_keep_spoils_its_result_and_no_more(
+    def test_a_value_that_the_engine_cannot_store_fails_only_its_result(
         self, session: WorkerSession, events: Recorder, server: SessionServer, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def fail(name: str, parts: object) -> None:
@@ -160,7 +160,7 @@ class SessionContract:
         take(session)
         assert "1.residual" not in session.folder
 
-    def test_an_answer_counts_once(self, session: WorkerSession, events: Recorder) -> None:
+    def test_a_result_counts_once(self, session: WorkerSession, events: Recorder) -> None:
         peer = events.next().peer
         peer.assign([assignment(1), assignment(2)])
         first, second = take(session), take(session)
@@ -181,9 +181,7 @@ class SessionContract:
         assert events.next().result == done(started)
         assert take(session).assignment.attempt.work_id == 3
 
-    def test_work_that_is_cancelled_while_it_is_done_is_interrupted(
-        self, session: WorkerSession, events: Recorder
-    ) -> None:
+    def test_work_cancelled_while_running_is_interrupted(self, session: WorkerSession, events: Recorder) -> None:
         peer = events.next().peer
         peer.assign([assignment(1), assignment(2)])
         started = take(session)
@@ -224,7 +222,7 @@ class SessionContract:
         assert events.next() == PeerLeft(peer, "its process died")
         assert session.take() is None
 
-    def test_the_latest_process_of_a_name_counts(self, dial: Dial, events: Recorder) -> None:
+    def test_the_newest_process_with_a_name_wins(self, dial: Dial, events: Recorder) -> None:
         older = dial()
         first = events.next().peer
         newer = dial()

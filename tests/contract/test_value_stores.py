@@ -134,7 +134,7 @@ class ValuesContract:
         assert same(values.get(A), tensors(1))
         assert same(values.get(B), tensors(2))
 
-    def test_the_first_wins_against_a_persisted_value_too(self, values: TieredValues) -> None:
+    def test_the_first_write_wins_over_a_persisted_value_too(self, values: TieredValues) -> None:
         values.put(A, tensors(1))
         values.persist([A])
         values.release([A])
@@ -243,7 +243,7 @@ class TestPersisted:
         with pytest.raises(ValueMissing, match="deleted"):
             values.get(A)
 
-    def test_a_crash_in_the_middle_leaves_nothing_that_looks_whole(self, tmp_path: Path) -> None:
+    def test_a_crash_during_a_write_leaves_no_file_that_looks_complete(self, tmp_path: Path) -> None:
         (tmp_path / f"{A}.0123.safetensors.tmp").write_bytes(b"half")
         assert A not in PersistedValues(Storage(str(tmp_path)))
 

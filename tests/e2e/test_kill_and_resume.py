@@ -168,7 +168,7 @@ def test_a_run_equals_its_replay_after_worker_kills_and_a_stop_signal(
 
 
 @pytest.mark.soak
-def test_a_run_ends_as_its_replay_though_its_driver_is_killed_too(
+def test_a_run_equals_its_replay_after_its_engine_is_killed_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     killed = Killed(tmp_path, monkeypatch)

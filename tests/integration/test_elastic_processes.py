@@ -59,7 +59,7 @@ def with_task(spec: Spec, task: str, **times: Any) -> Spec:
     return Spec.model_validate(changed)
 
 
-def test_a_run_begins_with_its_least_workers_and_uses_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_starts_with_its_minimum_workers_and_uses_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     paced = tmp_path / "paced"
     paced.touch()
     monkeypatch.setenv("PACED_WHILE", str(paced))

@@ -129,7 +129,7 @@ def test_an_invalid_result_from_a_site_is_a_bad_reply(
 
 
 @pytest.mark.parametrize("computed_s", [-1.0, nan, inf, 1e300])
-def test_a_site_cannot_have_worked_longer_than_it_had_its_work(
+def test_a_sites_reported_time_is_capped_by_its_assignment_time(
     place: SitePool, north: RawWorker, computed_s: float
 ) -> None:
     north.send(result=make_result(place.ask("north"), computed_s=computed_s))
@@ -191,7 +191,7 @@ def shared_place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SitePool]
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(garbage=st.lists(messages, max_size=12))
-def test_no_garbage_of_a_site_harms_its_own_work_or_anothers(shared_place: SitePool, garbage: list[Any]) -> None:
+def test_garbage_from_a_site_harms_no_work_item(shared_place: SitePool, garbage: list[Any]) -> None:
     place, seen = shared_place, len(shared_place.history.events)
     with place.north() as north:
         north.welcome()

@@ -15,7 +15,7 @@ BASE = "hf:distilbert/distilbert-base-uncased"
 FILMS = "hf:distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 
 
-def test_a_published_fine_tune_drawn_back_to_its_base_still_classifies(tmp_path: Path) -> None:
+def test_a_published_fine_tune_interpolated_with_its_base_still_classifies(tmp_path: Path) -> None:
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
     out = str(tmp_path / "out")

@@ -81,7 +81,7 @@ def test_work_cancelled_while_running_stops_and_reports_its_duration(any_place: 
     assert causes(any_place.results(1)) == [None]
 
 
-def test_a_killed_worker_loses_its_work_leaves_and_is_back(
+def test_a_killed_worker_loses_its_work_and_rejoins(
     place: PoolHarness, launcher: LocalProcesses, tmp_path: Path
 ) -> None:
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
@@ -161,7 +161,7 @@ def test_a_stopped_worker_is_noticed_within_two_heartbeats_and_rejoins_when_cont
     assert causes(place.results(0, 1)) == [Cause.LOST_WORKER, None]
 
 
-def test_a_process_that_hangs_is_ended_and_another_one_takes_its_place(any_place: PoolHarness, tmp_path: Path) -> None:
+def test_a_hanging_process_is_killed_and_replaced(any_place: PoolHarness, tmp_path: Path) -> None:
     any_place.ask(0, "worker-0", "pid")
     hung = psutil.Process(int(any_place.results(0)[0].metrics["pid"]))
     any_place.ask(1, "worker-0", "wait", file=str(tmp_path / "never"), timeout_s=0.5)
@@ -253,7 +253,7 @@ def test_closing_leaves_no_process_no_value_and_no_socket(tmp_path: Path, any_pl
         ("crash", {}, "crashed in native code (SIGABRT)"),
     ],
 )
-def test_code_that_ends_its_process_has_raised_something_and_does_it_nowhere_else_again(
+def test_code_that_exits_its_process_fails_as_a_user_error_and_is_not_retried_elsewhere(
     place: PoolHarness, kind: str, params: dict[str, int], end: str
 ) -> None:
     place.ask(0, "worker-0", kind, **params)
@@ -273,7 +273,7 @@ def test_only_the_running_work_item_is_blamed_for_a_crash(place: PoolHarness) ->
     assert causes(place.results(0, 1, 2)) == [Cause.USER_ERROR, Cause.PREEMPTED, Cause.PREEMPTED]
 
 
-def test_a_worker_whose_memory_is_full_ends_the_engine_and_not_the_run(tmp_path: Path) -> None:
+def test_a_worker_with_full_shared_memory_stops_the_engine_but_leaves_the_run_resumable(tmp_path: Path) -> None:
     pool = OwnedPool(tmp_path / "shared")
     history = History(pool)
     token = (pool.folder.path / TOKEN_FILE).read_bytes()

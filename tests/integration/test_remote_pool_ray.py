@@ -118,7 +118,7 @@ def test_a_node_that_cannot_connect_to_the_engine_is_named_with_the_address(
 
 
 @pytest.mark.parametrize("address", ["auto", "localhost:{port}", "127.0.0.1:{port}", "{host}:{port}"])
-def test_workers_dial_this_machine_by_the_address_that_its_cluster_has_for_it(
+def test_workers_connect_to_this_machines_cluster_address(
     ray_cluster: str, monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
     host, _, port = ray_cluster.rpartition(":")
@@ -159,9 +159,7 @@ def _lives(process: psutil.Process) -> bool:
         return False
 
 
-def test_a_killed_engine_takes_its_actors_along_and_the_next_one_clears_its_folder(
-    ray_cluster: str, tmp_path: Path
-) -> None:
+def test_a_killed_engines_actors_exit_and_the_next_engine_clears_its_folder(ray_cluster: str, tmp_path: Path) -> None:
     engine = Engine(tmp_path, ray_cluster)
     engine.process.kill()
     wait_until(engine.gone)
@@ -171,7 +169,7 @@ def test_a_killed_engine_takes_its_actors_along_and_the_next_one_clears_its_fold
 
 @pytest.mark.soak
 @pytest.mark.parametrize("how", ["closed", "killed"])
-def test_an_engine_with_a_ray_of_its_own_leaves_no_process(how: str, tmp_path: Path) -> None:
+def test_an_engine_with_private_ray_leaves_no_process(how: str, tmp_path: Path) -> None:
     """Two agents of a killed Ray instance look for their head for another minute before they exit."""
     engine = Engine(tmp_path, "local")
     if how == "killed":

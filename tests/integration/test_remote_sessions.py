@@ -94,7 +94,7 @@ def test_an_unauthorized_worker_is_rejected_and_the_reason_is_logged(
     assert events.is_empty()
 
 
-def test_a_worker_that_is_turned_away_does_not_try_again(server: SessionServer) -> None:
+def test_a_rejected_worker_does_not_retry(server: SessionServer) -> None:
     with (
         WorkerSession(replace(server.endpoint, secret="guessed"), "worker-0") as session,
         pytest.raises(Refused, match=r"worker-0: .*secret"),
@@ -124,7 +124,7 @@ def test_messages_of_another_epoch_are_ignored_and_counted(server: SessionServer
     assert server.foreign == 2
 
 
-def test_answers_to_nothing_and_repeats_are_dropped(server: SessionServer, events: Recorder) -> None:
+def test_unexpected_and_duplicate_results_are_dropped(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint) as worker:
         worker.welcome()
         events.next().peer.assign([assignment(1), assignment(2)])
@@ -145,7 +145,7 @@ def test_answers_to_nothing_and_repeats_are_dropped(server: SessionServer, event
     ],
     ids=["changed", "lost its beginning", "too long", "far too long", "never came"],
 )
-def test_a_damaged_value_spoils_the_result_that_names_it_and_nothing_else(
+def test_a_damaged_value_fails_only_the_result_that_names_it(
     server: SessionServer, events: Recorder, folder: SharedFolder, damaged: dict[str, Any], reason: str
 ) -> None:
     chunk: dict[str, Any] = {"name": "1.out", "offset": 0, "size_bytes": 5, "data": b"value", "crc32": crc32(b"value")}
@@ -230,7 +230,7 @@ def test_a_cut_stream_that_heals_in_time_loses_and_repeats_nothing(
         assert events.is_empty()
 
 
-def test_a_cut_stream_that_does_not_heal_in_time_is_the_end_of_its_worker(
+def test_a_cut_stream_that_does_not_heal_in_time_drops_its_worker(
     server: SessionServer, events: Recorder, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ripieno.cluster.sessions.server.GRACE_S", 0.3)

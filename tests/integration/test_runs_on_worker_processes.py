@@ -79,7 +79,7 @@ def require_equal_to_replay(outcome: Outcome) -> None:
 
 
 @pytest.mark.parametrize("victim", ["", "worker-1", f"{AGGREGATOR}-0"])
-def test_a_run_on_processes_ends_with_the_bits_of_its_replay(
+def test_a_run_on_processes_equals_its_replay(
     tmp_path: Path, processes: LocalProcesses, on_processes: Callable[..., Pool], victim: str
 ) -> None:
     saboteur = MemberKiller(processes, victim)

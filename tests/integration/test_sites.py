@@ -159,7 +159,7 @@ def test_sites_and_launched_workers_cannot_share_a_name(
     assert (code, ["south is in use" in reason for reason in reasons]) == (grpc.StatusCode.PERMISSION_DENIED, [True])
 
 
-def test_one_site_cannot_take_up_all_connections(server: SessionServer, events: Recorder, certificates: Path) -> None:
+def test_one_site_cannot_exhaust_the_connections(server: SessionServer, events: Recorder, certificates: Path) -> None:
     def channel() -> grpc.Channel:
         return open_channel(server.sites_at, certificates, certificates / "site-north")
 
@@ -219,7 +219,7 @@ def test_the_unix_socket_still_requires_the_secret(server: SessionServer, events
     assert events.is_empty()
 
 
-def test_a_site_does_not_speak_to_a_server_of_another_authority_or_name(
+def test_a_site_rejects_a_server_with_another_ca_or_name(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     other = make_authority(tmp_path / "other", "north")

@@ -156,7 +156,7 @@ def test_four_workers_replay_under_faults_and_averages_keep_the_mask(tmp_path, o
 
 
 @pytest.mark.parametrize("options", [{"quorum": "dynamic"}, *soak_only({"local_steps": 2, "batch_size": 50})])
-def test_newcomers_and_snapshots_of_replicas_have_the_memory(options):
+def test_new_replicas_and_snapshots_include_the_hook_state(options):
     train = {**TRAIN, "workers": 4, "epochs": 3, "exchange": "collective", **options}
     sparse = {**SPARSE, "grow": "exploration", "parameters": ["4.weight"]}
     spec = make_spec("unused", DROPPING, train=train, times={"snapshot_s": 1.0}, sparse=sparse, watch=True)
@@ -211,7 +211,7 @@ class Counting(Digits):
         model[0].weight -= step.memory["sum"] * torch.rand(()) / step.number
 
 
-def test_a_continued_run_has_the_memory_and_may_add_or_drop_hooks(tmp_path):
+def test_a_continued_run_keeps_the_hook_state_and_may_add_or_drop_hooks(tmp_path):
     task = f"{__name__}:Counting"
     whole, _, _ = run(tmp_path, task, train={**TRAIN, "epochs": 2})
     run(tmp_path, task, name="first", train=TRAIN)

@@ -97,7 +97,7 @@ def link(dial: Callable[[str], Link]) -> Link:
 def test_an_interrupted_download_resumes(link: Link) -> None:
     link.proxy.stall_after(SIZE * 3 // 4)
     link.peer.assign([assignment(1, weights="0.weights")])
-    link.break_halfway(link.session._downloads._joiner)
+    link.break_halfway(link.session._downloads._assembler)
     link.take()
     assert link.session.folder.read("0.weights") == VALUE
     assert link.proxy.carried_bytes[DOWN] < 1.5 * SIZE  # from byte 0 it would be 1.75

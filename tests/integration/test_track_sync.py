@@ -90,7 +90,7 @@ def test_a_run_unknown_to_mlflow_is_synced_completely(unheard: Path) -> None:
     assert metrics.figures.items() <= run.data.metrics.items()
 
 
-def test_a_run_that_was_stopped_and_resumed_while_mlflow_was_away_is_sent_part_by_part_and_nothing_twice(
+def test_a_run_resumed_during_an_mlflow_outage_is_synced_in_parts_without_duplicates(
     tmp_path: Path,
 ) -> None:
     with no_writers():

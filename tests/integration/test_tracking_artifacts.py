@@ -98,7 +98,7 @@ def test_another_run_of_that_model_name_is_its_next_version(folder: Path, state:
     ]
 
 
-def test_an_end_that_is_sent_again_does_not_take_an_alias_back(folder: Path, state: Path) -> None:
+def test_resending_the_final_record_does_not_move_an_alias_back(folder: Path, state: Path) -> None:
     destination = Destination(sqlite_uri(state), "aliases")
     _, files = trained(folder, width=3)
     client = MlflowClient(destination.uri)

@@ -106,7 +106,7 @@ class LosingClient(MlflowClient):
         self._answered(super().set_terminated(*args, **kwargs))
 
 
-def test_a_child_is_recorded_once_whichever_answer_was_lost(folder: Path, state: Path) -> None:
+def test_a_nested_run_is_recorded_once_whichever_response_was_lost(folder: Path, state: Path) -> None:
     expected, lost = children(1), 0
     for answers in range(20):
         name = f"r-{answers}"

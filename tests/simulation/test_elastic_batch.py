@@ -52,7 +52,7 @@ def test_weights_do_not_depend_on_membership(workers: int, joins: Times, leaves:
     assert Run(EIGHT, workers, joins, leaves).weights == Run(EIGHT, 3).weights
 
 
-def test_a_batch_grows_with_the_workers_up_to_its_most() -> None:
+def test_the_batch_grows_with_the_workers_up_to_its_maximum() -> None:
     sizes = {workers: Run(GlobalBatch(4, 10), workers).of("samples")[0] / 10 for workers in (1, 2, 3, 4, 6, 12)}
     assert sizes == {1: 4, 2: 4, 3: 6, 4: 4, 6: 6, 12: 10}, "the fewest that leave nobody idle"
 
@@ -79,7 +79,7 @@ def test_single_gradient_steps_give_no_estimate_of_the_gain() -> None:
 
 
 @given(variance=st.floats(0, 1e6), norm2=st.floats(0, 1e6), than=st.integers(1, 50), more=st.integers(0, 500))
-def test_a_gain_is_between_one_and_the_batchs_growth(variance: float, norm2: float, than: int, more: int) -> None:
+def test_the_gain_is_between_one_and_the_batch_growth(variance: float, norm2: float, than: int, more: int) -> None:
     noise, gradients = NoiseScale(), than + more
     for _ in range(3):
         noise.observe(10, sum_norm2=10 * (variance + norm2), norm2=variance / 10 + norm2)

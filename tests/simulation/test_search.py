@@ -104,7 +104,7 @@ def test_a_seed_gives_one_search_for_each_number_of_workers_however_unequal(meth
     assert len(set(configs)) == len(configs) == 40
 
 
-def test_a_search_of_three_hundred_trials_that_is_killed_ten_times_ends_as_if_it_never_was(tmp_path: Path) -> None:
+def test_a_search_of_three_hundred_trials_killed_ten_times_equals_the_uninterrupted_one(tmp_path: Path) -> None:
     def world(name: str) -> Scenario:
         case = Case(partial(strategy, "asha", 300), First, KINDS)
         return Scenario(tmp_path / name, case, MANY_FAULTS, seed=7)

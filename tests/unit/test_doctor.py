@@ -58,5 +58,5 @@ def test_an_invalid_server_is_reported_as_unreachable_without_its_password(uri: 
     assert not finding.well
 
 
-def test_a_proxy_that_leaves_this_machine_alone_is_well() -> None:
+def test_a_proxy_that_bypasses_this_machine_is_fine() -> None:
     assert "https_proxy" not in found({"https_proxy": "http://proxy:3128", "no_proxy": "localhost,127.0.0.1"})

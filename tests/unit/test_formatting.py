@@ -15,7 +15,7 @@ def test_amounts_have_a_readable_number_of_digits(number: float, expected: str) 
     assert format_amount(number) == expected
 
 
-def test_one_thing_is_one_and_several_are_several() -> None:
+def test_singular_and_plural() -> None:
     assert [format_count(number, "epochs of all trials") for number in (1, 0.5)] == [
         "1 epoch of all trials",
         "0.5 epochs of all trials",

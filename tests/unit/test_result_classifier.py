@@ -158,7 +158,7 @@ def test_an_aggregator_is_back_when_a_round_closes() -> None:
 
 
 @pytest.mark.parametrize(("stopped", "failovers_s"), [(False, [20.0]), (True, [])])
-def test_an_engine_that_was_killed_is_back_when_a_round_closes_and_one_that_was_stopped_never_was_away(
+def test_a_killed_engine_recovers_when_a_round_closes_and_a_stopped_one_is_no_failover(
     stopped: bool, failovers_s: list[float]
 ) -> None:
     """The engine and its workers are killed 10 s after the start, and resumed 15 s later."""

@@ -16,7 +16,7 @@ TOOK_S = st.lists(st.floats(0.01, 100), min_size=MIN_RESULTS, max_size=9)
 
 
 @given(st.lists(TOOK_S, min_size=1, max_size=9))
-def test_a_straggler_is_slower_at_its_best_than_others_at_theirs_and_never_most_are(took_s: list[list[float]]) -> None:
+def test_stragglers_are_compared_by_best_time_and_are_never_the_majority(took_s: list[list[float]]) -> None:
     stragglers = StragglerDetector()
     for worker, times_s in enumerate(took_s):
         for time_s in times_s:
@@ -31,7 +31,7 @@ def test_a_straggler_is_slower_at_its_best_than_others_at_theirs_and_never_most_
     assert not stragglers.found(2 * CHECK_INTERVAL_S), "nobody has answered since"
 
 
-def test_a_worker_is_slow_beside_others_at_the_same_work_only() -> None:
+def test_workers_are_compared_only_on_the_same_operation() -> None:
     stragglers = StragglerDetector()
     for worker, kind, took_s in (("quick", "gradient", 1.0), ("slow", "gradient", 2.1), ("other", "evaluation", 9.0)):
         for _ in range(MIN_RESULTS):

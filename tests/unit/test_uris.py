@@ -30,7 +30,7 @@ def test_a_displayed_uri_has_no_secret(user: str, password: str, rest: str) -> N
     assert redact_credentials(f"s3://{user}@host{rest}") == f"s3://host{rest}"
 
 
-def test_a_password_may_have_the_sign_that_ends_it() -> None:
+def test_a_password_may_contain_an_at_sign() -> None:
     assert redact_credentials("postgresql://me:p@ss@db/mlflow") == "postgresql://db/mlflow"
 
 

@@ -25,7 +25,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_process_that_is_started_from_a_folder_with_a_random_of_its_own_has_pythons(project: Path) -> None:
+def test_a_local_random_module_does_not_shadow_pythons(project: Path) -> None:
     add_import_paths(project)
     (project / "asks.py").write_text(f"import {', '.join(NAMESAKES)}\nfrom random import choice\n")
     subprocess.run(make_python_command("asks"), env=os.environ | make_pythonpath_env(), check=True)

@@ -45,7 +45,7 @@ def test_the_example_of_a_key_is_valid(key: str) -> None:
         assert [problem for problem in problems if problem.keys[: len(keys)] == keys] == []
 
 
-def test_one_may_give_the_last_part_only_and_a_wrong_one_gets_the_nearest() -> None:
+def test_a_key_may_be_given_by_its_last_part_and_a_wrong_one_suggests_the_nearest() -> None:
     assert resolve_key("batch_size") == ("train", "batch_size")
     with pytest.raises(NoSuchKey, match=r"'train.quorun'; did you mean 'quorum'\?$"):
         resolve_key("train.quorun")

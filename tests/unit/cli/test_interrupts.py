@@ -87,7 +87,7 @@ def test_the_second_signal_ends_it_at_once() -> None:
     assert "exited immediately" in err
 
 
-def test_json_has_standard_output_for_itself() -> None:
+def test_json_is_the_only_standard_output() -> None:
     with start_run(wait=False, show="json") as process:
         out, err = finish(process)
     events = [json.loads(line) for line in out.splitlines()]
@@ -123,7 +123,7 @@ def test_signal_handlers_are_restored_afterwards() -> None:
     assert signal.getsignal(signal.SIGINT) is before
 
 
-def test_two_signals_during_one_call_of_native_code_are_two(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_signals_during_one_native_call_count_as_two(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[int] = []
     send = ctypes.CDLL(None).kill
     with Interrupts() as stop:
@@ -133,7 +133,7 @@ def test_two_signals_during_one_call_of_native_code_are_two(monkeypatch: pytest.
     assert ended == [130]
 
 
-def test_one_signal_is_one_and_all_is_as_before_afterwards() -> None:
+def test_one_signal_counts_once_and_handlers_are_restored() -> None:
     before = signal.getsignal(signal.SIGTERM)
     with Interrupts() as stop:
         signal.raise_signal(signal.SIGTERM)

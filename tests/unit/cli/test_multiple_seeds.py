@@ -18,7 +18,7 @@ ENDS = {"done": [0.8, 0.9, 1.0], "failed": [0.8, None, 1.0], "interrupted": [0.8
 
 
 @pytest.mark.parametrize("worst", ENDS)
-def test_the_runs_that_are_done_have_a_mean_and_a_deviation(worst: str, tmp_path: Path) -> None:
+def test_completed_runs_report_a_mean_and_standard_deviation(worst: str, tmp_path: Path) -> None:
     seeds = []
 
     def do(spec: Spec) -> Outcome:

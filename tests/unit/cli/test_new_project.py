@@ -48,7 +48,7 @@ def test_a_new_project_passes_its_own_test_and_runs(here: Path, template: str) -
     assert start(spec, open_pool=open_inline_pool).metrics["test_loss"] < 10
 
 
-def test_nothing_is_written_over(here: Path) -> None:
+def test_no_file_is_overwritten(here: Path) -> None:
     assert ripieno("new", "mine")[0] == 0
     (here / "mine" / "task.py").write_text("")
     before = {file: file.read_text() for file in (here / "mine").iterdir()}

@@ -47,6 +47,6 @@ def test_a_diff_shows_differences_in_spec_and_results(state: Path) -> None:
     assert "no recorded differences" in render_text(render_diff("long", "long", []))
 
 
-def test_keys_that_only_one_has_differ_from_nothing() -> None:
+def test_keys_in_only_one_run_are_shown_as_differences() -> None:
     found = diff_json({"a": {"b": 1, "c": 2}}, {"a": {"b": 1}, "d": 3})
     assert [tuple(difference) for difference in found] == [("a.c", 2, None), ("d", None, 3)]

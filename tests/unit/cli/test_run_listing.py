@@ -74,7 +74,7 @@ def make_outcome(folder: Path) -> Outcome:
 @pytest.mark.parametrize(
     ("name", "run"), [("r-7f3", "r-7f3"), ("r-7f", "r-7f3"), ("d", "digits"), ("last", "digits"), ("digits", "digits")]
 )
-def test_a_run_is_its_id_or_how_only_it_begins_or_the_last(state: Path, name: str, run: str) -> None:
+def test_a_run_is_found_by_id_unique_prefix_or_last(state: Path, name: str, run: str) -> None:
     assert find_run(state, name) == state / run
 
 
@@ -85,7 +85,7 @@ def test_the_last_run_of_a_verb_excludes_chains_that_start_with_it(state: Path) 
     assert find_run(state, "last", "search") == find_run(state, "last"), "there is none, and whoever asks says so"
 
 
-def test_an_id_is_meant_though_others_begin_like_it(state: Path) -> None:
+def test_an_exact_id_wins_over_prefix_matches(state: Path) -> None:
     make(state, "r-7", started_s=2_000)
     assert find_run(state, "r-7").name == "r-7"
 
@@ -140,7 +140,7 @@ def test_a_damaged_outcome_or_spec_does_not_hide_the_run(state: Path) -> None:
     assert find_run(state, "r-7f") == files.path
 
 
-def test_an_outcome_counts_as_it_was_written_and_with_the_end_that_it_is_of(state: Path) -> None:
+def test_an_outcome_is_read_as_written_and_only_with_its_own_end_record(state: Path) -> None:
     files, other = RunFolder(state / "r-7f3"), RunFolder(state / "r-7a1")
     for each in (files, other):
         append(each, DONE)
@@ -209,7 +209,7 @@ def test_a_run_is_running_while_its_engine_lives(state: Path) -> None:
         assert read_status(state / "r-7f3").status == "stopped", "whoever started it has not asked yet how it ended"
 
 
-def test_a_run_has_ended_when_its_outcome_is_younger_than_its_lock(state: Path) -> None:
+def test_a_run_has_ended_when_its_outcome_is_newer_than_its_lock(state: Path) -> None:
     folder = state / "r-7f3"
     lock = RunFolder(folder).journal / "lock"
     lock.write_text(f"{os.getpid()} {socket.gethostname()}\n")

@@ -68,7 +68,7 @@ def test_large_time_costs_are_listed_with_advice(
     assert any(all(part in each for part in parts) for each in messages), messages
 
 
-def test_a_run_that_only_computes_is_advised_nothing() -> None:
+def test_a_compute_bound_run_gets_no_advice() -> None:
     latency = Latency(Constant(1.0), by_kind={"aggregate": Constant(0.01), "evaluate": Constant(0.01)})
     uses_s, messages, _ = seen(make_spec(quorum="full", **LONG), latency)
     assert messages == []

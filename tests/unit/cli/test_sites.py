@@ -38,7 +38,7 @@ def test_invalid_certificate_requests_exit_with_code_2(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_cannot_be_one_is_refused_with_exit_code_2(tmp_path: Path) -> None:
+def test_an_invalid_folder_exits_with_code_2(tmp_path: Path) -> None:
     (file := tmp_path / "file").write_text("mine")
     code, _, err = ripieno("certs", "init", str(file), "--host", "localhost", "--site", "north")
     assert code == 2

@@ -49,7 +49,7 @@ def test_unencodable_characters_are_replaced(encoding: str, expected: bytes) -> 
     assert raw.getvalue() == expected
 
 
-def test_a_command_speaks_ascii_where_nothing_else_is_allowed() -> None:
+def test_output_is_ascii_if_the_encoding_requires_it() -> None:
     poor = {"PYTHONIOENCODING": "ascii", "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     for command in (["schema"], ["run", "--help"]):
         arguments = [sys.executable, "-m", "ripieno", *command]
@@ -75,6 +75,6 @@ main()
 """
 
 
-def test_a_command_ends_without_its_output_and_with_threads_that_others_left() -> None:
+def test_a_command_exits_despite_closed_output_and_leftover_threads() -> None:
     closed = ["sh", "-c", 'exec "$@" >&- 2>&-', "sh", sys.executable, "-c", LEFT]
     assert subprocess.run(closed, env=os.environ | {"PYTHONHASHSEED": "0"}, timeout=60, check=False).returncode == 0

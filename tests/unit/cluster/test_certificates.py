@@ -34,7 +34,7 @@ def authority(tmp_path: Path) -> Path:
     return folder
 
 
-def test_each_end_has_a_folder_and_all_files_are_for_their_owner_alone(authority: Path) -> None:
+def test_server_and_sites_have_separate_folders_with_owner_only_files(authority: Path) -> None:
     ends = [
         f"{end}/{file}" for end in ("server", "site-north", "site-south") for file in ("ca.pem", "cert.pem", "key.pem")
     ]
@@ -67,7 +67,7 @@ def test_certificates_load_after_their_folder_is_moved(authority: Path, tmp_path
         load_server(authority / "server", host)
 
 
-def test_a_server_has_its_names_and_its_addresses_as_such(authority: Path) -> None:
+def test_a_server_certificate_has_dns_names_and_ip_addresses(authority: Path) -> None:
     certificate = x509.load_pem_x509_certificate((authority / "server" / "cert.pem").read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == ["engine.example"]

@@ -120,5 +120,5 @@ def test_frozen_parameters_that_the_receiver_has_are_not_sent(frozen: float, mos
 
 
 @pytest.mark.parametrize("header", [b'["frozen.a"]', b'{"frozen.a": 1}', b'{"frozen.a": {"data_offsets": [0, 1e9]}}'])
-def test_a_value_with_a_strange_header_has_no_segments(header: bytes) -> None:
+def test_a_value_with_an_unknown_header_has_no_segments(header: bytes) -> None:
     assert Segments().find(memoryview(len(header).to_bytes(8, "little") + header + VALUE)) == []

@@ -29,7 +29,7 @@ def is_open(descriptor: int, file: os.stat_result) -> bool:
         return False
 
 
-def test_a_fork_can_be_ended_though_its_parent_only_notes_that_it_should() -> None:
+def test_a_forked_child_can_be_terminated_although_its_parent_handles_the_signal() -> None:
     with Interrupts() as stop:
         pid = os.fork()
         if pid == 0:
@@ -43,7 +43,7 @@ def test_a_fork_can_be_ended_though_its_parent_only_notes_that_it_should() -> No
         assert signal.getsignal(signal.SIGTERM) == stop._handle_stop_signal
 
 
-def test_handlers_of_the_users_own_stay() -> None:
+def test_the_users_own_signal_handlers_are_kept() -> None:
     def own(*_: object) -> None: ...
 
     before = signal.signal(signal.SIGTERM, own)
@@ -65,7 +65,7 @@ def test_private_files_are_closed_in_forks_and_nowhere_else() -> None:
     os.close(shared)
 
 
-def test_a_file_under_the_number_of_a_private_one_stays_open_in_forks() -> None:
+def test_a_file_that_reuses_a_private_descriptor_stays_open_in_forks() -> None:
     private, other = os.open("/dev/null", os.O_RDONLY), os.open("/dev/zero", os.O_RDONLY)
     close_on_fork(private)
     file = os.fstat(other)

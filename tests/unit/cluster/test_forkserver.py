@@ -143,7 +143,7 @@ def test_a_detached_child_outlives_its_requester(fork_server: ForkServer, stayin
     os.kill(pid, signal.SIGKILL)
 
 
-def test_children_end_with_a_killed_zygote_and_the_next_one_is_another(tmp_path: Path) -> None:
+def test_children_exit_with_a_killed_fork_server_and_a_new_one_starts(tmp_path: Path) -> None:
     fork_server = ForkServer.new()
     with fork_server.held(), fork_server.fork(f"{HERE}:stay", str(tmp_path / "there"), path=sys.path) as child:
         wait_until((tmp_path / "there").exists)

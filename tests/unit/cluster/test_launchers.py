@@ -118,7 +118,7 @@ def test_a_missing_cluster_is_reported_immediately(address: str) -> None:
         check_fits(address, [ResourceRequest()])
 
 
-def test_a_member_that_keeps_dying_is_started_again_ever_later_and_then_no_more() -> None:
+def test_a_member_that_keeps_dying_is_restarted_with_backoff_up_to_a_limit() -> None:
     restarts = RestartPolicy()
     pauses_s = [restarts.pause_s(lived_s=1.0) for _ in range(RESTARTS)]
     assert all(pauses_s)
@@ -126,13 +126,13 @@ def test_a_member_that_keeps_dying_is_started_again_ever_later_and_then_no_more(
     assert restarts.pause_s(lived_s=1.0) is None
 
 
-def test_a_member_may_be_started_again_as_often_as_it_dies_and_never_waits_for_long() -> None:
+def test_unlimited_restarts_have_a_bounded_backoff() -> None:
     restarts = RestartPolicy(limit=inf)
     pauses_s = [restarts.pause_s(lived_s=1.0) for _ in range(10 * RESTARTS)]
     assert pauses_s[RESTARTS - 1 :] == [max(filter(None, pauses_s))] * (9 * RESTARTS + 1)
 
 
-def test_a_member_that_lived_well_is_started_again_as_if_for_the_first_time() -> None:
+def test_a_long_lived_member_resets_its_backoff() -> None:
     restarts = RestartPolicy()
     first = restarts.pause_s(lived_s=1.0)
     for _ in range(3 * RESTARTS):

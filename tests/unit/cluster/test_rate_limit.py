@@ -16,7 +16,7 @@ def test_streams_are_limited_to_a_burst_and_then_a_steady_rate(pauses_s: list[fl
         assert begun_s[later] - begun_s[later - BURST - 1] >= REFILL_S - 1e-6
 
 
-def test_a_site_waits_for_no_other_and_not_for_streams_that_it_gave_up() -> None:
+def test_a_site_is_not_delayed_by_other_sites_or_by_abandoned_streams() -> None:
     pace = StreamRateLimit()
     assert {pace.begin("north", 0.0) for _ in range(BURST)} == {0.0}
     assert pace.begin("south", 0.0) == 0.0

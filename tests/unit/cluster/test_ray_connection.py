@@ -10,7 +10,7 @@ import pytest
 from ripieno.cluster.launchers import NotStarted, connect_to_ray
 
 
-def test_a_machine_that_was_too_busy_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_start_that_times_out_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     started = Mock(side_effect=[Exception("The current node timed out during startup."), None])
     monkeypatch.setattr("ray.init", started)
     with connect_to_ray(None):

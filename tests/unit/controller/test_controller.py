@@ -331,7 +331,7 @@ def test_a_higher_priority_preempts_lower_ones_which_resume_afterwards(queue: Qu
     assert queue.get("first").waited_s == 3.0, "1 s at first, and since its engine had ended"
 
 
-def test_a_run_that_takes_long_to_begin_is_not_stopped_before_it_has_got_anywhere(queue: Queue) -> None:
+def test_a_slow_starting_run_is_not_preempted_before_it_makes_progress(queue: Queue) -> None:
     cluster = Cluster(queue, {"CPU": 1})
     engines = cluster.engines
     queue.add(entry("large"))

@@ -70,7 +70,7 @@ def test_a_run_that_selects_one_node_of_a_pool_keeps_that_label(tmp_path: Path) 
     assert json.loads(environment[NODES_VARIABLE]) == {"zone": "a", "host": "n1"}
 
 
-def test_an_engine_waits_for_nodes_that_are_just_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_engine_waits_for_temporarily_missing_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     wide = {"task": "task:Task", "train": {"workers": 1}, "resources": {"per_worker": {"gpu": 1000}}}
     spec, ahead = Spec.model_validate(wide), Prestart(None)
     with pytest.raises(NoPlace, match=r"needs 1000 GPUs at once"):

@@ -277,7 +277,7 @@ def test_files_beside_a_spec_are_uploaded_to_a_remote_controller(
         ann.submit("specs/train.json", name="c")
 
 
-def test_a_package_at_which_a_controller_died_arrives_all_the_same(tmp_path: Path) -> None:
+def test_an_upload_survives_a_controller_failover(tmp_path: Path) -> None:
     data = pack_folder(tmp_path)
     name = sha256(data).hexdigest()
     (tmp_path / f"{name}.new").mkdir()

@@ -104,7 +104,7 @@ def test_a_worker_that_rejoins_in_the_same_batch_is_present_and_eligible() -> No
     assert [(decided.present, decided.decision.wait_for) for decided in actions.decided] == [(3, 3)]
 
 
-def test_a_run_that_is_finished_does_not_fail_for_want_of_workers() -> None:
+def test_a_finished_run_does_not_fail_for_lack_of_workers() -> None:
     stage = Stage(Script(beside(0, Counts.ASIDE)), WaitFor(1), workers="a", min_workers=2)
     stage.now_s = 11.0
     stage.strategy.finished = True
@@ -331,7 +331,7 @@ def test_under_random_events_kept_results_are_delivered_once_and_snapshots_are_c
     assert kept <= set(completed)
 
 
-def test_work_is_spread_over_workers_that_take_several_pieces() -> None:
+def test_work_is_spread_over_workers_with_several_slots() -> None:
     core = Core(Script(*(Work(number, 0, "trial", {}, {}) for number in range(5))), WaitFor(1))
     actions = core.handle(EventBatch(0.0, (Joined("a", slots=3), Joined("b", slots=1), Joined("c", slots=3))))
     assert [item.worker for item in actions.submit] == ["a", "b", "c", "a", "c"]

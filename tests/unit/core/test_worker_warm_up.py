@@ -56,7 +56,7 @@ def test_a_worker_that_joins_and_leaves_in_one_batch_gets_no_work() -> None:
     assert list(stage.core.state.placement.flights) == [-2, -3]
 
 
-def test_work_begins_when_all_that_are_expected_are_ready_and_no_round_trip_knows_of_it() -> None:
+def test_work_starts_when_all_expected_workers_are_ready_and_warm_up_is_not_timed() -> None:
     strategy, quorum = Script(gradient(0, "a"), gradient(1, "b")), WaitFor(2)
     stage = Preparing(strategy, quorum)
     stage.at(0.0, Joined("a"), Joined("b"))
@@ -137,7 +137,7 @@ def test_results_of_a_round_that_lost_all_workers_are_not_timed_as_arrivals() ->
     assert [list(evidence.arrivals) for evidence in quorum.seen if evidence.round == 1][-1] == []
 
 
-def test_a_core_in_the_midst_of_getting_ready_is_the_same_after_it_was_stored() -> None:
+def test_a_core_survives_a_snapshot_during_warm_up() -> None:
     def start_core() -> Preparing:
         stage = Preparing(Script(gradient(0, "a"), gradient(1, "b")), WaitFor(1), workers=3)
         stage.at(0.0, Joined("a"), Joined("b"), Joined("agg", role=AGGREGATOR))

@@ -71,7 +71,7 @@ def promtool(*words: str | Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_promtool_takes_alerts_and_panels(tmp_path: Path) -> None:
+def test_promtool_accepts_alerts_and_panels(tmp_path: Path) -> None:
     rules = [{"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(panels())]
     (tmp_path / "panels.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
     promtool("check", "rules", ALERTS, tmp_path / "panels.yaml")

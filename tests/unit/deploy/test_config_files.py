@@ -40,7 +40,7 @@ def test_shellcheck_finds_nothing_in_the_scripts() -> None:
     assert done.returncode == 0, done.stdout
 
 
-def test_the_image_is_given_all_that_it_is_built_from() -> None:
+def test_the_build_context_has_every_file_that_the_image_needs() -> None:
     ignore = (DEPLOY / "Dockerfile.dockerignore").read_text().splitlines()
     sent = {line[1:] for line in ignore if line.startswith("!")}
     assert all((ROOT / path).exists() for path in sent)
@@ -55,7 +55,7 @@ def test_compose_publishes_the_controller_and_on_this_machine_mlflow(compose: Ma
     assert [port["host_ip"] for port in ports["mlflow"]] == ["127.0.0.1"]
 
 
-def test_compose_pins_images_and_watches_all_that_stays(compose: Mapping[str, Any]) -> None:
+def test_compose_pins_images_and_monitors_all_long_running_services(compose: Mapping[str, Any]) -> None:
     for name, service in compose["services"].items():
         assert re.search(r":\d+\.\d+", service["image"]), name
         assert "healthcheck" in service or service["restart"] == "on-failure", name
@@ -77,13 +77,13 @@ def test_compose_does_not_start_without_its_secrets(secret: str) -> None:
     assert not done.stdout
 
 
-def test_ray_takes_the_configuration_of_its_launcher() -> None:
+def test_ray_accepts_the_launcher_configuration() -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
     validate_config(prepare_config(yaml.safe_load((DEPLOY / "ray-up.yaml").read_text())))
 
 
-def test_ripieno_takes_the_options_that_it_is_given() -> None:
+def test_ripieno_accepts_the_options_used_in_deploy() -> None:
     texts = [(DEPLOY / name).read_text() for name in ("README.md", "controller.sh", "helm/ripieno/templates/NOTES.txt")]
     lines = re.findall(r"^ *ripieno ((?:access|controller) [^>&\n]*)", "\n".join(texts), re.MULTILINE)
     assert len(lines) == 4

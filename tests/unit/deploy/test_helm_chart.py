@@ -100,7 +100,7 @@ def find_pods(values):
     return {pod["spec"]["containers"][0]["name"]: pod["spec"] for pod in pods(rendered(values))}
 
 
-def test_helm_finds_nothing_to_complain_of() -> None:
+def test_helm_lint_passes() -> None:
     done = run("helm", "lint", "--strict", CHART)
     assert done.returncode == 0, done.stdout
     assert re.findall(r"^\[.*", done.stdout, re.MULTILINE) == ["[INFO] Chart.yaml: icon is recommended"]

@@ -137,7 +137,7 @@ def test_a_name_that_is_taken_is_refused(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_all_stages_are_looked_at_before_the_first_one_starts(
+def test_all_stages_are_validated_before_the_first_starts(
     tmp_path: Path, then: list[dict[str, Any]], message: str
 ) -> None:
     with pytest.raises(SpecInvalid) as invalid:

@@ -36,7 +36,7 @@ def test_the_same_spec_resumes_its_run_to_the_uninterrupted_weights(tmp_path: Pa
     assert find_existing_run(spec, "again") == folder, "a run that is done stays done"
 
 
-def test_a_name_that_no_run_has_is_still_to_be_started(tmp_path: Path) -> None:
+def test_an_unused_name_starts_a_new_run(tmp_path: Path) -> None:
     assert find_existing_run(digits_spec(tmp_path), "new") is None
     assert list(tmp_path.iterdir()) == []
 

@@ -77,7 +77,7 @@ def test_a_federation_with_faults_learns_and_equals_its_replay(tmp_path: Path, r
     assert outcome.metrics["test_accuracy"] > 0.25  # chance is 0.1, and there are few rounds
 
 
-def test_a_journal_that_forgets_leaves_tables_of_the_rounds_that_it_knows(tmp_path: Path) -> None:
+def test_a_truncated_journal_gives_tables_of_its_remaining_rounds(tmp_path: Path) -> None:
     spec = federated(tmp_path, rounds=6).model_copy(update={"keep_journal": "since_snapshot"})
     outcome = start(spec, open_pool=open_inline_pool, observers=[stop := StopAfter(20)], stop=stop)
     while outcome.outcome == "interrupted":
@@ -112,7 +112,7 @@ def test_vectorized_clients_give_the_same_model_as_sequential_ones(tmp_path: Pat
     assert len(hashes) == 1
 
 
-def test_a_run_ends_when_all_that_are_trained_together_diverge(tmp_path: Path) -> None:
+def test_a_run_fails_when_all_vectorized_clients_diverge(tmp_path: Path) -> None:
     local = {"epochs": 9, "optimizer": {"name": "sgd", "lr": 1e6, "weight_decay": 1.0}}
     outcome = start(federated(tmp_path, together=4, local=local), open_pool=open_inline_pool)
     assert outcome.outcome == "failed"

@@ -80,7 +80,7 @@ def test_no_range_is_reported_if_nothing_trains(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("zero", [0.0, -5.0])
-def test_training_breaks_down_where_the_loss_has_grown_by_all_that_it_fell(zero: float) -> None:
+def test_training_diverges_where_the_loss_has_risen_by_as_much_as_it_fell(zero: float) -> None:
     curve = RangeCurve()
     assert all(curve.add(rate, zero + loss) for rate, loss in enumerate([5.0] * 9 + [4.0] * 9 + [3.0] * 9, start=1))
     assert curve.knee == 27

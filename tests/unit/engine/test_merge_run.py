@@ -113,7 +113,7 @@ def test_every_pool_gives_the_same_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("weights", "kind"), [("exact", Ensemble), ("stacked", Stacked)])
-def test_numbers_are_predicted_by_an_ensemble_too(tmp_path: Path, weights: str, kind: type[nn.Module]) -> None:
+def test_an_ensemble_supports_regression(tmp_path: Path, weights: str, kind: type[nn.Module]) -> None:
     method = {"ensemble": {"weights": weights}}
     spec = merge_spec(tmp_path, method=method, metric="loss", parents={**PARENTS, "batch_size": 2})
     outcome = start(check({**spec, "task": "tests.support.invalid_tasks:Price"}), open_pool=open_inline_pool)

@@ -68,7 +68,7 @@ def test_a_model_of_a_run_whose_journal_has_no_end_is_refused(state: Path) -> No
         find_models("run:unfinished", state)
 
 
-def test_a_run_is_its_model_with_its_task_and_arguments(state: Path) -> None:
+def test_a_run_reference_gives_its_model_task_and_arguments(state: Path) -> None:
     (found,) = find_models("run:one", state)
     assert (found.name, found.arguments, found.task, found.run) == ("run:one", {"width": 3}, "m:T", "one")
     assert load_model_tensors(found.path)["weight"].tolist() == [3, 3, 3]
@@ -77,7 +77,7 @@ def test_a_run_is_its_model_with_its_task_and_arguments(state: Path) -> None:
 @pytest.mark.parametrize(
     ("source", "widths"), [("search:search/top:2", [1, 2]), ("search:search", list(range(1, 101)))]
 )
-def test_a_search_is_its_best_trials_in_order_of_rank(state: Path, source: str, widths: list[int]) -> None:
+def test_a_search_reference_gives_its_best_trials_in_rank_order(state: Path, source: str, widths: list[int]) -> None:
     found = find_models(source, state)
     assert [model.arguments for model in found] == [{"width": width} for width in widths]
     assert found[0].name == "search/01-trial-139"

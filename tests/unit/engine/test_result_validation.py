@@ -140,7 +140,7 @@ def test_a_sites_warm_up_result_may_have_only_the_expected_metrics(folder: Share
         ("secure_update", "masked", torch.zeros(7), "torch.float32 … torch.int64"),
     ],
 )
-def test_a_part_of_a_secure_sum_has_its_form(
+def test_each_secure_aggregation_message_has_its_schema(
     folder: SharedFolder, kind: str, output: str, tensor: Tensor, reason: str
 ) -> None:
     work = Work(8, 0, kind, {"weights": Ref("3.weights")}, {"client": "north", "sites": ["east", "north", "south"]})

@@ -71,7 +71,7 @@ def test_one_worker_that_all_wait_for_is_the_plain_training_loop_bit_for_bit(tmp
     assert all(torch.equal(ours[name], plain[name]) for name in plain)
 
 
-def test_four_workers_that_all_wait_for_are_one_with_batches_four_times_as_large(tmp_path: Path) -> None:
+def test_four_synchronous_workers_equal_one_with_four_times_the_batch(tmp_path: Path) -> None:
     """1,200 samples: 24 blocks of 50 on four workers against 6 of 200 on one, for less than 10 steps."""
     four = start(digits_spec(tmp_path, batch_size=50, epochs=1), open_pool=open_inline_pool)
     one = start(digits_spec(tmp_path, batch_size=200, epochs=1, workers=1), open_pool=open_inline_pool)
@@ -139,7 +139,7 @@ def test_starting_from_an_existing_model_resets_the_optimizer_state(tmp_path: Pa
     assert replay(stood.folder).same
 
 
-def test_a_training_that_another_one_continues_is_one_training(tmp_path: Path) -> None:
+def test_a_continued_training_equals_one_uninterrupted_training(tmp_path: Path) -> None:
     """The optimizer, schedule and data order continue; the first two epochs are not repeated."""
     settings: dict[str, Any] = {
         "workers": 1,
@@ -178,7 +178,7 @@ def test_damaged_persisted_values_are_recomputed(tmp_path: Path) -> None:
     assert replay(done.folder).weights_sha256 == done.weights_sha256
 
 
-def test_a_run_that_is_done_keeps_the_values_of_its_end_only(tmp_path: Path) -> None:
+def test_a_finished_run_keeps_only_its_final_values(tmp_path: Path) -> None:
     done = start(digits_spec(tmp_path, epochs=20), open_pool=make_virtual_opener())
     assert len(list((done.folder / "snapshots").iterdir())) > 1
     assert sorted(file.name.split(".")[1] for file in (done.folder / "values").iterdir()) == ["optimizer", "weights"]
@@ -231,7 +231,7 @@ class Broken(Digits):
         raise RuntimeError("the user's own mistake")
 
 
-def test_a_journal_that_may_forget_is_copied_and_resumed_all_the_same(tmp_path: Path) -> None:
+def test_a_truncated_journal_is_backed_up_and_resumed(tmp_path: Path) -> None:
     stop = StopAfter(600)
     storage = tmp_path / "elsewhere"
     spec = digits_spec(tmp_path / "runs", epochs=20, quorum={"static": {"k": 2}}).model_copy(
@@ -272,7 +272,7 @@ def test_a_run_whose_name_is_taken_in_its_storage_is_refused_before_anything_is_
     assert not (tmp_path / "runs" / "mine").exists()
 
 
-def test_an_engine_whose_copy_is_taken_over_by_another_ends_with_that(tmp_path: Path) -> None:
+def test_an_engine_fails_when_another_takes_over_its_backup(tmp_path: Path) -> None:
     storage = tmp_path / "elsewhere"
     stop = StopAfter(40)
     spec = digits_spec(tmp_path / "runs").model_copy(update={"storage": str(storage)})
@@ -295,7 +295,7 @@ def test_how_an_earlier_engine_ended_is_not_how_the_run_did(tmp_path: Path) -> N
     assert resume(stopped.folder, open_pool=open_inline_pool) == again
 
 
-def test_memory_that_is_full_is_not_the_end_of_a_run(tmp_path: Path) -> None:
+def test_full_shared_memory_leaves_the_run_resumable(tmp_path: Path) -> None:
     def full_at_work_20(started: Started, spec: Spec, values: SharedFolder) -> Pool:
         execute = LocalTask(spec, started.paths).execute(SharedValues(values))
 
@@ -328,7 +328,7 @@ def test_nothing_that_a_run_leaves_can_be_read_by_others(tmp_path: Path) -> None
     assert [path for path in left if path.stat().st_mode & 0o077] == []
 
 
-def test_a_restore_that_broke_off_leaves_nothing_and_can_be_done_again(tmp_path: Path) -> None:
+def test_an_interrupted_restore_leaves_nothing_and_can_be_repeated(tmp_path: Path) -> None:
     storage, state = tmp_path / "elsewhere", tmp_path / "runs"
     spec = digits_spec(state, epochs=0.5).model_copy(update={"storage": str(storage)})
     stop = StopAfter(10)
@@ -371,7 +371,7 @@ def test_a_replay_with_different_decisions_reports_the_divergence_and_stops(tmp_
     assert other.differing[0].startswith("journal entry "), other.differing
 
 
-def test_a_learning_rate_that_falls_to_nothing_ends_no_run_whose_quorum_reckons_with_it(tmp_path: Path) -> None:
+def test_a_learning_rate_of_zero_does_not_break_a_quorum_that_uses_it(tmp_path: Path) -> None:
     falls = {"name": "ExponentialLR", "gamma": 1e-99}
     spec = digits_spec(tmp_path, epochs=0.5, local_steps=2, quorum="dynamic", learning_rate_schedule=falls)
     assert start(spec, open_pool=open_inline_pool).outcome == "done"

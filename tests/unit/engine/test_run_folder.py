@@ -11,7 +11,7 @@ SOCKET_BYTES = 107
 """The longest name that Linux gives a unix socket."""
 
 
-def test_the_sockets_of_a_run_can_be_named_however_long_its_own_name_is() -> None:
+def test_socket_paths_fit_for_any_run_name_length() -> None:
     memory = get_shared_memory_path(Path("runs") / f"{'r' * 100}.10-federate")
     for socket in (FRAMES_FILE, SOCKET_FILE, f"{SOCKET_FILE}-999999999"):  # the last stands for a site's connection
         assert len(bytes(memory / socket)) <= SOCKET_BYTES

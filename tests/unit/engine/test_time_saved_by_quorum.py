@@ -16,7 +16,7 @@ STEPS = 10
 
 @pytest.mark.parametrize("names", [["worker-0", "worker-2", "worker-11"], ["lyon", "oslo", "rome"]])
 @pytest.mark.parametrize("most", [STEPS, STEPS // 3])
-def test_each_timed_worker_takes_its_own_time_whatever_it_is_called(
+def test_each_timed_worker_uses_its_own_time_regardless_of_its_name(
     names: list[str], most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -54,7 +54,7 @@ def timings_of(spec: Spec, latency: Latency) -> Timings:
 QUICK = {"init": Constant(0.0), "aggregate": Constant(0.0), "evaluate": Constant(0.0), PREPARE: Constant(0.0)}
 
 
-def test_a_worker_that_never_finished_a_gradient_takes_at_least_as_long_as_it_was_at_one() -> None:
+def test_a_worker_that_never_finished_takes_at_least_its_elapsed_time() -> None:
     spec = make_spec(quorum={"static": {"k": 3}}, epochs=0.5)
     timings = timings_of(spec, Latency(Constant(1.0), factors={3: 1000.0}, by_kind=QUICK))
     (never_s,) = timings.unfinished_s().values()

@@ -62,7 +62,7 @@ def test_run_names_and_messages_are_escaped() -> None:
 
 
 @pytest.mark.parametrize("count", [3, 800, 9_999])
-def test_fewer_points_keep_the_least_and_the_greatest_in_order_of_time(count: int) -> None:
+def test_downsampling_keeps_minima_and_maxima_in_time_order(count: int) -> None:
     points = [Point(float(at), float(at * 7919 % 1009)) for at in range(count)]
     curve = Curve()
     for point in points:

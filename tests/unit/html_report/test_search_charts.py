@@ -34,7 +34,7 @@ def test_the_parameter_that_alone_decides_matters_most_and_shares_add_up() -> No
         assert abs(sum(of) - 1) < 1e-9
 
 
-def test_a_logarithm_matters_as_much_as_a_straight_range_that_does_the_same() -> None:
+def test_log_and_linear_ranges_with_equal_effect_have_equal_importance() -> None:
     history = [TrialRecord(one, float(str(one["a"])) + (3 + log10(float(str(one["b"])))) / 3) for one in CONFIGS]
     shares = compute_importances(SPACE, history)
     assert abs(shares["a"].overall - shares["b"].overall) < 0.2
@@ -66,7 +66,7 @@ def test_every_parameter_has_an_axis_whatever_its_values(tmp_path: Path) -> None
     assert [bars["x"] for bars in convert_chart(chart)["data"]] == [[0.75, 0.25], [0.6, 0.4]]
 
 
-def test_how_unsure_a_policy_is_of_each_decision_is_drawn_as_it_learns() -> None:
+def test_the_policys_uncertainty_per_decision_is_plotted() -> None:
     history = History()
     assert list(chart_entropy(history)) == []
     for update, entropy in enumerate((0.69, 0.1)):

@@ -109,7 +109,7 @@ class TestTornTail:
         assert journal.position == len(RECORDS)
         journal.close()
 
-    def test_a_reader_passes_over_it_and_leaves_it_alone(self, tmp_path: Path) -> None:
+    def test_a_reader_skips_a_torn_tail_without_changing_it(self, tmp_path: Path) -> None:
         write(tmp_path, RECORDS)
         newest = segments(tmp_path)[-1]
         with newest.open("ab") as file:
@@ -174,7 +174,7 @@ class TestDamage:
         with pytest.raises(JournalDamaged, match="checksum"):
             read(tmp_path)
 
-    def test_a_lost_segment_is_a_hole_that_is_never_passed_over(self, tmp_path: Path) -> None:
+    def test_a_missing_segment_is_never_skipped(self, tmp_path: Path) -> None:
         write(tmp_path, RECORDS, segment_bytes=300)
         lost = segments(tmp_path)[4]
         lost.unlink()
@@ -332,7 +332,7 @@ class TestForgetting:
         with pytest.raises(JournalDamaged, match=r"instead of 1\b"):
             read(tmp_path)
 
-    def test_nothing_needed_is_forgotten_wherever_the_cut(self, tmp_path: Path) -> None:
+    def test_truncation_never_deletes_needed_records(self, tmp_path: Path) -> None:
         for before in range(len(RECORDS) + 2):
             folder = tmp_path / str(before)
             journal = FileJournal(folder, RUN, segment_bytes=300)

@@ -74,7 +74,7 @@ def test_nan_survives(run: Run) -> None:
     assert math.isnan(found["loss"])
 
 
-def test_an_unfinished_one_is_as_if_it_had_never_been(run: Run) -> None:
+def test_an_unfinished_snapshot_is_ignored(run: Run) -> None:
     run.go(1)
     run.ten_wakes()
     run.snapshots.save(run.wakes, state(run.wakes))  # and the engine dies before it appends the record

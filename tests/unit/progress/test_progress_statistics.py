@@ -43,7 +43,7 @@ def test_the_frame_is_empty_before_the_first_event() -> None:
     assert (frame.elapsed_s, frame.done, frame.loss, frame.wait_for, frame.left_s) == (0.0, 0.0, None, None, None)
 
 
-def test_progress_never_falls_and_ends_at_all_epochs() -> None:
+def test_progress_is_monotonic_and_ends_at_the_total() -> None:
     epochs = [frame.done for frame in frames(epochs=0.5)]
     assert epochs == sorted(epochs)
     assert epochs[-1] == 0.5
@@ -63,7 +63,7 @@ def test_workers_are_counted_instead_of_work_items() -> None:
     assert (frame.present, frame.ready, frame.doubled_speed) == (8, 4, 2.0)
 
 
-def test_nothing_is_left_to_do_once_a_run_has_ended_wherever_that_is() -> None:
+def test_no_time_remains_once_a_run_has_ended() -> None:
     tracker = ProgressTracker(Goal("epoch", 9.0, "epochs"))  # an early stop leaves one epoch to run
     for batch, actions in record_event_batches(make_spec(quorum={"static": {"k": 3}})):
         assert not tracker.frame().is_saving
@@ -71,7 +71,7 @@ def test_nothing_is_left_to_do_once_a_run_has_ended_wherever_that_is() -> None:
     assert (tracker.frame().is_saving, tracker.frame().left_s) == (True, None)
 
 
-def test_nothing_is_left_to_do_once_a_run_has_failed() -> None:
+def test_no_time_remains_once_a_run_has_failed() -> None:
     tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
     for batch, actions in list(record_event_batches(make_spec()))[:MIDWAY]:
         tracker.add(batch, actions)

@@ -69,7 +69,7 @@ def test_a_waiting_reason_replaces_the_quorum_line() -> None:
     assert plain_log.format_line(tracker.frame()) == "[0.0 s] waiting: 1 of at least 2 workers are connected"
 
 
-def test_programs_get_one_object_a_line() -> None:
+def test_json_output_has_one_object_per_line() -> None:
     updates: list[DecisionRecord | Row] = [DecisionRecord(7, 4, 4, 1, Decision(3, "k = 3 of 4")), Row(7, {"loss": 0.5})]
     assert [json.loads(line) for line in jsonl.encode_events(updates)] == [
         {"event": "decided", "round": 7, "eligible": 4, "present": 4, "arrived": 1, "wait_for": 3, "why": "k = 3 of 4"},

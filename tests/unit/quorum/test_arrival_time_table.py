@@ -67,7 +67,7 @@ def test_the_projection_is_closer_than_uncorrected_alternation() -> None:
     assert ((value - fitted) ** 2).sum() < ((value - plain) ** 2).sum() - 1e-3
 
 
-def test_seen_rounds_are_their_means() -> None:
+def test_observed_rounds_give_their_means() -> None:
     rounds = [Arrivals(2, [1.0, 2.0]), Arrivals(2, [3.0, 4.0])]
     table = fit_order_table(rounds, 2, current=2, by_rank={})
     assert table is not None

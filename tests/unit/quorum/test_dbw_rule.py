@@ -46,6 +46,6 @@ def test_equal_times_wait_for_all(norm2: float, variance: float, n: int) -> None
     assert maximize_decrease_rate(landscape, RoundTimes.from_estimates(range(1, n + 1), [2.0] * n)) == n
 
 
-def test_a_learning_rate_beyond_the_curvature_promises_nothing() -> None:
+def test_a_learning_rate_beyond_the_curvature_predicts_no_gain() -> None:
     landscape = Landscape(gradient_norm2=1.0, variance=1.0, curvature=30.0, step=STEP)
     assert maximize_decrease_rate(landscape, RoundTimes.from_estimates((1, 2), (1.0, 2.0))) is None

@@ -66,13 +66,13 @@ def test_a_larger_variance_never_waits_for_fewer(progress: Progress, times: Roun
 
 
 @given(any_progress, any_times, st.integers(-20, 20))
-def test_units_of_time_mean_nothing(progress: Progress, times: RoundTimes, exponent: int) -> None:
+def test_the_rule_is_invariant_to_the_time_unit(progress: Progress, times: RoundTimes, exponent: int) -> None:
     scaled = RoundTimes(times.ks, tuple(seconds * 2.0**exponent for seconds in times.seconds))
     assert maximize_progress_rate(progress, scaled) == maximize_progress_rate(progress, times)
 
 
 @given(any_progress, any_times, st.integers(-10, 10))
-def test_units_of_loss_mean_nothing(progress: Progress, times: RoundTimes, exponent: int) -> None:
+def test_the_rule_is_invariant_to_the_loss_scale(progress: Progress, times: RoundTimes, exponent: int) -> None:
     unit = 2.0**exponent
     scaled = replace(
         progress,
@@ -83,7 +83,7 @@ def test_units_of_loss_mean_nothing(progress: Progress, times: RoundTimes, expon
     assert maximize_progress_rate(scaled, times) == maximize_progress_rate(progress, times)
 
 
-def test_a_flat_stretch_is_taken_to_its_end() -> None:
+def test_k_extends_to_the_end_of_a_flat_stretch_of_round_times() -> None:
     times = RoundTimes.from_estimates(range(1, 17), [1 + k / 1000 for k in range(12)] + [5.0] * 4)
     nearly_noiseless = Progress(STEP, variance=0.01, gap=1.0)
     assert maximize_progress_rate(nearly_noiseless, times).k == 12
@@ -94,7 +94,7 @@ def test_without_noise_the_first_result_is_enough_when_it_is_much_faster() -> No
     assert maximize_progress_rate(Progress(STEP, variance=0.0, gap=1.0), times).k == 1
 
 
-def test_a_run_below_its_supposed_floor_takes_most_results_per_second() -> None:
+def test_a_loss_below_the_estimated_floor_maximizes_results_per_second() -> None:
     times = RoundTimes.from_estimates(range(1, 5), [1.0, 1.5, 1.8, 9.0])
     choice = maximize_progress_rate(Progress(STEP, variance=1.0, gap=-0.5), times)
     assert choice == (3, 3, True)

@@ -29,7 +29,7 @@ def test_between_one_and_all_observations_are_kept(durations: list[NDArray[np.fl
 
 
 @given(any_durations, st.integers(-20, 20))
-def test_units_mean_nothing(durations: list[NDArray[np.float64]], exponent: int) -> None:
+def test_detection_is_invariant_to_the_time_unit(durations: list[NDArray[np.float64]], exponent: int) -> None:
     scaled = [own * 2.0**exponent for own in durations]
     assert count_since_change(scaled).tolist() == count_since_change(durations).tolist()
 
@@ -63,6 +63,6 @@ def test_a_stationary_series_is_kept_almost_entirely(spread: float) -> None:
     assert (counts == 40).mean() >= 0.9
 
 
-def test_one_very_late_answer_is_forgiven_by_the_next() -> None:
+def test_one_outlier_is_discounted_by_the_next_observation() -> None:
     late = np.append(drawn(0.2, 30, workers=1)[0], [4.0, 1.0])
     assert count_since_change([late, *drawn(0.2, 32)]).tolist()[0] == 32

@@ -71,7 +71,7 @@ def from_runs(model: RoundTripModel, k: int, *, time_late: bool = True, interrup
 
 @pytest.mark.parametrize("k", [2, 8, 16, *soak_only(4, 12)])
 @pytest.mark.parametrize("model", MODELS)
-def test_a_run_at_any_k_shows_the_times_of_all_within_a_tenth(model: str, k: int) -> None:
+def test_a_run_at_any_k_estimates_all_times_within_a_tenth(model: str, k: int) -> None:
     truth = true_times(MODELS[model], 16, [2, 4, 8, 12, 16])
     assert from_runs(MODELS[model], k) == pytest.approx(truth, rel=0.1)
 
@@ -82,7 +82,7 @@ def test_without_late_results_slow_workers_would_be_missed() -> None:
 
 
 @pytest.mark.parametrize("k", [4, 8, 12])
-def test_interrupted_work_is_completed_by_a_guess(k: int) -> None:
+def test_interrupted_round_trips_are_imputed(k: int) -> None:
     harmonic = np.concatenate(([0.0], np.cumsum(1 / np.arange(1, 17))))
     truth = [0.3 + 0.7 * (harmonic[16] - harmonic[16 - j]) for j in (2, 4, 8, 12, 16)]
     assert from_runs(MODELS["0.3 + 0.7 Exp"], k, interrupt=True) == pytest.approx(truth, rel=0.15)
@@ -109,7 +109,7 @@ def test_a_stuck_worker_is_seen_before_it_answers() -> None:
     assert stuck.at(16) >= 30.0
 
 
-def test_one_that_was_never_timed_is_like_the_others_until_it_takes_longer() -> None:
+def test_an_untimed_worker_is_assumed_typical_until_it_takes_longer() -> None:
     trips: dict[str, Sequence[RoundTrip]] = dict(drawn(constant, n=4).round_trips)
     newcomer = evidence(trips | {"new": deque()})
     times = estimate_round_times(newcomer, current=5)

@@ -31,7 +31,7 @@ def test_a_fast_link_to_one_worker_does_not_lengthen_an_epoch(quorum: str) -> No
     assert rounds[-1].closed_s <= 1.05 * full[-1].closed_s
 
 
-def test_runs_of_behavior_1_still_leave_the_tail_out() -> None:
+def test_behavior_1_still_ignores_the_round_overhead() -> None:
     spec = make_spec(quorum="rate").model_copy(update={"behavior": 1})
     assert fmean(closed.wait_for for closed in play(spec, ONE_BESIDE_THE_ENGINE)) < 1.5
 

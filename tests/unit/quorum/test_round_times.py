@@ -19,7 +19,7 @@ def test_round_times_are_positive_and_nondecreasing(times: RoundTimes) -> None:
 
 
 @given(any_times, st.integers(1, 50))
-def test_rescaled_it_is_about_that_many_workers(times: RoundTimes, n: int) -> None:
+def test_rescaling_changes_the_number_of_workers(times: RoundTimes, n: int) -> None:
     scaled = times.rescale_to(n)
     assert scaled.n == n
     assert list(scaled.ks) == sorted(set(scaled.ks))

@@ -96,7 +96,7 @@ def test_dynamic_is_about_as_fast_as_the_best_static_k(round_trip: object, best_
     assert dynamic <= 1.02 * time_to_target(Full(), round_trip=round_trip)
 
 
-def test_momentum_is_noise_too() -> None:
+def test_momentum_counts_as_noise() -> None:
     """With momentum 0.9 and a tenth of the learning rate nothing changes much."""
     plain = to_target(on_digits(round_trip=shifted_exponential(0.7)), Dynamic())
     heavy = to_target(on_digits(round_trip=shifted_exponential(0.7), learning_rate=0.8, momentum=0.9), Dynamic())
@@ -105,7 +105,7 @@ def test_momentum_is_noise_too() -> None:
 
 @pytest.mark.parametrize("quorum", [Dynamic(), Rate(), Dbw(), AdaSync()], ids=repr)
 @pytest.mark.parametrize("unit", [{"second_s": 1e-3}, {"loss_unit": 50.0}], ids=["milliseconds", "loss times 50"])
-def test_units_mean_nothing(quorum: Quorum, unit: dict[str, float]) -> None:
+def test_runs_are_invariant_to_units(quorum: Quorum, unit: dict[str, float]) -> None:
     def ks(cluster: Cluster) -> list[int]:
         return [closed.k for closed in islice(cluster.rounds(quorum), 30)]
 
@@ -136,7 +136,7 @@ def test_an_irreducible_loss_plateau_does_not_lead_to_waiting_for_stragglers() -
     assert {closed.k for closed in rounds[5:]} <= set(range(1, 13))
 
 
-def test_adasync_is_its_formula() -> None:
+def test_adasync_follows_its_formula() -> None:
     rounds = list(islice(on_digits().rounds(AdaSync(k0=2)), 40))
     smoothed = first = rounds[0].loss
     for before, closed in pairwise(rounds):

@@ -45,7 +45,7 @@ def test_an_impossible_step_is_skipped(name: str, value: float) -> None:
     assert read_step(SIGNALS | {name: value}) is None
 
 
-def test_an_odd_extra_is_left_out_alone() -> None:
+def test_an_invalid_optional_statistic_is_dropped_alone() -> None:
     step = read_step(SIGNALS | {"change_norm2": nan, "step_norm2": 3.0})
     assert step is not None
     assert (step.change_norm2, step.step_norm2, step.dot) == (None, 3.0, None)

@@ -12,6 +12,6 @@ from ripieno.orchestrator.verbs.search.results.autohas_policy import compute_ran
 
 
 @given(st.permutations(range(7)))
-def test_agreement_is_the_share_of_pairs_in_the_same_order_less_that_of_the_others(order: list[int]) -> None:
+def test_agreement_is_concordant_minus_discordant_pairs(order: list[int]) -> None:
     same = [one < other for one, other in combinations(order, 2)]
     assert compute_rank_agreement(order) == pytest.approx(2 * sum(same) / len(same) - 1)

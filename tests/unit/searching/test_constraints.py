@@ -74,13 +74,13 @@ def test_an_or_over_a_conditional_parameter_holds_in_new_runs(behavior: int, vio
 @pytest.mark.parametrize(
     "text", ["f(x)", "x[0]", "lambda: x", "(x + 1).real > 0", "x if y else z", "x :", "{x: 1}", "x ** 9"]
 )
-def test_nothing_else_is_a_constraint(text: str) -> None:
+def test_other_expressions_are_rejected(text: str) -> None:
     with pytest.raises(ConstraintInvalid):
         list(find_constraint_names(text))
 
 
 @pytest.mark.parametrize("method", ["random", "sobol", "grid", "tpe", "asha", "successive_halving", "median"])
-def test_whatever_is_tried_fulfils_the_constraints_and_each_of_few_is_tried_once(method: str) -> None:
+def test_every_trial_satisfies_the_constraints_and_small_spaces_do_not_repeat(method: str) -> None:
     space = replace(SPACE, constraints=("a.x * b <= 4", "kind == 'x' or b > 1"))
     allowed = 8 + 4  # products up to 4; of these with b > 1
     options = {"values": 6} if method == "grid" else {}

@@ -39,7 +39,7 @@ def test_no_configuration_repeats_in_any_space(space: Space, seed: int, trials: 
     assert len(started) == min(trials, space.size) == len(set(map(repr, started)))
 
 
-def test_an_option_without_a_number_is_tried_once_beside_one_that_has_any_number_of_values() -> None:
+def test_an_option_without_parameters_is_tried_once_beside_a_continuous_one() -> None:
     play = SimulatedSearch(SEARCHERS["random"](Scope(MIXED, 0, 40, 1.0)), lambda config, epochs: 0.0, Random(0)).run()
     assert sum(segment.config["a"] != "x" for segment in play.started) == 2
 
@@ -54,7 +54,7 @@ def test_the_best_of_an_earlier_search_are_tried_first_and_then_others(method: s
     assert len({repr(config) for config in started}) == 20
 
 
-def test_a_draw_that_learns_needs_no_trials_of_its_own_where_an_earlier_search_had_some() -> None:
+def test_a_model_based_sampler_needs_no_startup_trials_after_a_warm_start() -> None:
     scope = Scope(TRAINING, 0, 9, 1.0)
     known = tuple(TrialRecord(config, score_bowl(config, 1.0)) for config in map(scope.config, range(100, 130)))
     play = SimulatedSearch(SEARCHERS["tpe"](replace(scope, known=known)), score_bowl, Random(0), slots=1).run()

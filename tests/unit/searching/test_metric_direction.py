@@ -89,7 +89,7 @@ def test_common_metric_names(names: str, direction: str | None) -> None:
 
 
 @pytest.mark.parametrize("chooser", CHOOSERS)
-def test_whatever_chooses_by_a_loss_takes_the_least(chooser: str) -> None:
+def test_every_selection_by_loss_minimizes(chooser: str) -> None:
     assert direction_in(check(spec_by(chooser, metric="loss"))) == "min"
     assert direction_in(check(spec_by(chooser))) == "max"
     assert direction_in(check(spec_by(chooser, metric="loss", mode="max"))) == "max"

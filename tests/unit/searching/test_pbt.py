@@ -49,7 +49,7 @@ def test_without_resampling_numbers_scale_by_four_or_six_fifths_and_options_move
 
 
 @given(value=st.integers(1, 6), low=st.integers(0, 1), seed=seeds)
-def test_a_small_whole_number_is_neither_stuck_nor_truncated(value: int, low: int, seed: int) -> None:
+def test_a_small_integer_is_neither_stuck_nor_truncated(value: int, low: int, seed: int) -> None:
     space = read_space({"n": {"int": [low, 100]}})[0]
     moved = {perturb_config(space, {"n": value}, 0.0, Random(seed + i))["n"] for i in range(20)}
     assert moved == {max(value - 1, low), value + 1}

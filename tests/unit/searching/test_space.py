@@ -55,14 +55,14 @@ def test_a_declaration_is_read_back_as_the_same_space_also_through_json(space: S
 
 
 @given(domain=ranges, place=st.floats(0, 1))
-def test_every_place_of_a_range_is_a_value_of_it_and_the_ends_are_the_ends(domain: Float | Int, place: float) -> None:
+def test_every_position_maps_into_the_range_and_the_ends_map_to_its_bounds(domain: Float | Int, place: float) -> None:
     assert domain.at(place) in domain
     assert domain.at(0) == domain.low
     assert domain.at(1) == domain.high
 
 
 @pytest.mark.parametrize("log", [False, True])
-def test_every_whole_number_of_a_range_is_drawn_both_ends_included(log: bool) -> None:
+def test_every_integer_of_a_range_is_drawn_including_both_ends(log: bool) -> None:
     random = Random(0)
     assert {Int(1, 5, log).at(random.random()) for _ in range(300)} == {1, 2, 3, 4, 5}
 
@@ -82,7 +82,7 @@ def test_conditional_parameters_exist_only_under_their_option() -> None:
         assert ("optimizer.weight_decay" in config) == (config["optimizer.name"] == "adamw")
 
 
-def test_a_space_of_python_objects_is_the_one_of_yaml() -> None:
+def test_a_space_of_python_objects_equals_that_from_yaml() -> None:
     space, faults = read_space(
         {
             "lr": Float(0.1, 1.0, log=True),

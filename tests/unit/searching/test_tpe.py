@@ -60,7 +60,7 @@ def test_model_based_asha_beats_random_sampling(sampler: str) -> None:
     assert found[sampler] > found["evenly"]
 
 
-def test_out_of_its_state_it_draws_the_same() -> None:
+def test_a_restored_sampler_draws_the_same() -> None:
     scope = Scope(TRAINING, 3, 40, 1.0)
     play = SimulatedSearch(Tpe(scope), score_bowl, Random(1))
     for _ in range(20):

@@ -30,7 +30,7 @@ def test_an_empty_configuration_keeps_the_shared_settings() -> None:
     }
 
 
-def test_every_name_of_a_configuration_gets_to_its_place() -> None:
+def test_every_configuration_key_reaches_its_setting() -> None:
     config = {"model.width": 8, "model.head.layers": 3, "optimizer.lr": 0.1, "batch_size": 16, "clip_norm": 1.0}
     assert SHARED.build_params(config) == {
         "model": {"width": 8, "head": {"layers": 3}},
@@ -73,10 +73,10 @@ def test_two_different_samples_train_differently(seeds: tuple[int, int]) -> None
 
 
 @pytest.mark.parametrize("name", ["model.width", "model.a.b", "optimizer.lr", "batch_size", "clip_norm"])
-def test_a_name_that_a_trial_trains_with(name: str) -> None:
+def test_names_that_a_trial_uses_are_accepted(name: str) -> None:
     assert is_parameter_name(name)
 
 
 @pytest.mark.parametrize("name", ["model", "optimizer", "epochs", "batch_size.x", "optimiser.lr"])
-def test_a_name_that_leads_nowhere(name: str) -> None:
+def test_names_that_no_setting_has_are_rejected(name: str) -> None:
     assert not is_parameter_name(name)

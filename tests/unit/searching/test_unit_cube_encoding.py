@@ -18,7 +18,7 @@ from ripieno.testing.simulated_search import SimulatedSearch
 
 
 @given(space=spaces, random=st.randoms())
-def test_a_configuration_is_at_its_point(space: Space, random: Random) -> None:
+def test_a_configuration_round_trips_through_the_unit_cube(space: Space, random: Random) -> None:
     config = space.sample(random)
     point = encode_config(space.parameters, config)
     assert len(point) == count_dimensions(space.parameters)

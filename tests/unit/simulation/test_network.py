@@ -22,7 +22,7 @@ def estimate_s(assumed: dict[str, Any] | None = None, **train: Any) -> float:
 
 
 @pytest.mark.parametrize(("backward_s", "exposed_s"), [(0.0, 1.5), (1.0, 0.6), (1.5, 0.15), (100.0, 0.15)])
-def test_backward_hides_a_ring_but_for_its_last_bucket(backward_s: float, exposed_s: float) -> None:
+def test_backward_hides_the_all_reduce_except_for_its_last_bucket(backward_s: float, exposed_s: float) -> None:
     assert FOUR_HOSTS.estimate_collective_s(1e9, 10, backward_s) == pytest.approx(exposed_s)
 
 
@@ -45,7 +45,7 @@ def test_each_setting_moves_the_time_in_its_direction() -> None:
 
 @pytest.mark.parametrize("compute", [False, True])
 @pytest.mark.parametrize("exchange", ["collective", "central"])
-def test_every_round_takes_the_exchange_longer(tmp_path: Path, exchange: str, compute: bool) -> None:
+def test_every_round_is_longer_by_the_exchange_time(tmp_path: Path, exchange: str, compute: bool) -> None:
     spec = digits_spec(tmp_path, workers=2, batch_size=200, epochs=1, exchange=exchange)
     given: dict[str, Any] = {"latency": "constant", "step_seconds": 0.5, "link_gbps": 0.001, "compute": compute}
     row = simulate(spec, **given, parameters=1e5).row("full")

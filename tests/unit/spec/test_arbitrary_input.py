@@ -104,7 +104,7 @@ def test_self_referential_data_are_rejected() -> None:
     )
 
 
-def test_every_number_of_a_spec_has_an_upper_end() -> None:
+def test_every_numeric_key_has_an_upper_bound() -> None:
     """This bounds every list, loop or sum whose size comes from the spec."""
 
     def numbers(schema: Any, path: str) -> Iterator[str]:

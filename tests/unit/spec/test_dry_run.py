@@ -108,7 +108,7 @@ def test_a_valid_task_passes_and_torch_settings_are_unchanged(
 
 
 @pytest.mark.parametrize(("fewest", "sizes"), [(1, {2}), (3, {2, 8})])
-def test_a_large_model_is_tried_on_two_samples_where_these_do(
+def test_a_large_model_is_dry_run_on_two_samples_if_they_suffice(
     fewest: int, sizes: set[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Large, "fewest", fewest)

@@ -266,7 +266,7 @@ class Overlapping(Digits):
         return train if split is Split.TRAIN else ConcatDataset([Subset(train, range(500, 700)), validation])
 
 
-def test_samples_of_the_server_that_are_its_clients_too_are_found(tmp_path: Path) -> None:
+def test_overlap_between_server_and_client_samples_is_detected(tmp_path: Path) -> None:
     task = f"{__name__}:Overlapping"
     (problem,) = problems(tmp_path, task)
     assert problem.message == (Mentions("federate.proxy.samples … validation split … split … learn … Task.data"))

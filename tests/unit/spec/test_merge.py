@@ -219,7 +219,7 @@ def test_a_merge_in_a_chain_uses_the_previous_stage_unless_it_names_sources(befo
         assert section.model == ({} if own else {"width": 3})  # named sources do not inherit arguments
 
 
-def test_a_merge_after_tuning_has_the_model_that_the_search_left_too_since_its_trials_were_stopped_early() -> None:
+def test_a_merge_after_a_search_includes_its_final_model_since_trials_were_stopped_early() -> None:
     search = {"workers": 1, "space": {"optimizer.lr": {"log": [0.1, 1]}}}
     then = [{"search": search}, {"merge": {"workers": 1}}]
     section = resolve_stage(
@@ -244,7 +244,7 @@ def test_an_ensemble_source_without_arguments_does_not_inherit_anothers(tmp_path
     assert [source.model for source in section.sources if isinstance(source, SourceFile)] == [*files.values()]
 
 
-def test_an_argument_that_changes_no_tensor_makes_no_models_unlike(tmp_path: Path) -> None:
+def test_an_argument_that_changes_no_tensor_keeps_models_compatible(tmp_path: Path) -> None:
     torch.manual_seed(1)
     model = Dropping().model(3)
     sources = [

@@ -67,7 +67,7 @@ def test_the_plugins_pass_the_contract_suites(installed: dict[str, str], suites:
     assert done.returncode == 0, done.stdout
 
 
-def test_the_manual_shows_one_as_it_is() -> None:
+def test_the_manuals_example_matches_the_plugin() -> None:
     page = (ROOT / "docs" / "pages" / "extending.md").read_text(encoding="utf-8")
     assert (PLUGIN / "additions" / "quorum.py").read_text(encoding="utf-8") in page
 

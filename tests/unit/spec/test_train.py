@@ -117,7 +117,7 @@ def test_invalid_options_are_rejected(settings: list[str], facts: str) -> None:
     assert str(caught.value) == Mentions(facts)
 
 
-def test_a_deepspeed_config_is_held_against_the_spec_all_at_once() -> None:
+def test_all_conflicts_of_a_deepspeed_config_with_the_spec_are_reported_together() -> None:
     given = {
         "train_micro_batch_size_per_gpu": 8,
         "gradient_accumulation_steps": 2,
@@ -142,7 +142,7 @@ def test_a_deepspeed_config_is_held_against_the_spec_all_at_once() -> None:
     assert len(lines) == 7
 
 
-def test_no_key_of_a_deepspeed_config_is_taken_for_another_one_misspelt() -> None:
+def test_valid_deepspeed_keys_are_not_mistaken_for_typos() -> None:
     installed = find_spec("deepspeed")
     assert installed is not None
     assert installed.origin is not None

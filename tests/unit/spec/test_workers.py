@@ -42,7 +42,7 @@ def make_spec(verb: str = "train", **section: Any) -> Spec:
 
 @pytest.mark.parametrize("verb", VERBS)
 @given(least=st.integers(1, 20), more=st.integers(0, 20))
-def test_a_range_begins_with_its_least_and_grows_to_its_most(verb: str, least: int, more: int) -> None:
+def test_a_range_starts_at_its_minimum_and_grows_to_its_maximum(verb: str, least: int, more: int) -> None:
     spec = make_spec(verb, workers={"min": least, "max": least + more})
     section = spec.section
     assert (section.initial_worker_count, section.min_worker_count, section.max_worker_count) == (
@@ -76,9 +76,7 @@ def on_hosts(
 
 
 @given(hosts=st.integers(1, 8), processes=st.integers(1, 8), gpu=st.booleans())
-def test_a_worker_on_several_hosts_needs_its_part_on_each_and_as_much_in_all(
-    hosts: int, processes: int, gpu: bool
-) -> None:
+def test_a_multi_host_worker_splits_its_resources_over_its_hosts(hosts: int, processes: int, gpu: bool) -> None:
     size = float(hosts * processes)
     spec = on_hosts(hosts, cpu=size, gpu=size if gpu else 0.0)
     assert not [found for found in validate_spec(spec) if "hosts" in found.message]
@@ -134,7 +132,7 @@ def test_a_single_number_fixes_the_worker_count(verb: str, workers: int, least: 
 
 
 @given(least=st.integers(1, 5), more=st.integers(0, 5), joined=st.integers(0, 9))
-def test_a_range_does_not_wait_for_more_than_its_least(least: int, more: int, joined: int) -> None:
+def test_a_range_waits_only_for_its_minimum(least: int, more: int, joined: int) -> None:
     core = build_core(make_spec(workers={"min": least, "max": least + more}))
     actions = core.handle(EventBatch(0.0, tuple(Joined(f"worker-{number}") for number in range(joined))))
     assert ("connected" in actions.waiting and "workers" in actions.waiting) == (joined < least)
@@ -166,7 +164,7 @@ def test_a_static_quorum_may_wait_for_more_than_the_least() -> None:
     assert list(validate_spec(spec)) == []
 
 
-def test_the_numbers_of_a_later_stage_are_looked_at_too() -> None:
+def test_worker_counts_of_later_stages_are_validated_too() -> None:
     merge = {"workers": {"min": 3, "max": 2}, "method": "uniform_soup"}
     source = Source({"task": "package.module:Class", "train": {"workers": 1}, "then": [{"merge": merge}]})
     spec, problems = validate_fields(source)

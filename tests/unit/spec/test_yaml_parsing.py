@@ -130,7 +130,7 @@ def test_unparsable_text_is_rejected_with_its_line(text: str, facts: str) -> Non
 
 
 @pytest.mark.usefixtures("here")
-def test_aliases_that_explode_are_refused_in_no_time() -> None:
+def test_exponential_aliases_are_rejected_quickly() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
     assert get_error("\n".join(lines)) == Mentions(f"{MAX_VALUES:,} … aliases")

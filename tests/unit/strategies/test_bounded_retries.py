@@ -77,7 +77,7 @@ def test_a_worker_that_always_fails_costs_its_gradients_and_not_the_run(cause: C
     assert core.finished
 
 
-def test_not_a_number_from_all_workers_ends_the_run_with_the_cause() -> None:
+def test_nan_from_all_workers_fails_the_run_with_the_cause() -> None:
     with pytest.raises(RunFailed, match="every connected worker returned NaN or Inf: so it is"):
         train(lambda work: work.kind == "gradient" and work.round > 2, Cause.NON_FINITE)
 

@@ -9,7 +9,7 @@ from ripieno.orchestrator.verbs.federate.strategy.synchronous import split_into_
 
 
 @given(st.lists(st.text(max_size=3), max_size=50), st.integers(1, 60))
-def test_groups_keep_the_order_are_as_few_as_can_be_and_differ_by_one_at_most(clients: list[str], most: int) -> None:
+def test_groups_are_ordered_minimal_in_number_and_balanced(clients: list[str], most: int) -> None:
     found = [*split_into_groups(clients, most)]
     assert [client for group in found for client in group] == clients
     assert len(found) == -(-len(clients) // most)

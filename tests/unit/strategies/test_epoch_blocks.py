@@ -51,18 +51,18 @@ def test_blocks_are_handed_out_lowest_first(per_epoch: int) -> None:
     assert [numbers(blocks.take(work, 2)) for work in range(5, 7)] == [[0, 2], [4, 5]]
 
 
-def test_an_epoch_knows_its_blocks_by_their_numbers_in_it() -> None:
+def test_blocks_are_numbered_within_their_epoch() -> None:
     assert Blocks(5).split_by_epoch([Span(3, 4), Span(8, 16)]) == [(0, 3, 1), (1, 3, 2), (2, 0, 5), (3, 0, 1)]
 
 
 @given(blocks=st.integers(1, 100_000), per_epoch=st.integers(1, 1000), times=st.integers(1, 100))
-def test_epochs_that_end_on_a_block_have_no_block_more(blocks: int, per_epoch: int, times: int) -> None:
+def test_epochs_that_end_on_a_block_boundary_get_no_extra_block(blocks: int, per_epoch: int, times: int) -> None:
     assert Blocks(per_epoch).count_in_epochs(blocks / per_epoch) == blocks
     assert Blocks(per_epoch).count_in_epochs(times * (blocks / per_epoch)) == times * blocks
 
 
 @given(per_epoch=st.integers(1, 1000), whole=st.integers(0, 100), part=st.floats(0.01, 0.99))
-def test_a_block_that_epochs_end_in_is_one_of_theirs(per_epoch: int, whole: int, part: float) -> None:
+def test_a_partially_covered_last_block_is_included(per_epoch: int, whole: int, part: float) -> None:
     assert Blocks(per_epoch).count_in_epochs((whole + part) / per_epoch) == whole + 1
 
 

@@ -87,7 +87,7 @@ def test_collected_values_are_summarized_in_part_order() -> None:
     assert not running.take_requests()
 
 
-def test_a_summary_that_fails_for_good_ends_the_run_by_its_name() -> None:
+def test_a_summary_that_keeps_failing_fails_the_run_by_name() -> None:
     running = evaluation(10)
     (request,) = running.take_requests()
     running.record_result(make_result(request, {}, {"collected": Ref("1.collected")}))

@@ -193,7 +193,7 @@ def test_over_sampling_proceeds_without_the_slowest() -> None:
 
 
 @pytest.mark.parametrize("quorum", ["rate", "dynamic"])
-def test_a_quorum_that_learns_has_seen_enough_after_a_round_and_leaves_a_slow_worker_behind(quorum: str) -> None:
+def test_an_adaptive_quorum_excludes_a_slow_worker_after_one_round(quorum: str) -> None:
     strategy = Federation(federate.settings("fedlaw", asked=5, needed=5))
     decided = run(strategy, make_quorum(quorum), slow={3: 20.0}).decided
     assert "no statistics yet" in decided[0].decision.why
@@ -240,7 +240,7 @@ def test_a_client_that_fails_is_not_counted() -> None:
 
 @pytest.mark.parametrize("able", [1, 2, 11])
 @pytest.mark.parametrize("buffered", [False, True], ids=["rounds", "buffered"])
-def test_clients_that_can_never_take_part_cost_themselves_and_are_named(able: int, buffered: bool) -> None:
+def test_permanently_ineligible_clients_are_excluded_and_named(able: int, buffered: bool) -> None:
     chosen = federate.settings("fedbuff" if buffered else "fedlaw", asked=3, needed=3)
     strategy = BufferedFederation(chosen) if buffered else Federation(chosen)
 
@@ -347,14 +347,14 @@ def test_a_site_that_was_lost_may_try_again_in_the_same_round() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_no_round_does_without_a_site_that_was_back_the_moment_it_was_lost(seed: int) -> None:
+def test_no_round_skips_a_site_that_reconnected_immediately(seed: int) -> None:
     strategy = Federation(federate.settings("fedlaw", asked=4, needed=4, real=True))
     history = run(strategy, make_quorum("full"), seed=seed, workers=4, faults=Faults(crash=0.1, back_s=0.0))
     assert [len(updates_of(combine)) for combine in history.combined()] == [4] * 8
 
 
 @given(SEEDS, st.sampled_from([None, FAULTS]), st.integers(1, 5), st.integers(1, 6))
-def test_a_buffer_has_each_client_once_and_as_many_as_it_is_to_have(
+def test_a_buffer_has_its_full_size_and_each_client_once(
     seed: int, faults: Faults | None, needed: int, out: int
 ) -> None:
     strategy = BufferedFederation(federate.settings("fedbuff", asked=out, needed=needed))
@@ -400,7 +400,7 @@ def test_a_model_that_was_given_is_held_until_it_was_taken_over(
     assert works[0].inputs == {"given": "given.start"}
 
 
-def test_versions_that_no_update_was_good_for_end_the_run_at_the_third_in_a_row() -> None:
+def test_three_consecutive_versions_without_a_usable_update_fail_the_run() -> None:
     versions, chosen = Versions(samples={"validation": 0, "test": 0}), federate.settings("fedlaw", rounds=99)
 
     def check_rounds(counted: float) -> None:
@@ -438,7 +438,7 @@ def test_the_quorum_gets_gradient_statistics_only_if_clients_use_sgd() -> None:
     )  # the learning rate has fallen to nothing
 
 
-def test_a_clients_own_params_are_json_that_its_kind_reads() -> None:
+def test_client_params_are_json_that_the_operation_accepts() -> None:
     params = build_local_params(federate.settings("scaffold"), "4", version=2)
     assert params["simulated"] == {"number": 4, "partition": {"kind": "iid", "clients": 12, "seed": 7}}
     assert params["optimizer"] == {"name": "sgd", "lr": 0.1 * 0.99**2}

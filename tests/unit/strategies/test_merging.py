@@ -27,7 +27,7 @@ from tests.support.toy_problems.toy_problem import Kinds
 ALL = ("uniform", "greedy_soup", "task_arithmetic", "ensemble", "atlas", "searched")
 
 
-def test_recipes_that_learn_are_kinds_of_work_of_their_names() -> None:
+def test_data_dependent_recipes_are_operations_of_the_same_name() -> None:
     assert (
         {name for name, recipe in RECIPES.items() if recipe.learns}
         == DATA_DEPENDENT_METHODS
@@ -166,7 +166,7 @@ def test_a_greedy_soup_is_no_worse_than_its_best_source() -> None:
         assert merging.chosen.metrics[split]["loss"] <= merging.best_source.metrics[split]["loss"]
 
 
-def test_only_the_chosen_and_the_best_source_meet_the_test_data() -> None:
+def test_only_the_chosen_model_and_the_best_source_are_tested() -> None:
     merging = MergeDriver(strategy(*ALL)).to_end().merging
     tested = [entry for entry in (*merging.sources, *merging.candidates) if "test" in entry.metrics]
     assert {id(entry) for entry in tested} == {id(merging.chosen), id(merging.best_source)}

@@ -102,12 +102,12 @@ def test_weights_equal_a_plain_loop_with_one_round_of_staleness() -> None:
         {"name": "CosineAnnealingLR", "T_max": "100%"},
     ],
 )
-def test_a_worker_that_is_alone_takes_the_steps_that_it_takes_without(schedule: Any) -> None:
+def test_a_single_worker_takes_the_same_steps_with_and_without_overlap(schedule: Any) -> None:
     one, other = (Run(workers=1, overlap=overlap, learning_rate_schedule=schedule) for overlap in (True, False))
     assert torch.equal(one.weights, other.weights)
 
 
-def test_a_round_takes_as_long_as_the_slower_of_steps_and_exchange_and_no_bit_depends_on_which() -> None:
+def test_a_round_takes_the_slower_of_steps_and_exchange_and_weights_do_not_depend_on_which() -> None:
     hidden, too_long = Run(send_s=0.5), Run(send_s=3.0)
     assert (hidden.took_s, too_long.took_s) == (ROUNDS + 0.5, 1 + 3.0 * ROUNDS)
     assert torch.equal(hidden.weights, too_long.weights)
@@ -134,7 +134,7 @@ def test_every_block_is_applied_once_although_pseudo_gradients_are_lost_in_trans
     assert used.keys() >= {divmod(block, BLOCKS // 2) for block in range(BLOCKS)}
 
 
-def test_a_worker_that_can_still_receive_has_diverged_all_the_same() -> None:
+def test_divergence_is_detected_although_the_worker_can_still_receive() -> None:
     with pytest.raises(RunFailed, match="every connected worker returned NaN or Inf"):
         Run(slower=3, diverges=3)
 

@@ -86,7 +86,7 @@ def test_late_gradients_are_interrupted_and_their_workers_restart_at_once() -> N
     assert interrupted.of("epoch")[-1] >= 2
 
 
-def test_the_scale_of_the_loss_falls_until_nothing_overflows_and_no_data_are_lost() -> None:
+def test_the_loss_scale_falls_until_nothing_overflows_and_no_data_are_lost() -> None:
     run = Run(strategy(backward={"precision": "float16"}))
     assert run.of("loss_scale")[-1] == 2.0**10  # the largest scale that never overflows
     assert run.of("epoch") == Run(strategy()).of("epoch")
@@ -103,7 +103,7 @@ def test_the_scale_is_the_smallest_that_was_used_and_many_good_steps_double_it()
     assert scale.scale == first / 2
 
 
-def test_local_steps_use_their_blocks_and_keep_each_workers_memory() -> None:
+def test_local_steps_use_their_blocks_and_keep_each_workers_optimizer_state() -> None:
     outer = {"name": "sgd", "lr": 0.7}
     run = Run(strategy(local=LocalSteps(3, outer)))
     assert not run.asked("gradient")

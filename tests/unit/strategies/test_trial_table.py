@@ -50,7 +50,7 @@ def test_only_needed_and_best_checkpoints_are_retained(seed: int, count: int, se
         assert len(present) <= table.prune_above or len(present) <= len(needed) + count + 1
 
 
-def test_the_needed_are_looked_through_a_few_times_only() -> None:
+def test_needed_checkpoints_are_scanned_only_a_few_times() -> None:
     checks = 0
 
     def needed(trials: int) -> Iterator[Checkpoint]:

@@ -258,7 +258,7 @@ class Faulty(Run):
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("cause", [Cause.USER_ERROR, Cause.NON_FINITE, Cause.TIMEOUT, Cause.OUT_OF_MEMORY])
-def test_a_trial_fails_by_itself_however_many_others_did_of_the_same(cause: Cause, workers: int) -> None:
+def test_trials_fail_independently_of_similar_failures(cause: Cause, workers: int) -> None:
     run = Faulty("random", workers=workers, failure=Failure(cause, "no")).go()
     trials = run.trials.table.trials.values()
     failed = [trial for trial in trials if trial.status is Status.FAILED]
@@ -273,7 +273,7 @@ def test_if_every_trial_fails_the_run_does_and_shows_the_users_own_traceback() -
     assert end.value.traceback == "Traceback: user code"
 
 
-def test_more_failures_than_may_be_end_the_run() -> None:
+def test_exceeding_the_failure_limit_fails_the_run() -> None:
     failed = sum(float(str(Scope(SPACE, 1, 9, 9.0).config(trial)["optimizer.lr"])) > 0.3 for trial in range(9))
     assert Faulty("random", replace(SETTINGS, may_fail=failed)).go().trials.finished
     with pytest.raises(RunFailed, match=rf"{failed} trials .*search.max_failed_trials.* {failed - 1};"):

@@ -11,7 +11,7 @@ def git(folder: Path, *arguments: str) -> None:
     subprocess.run(["git", *identity, *arguments], cwd=folder, check=True, capture_output=True)
 
 
-def test_a_commit_is_named_and_its_dirt_too(tmp_path: Path) -> None:
+def test_the_commit_and_its_dirty_state_are_reported(tmp_path: Path) -> None:
     git(tmp_path, "init")
     (tmp_path / "a").write_text("1")
     git(tmp_path, "add", "a")

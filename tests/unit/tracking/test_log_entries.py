@@ -46,7 +46,7 @@ def test_every_row_of_a_run_is_logged_once(history: History) -> None:
 
 
 @given(histories, st.floats(0, 1))
-def test_a_tracker_that_starts_anywhere_records_nothing_that_differs(history: History, share: float) -> None:
+def test_entries_do_not_depend_on_where_a_tracker_starts(history: History, share: float) -> None:
     start = round(share * len(history))
     whole, rest = set(expected_points(history)), set(expected_points(history[start:]))
     assert rest <= whole

@@ -38,7 +38,7 @@ def test_a_message_round_trips(message: Message) -> None:
 
 
 @given(st.integers(0, sum(len(encode_frame(message)) for message in MESSAGES)))
-def test_a_line_cut_anywhere_ends_after_its_last_whole_message(length: int) -> None:
+def test_a_stream_cut_anywhere_ends_after_its_last_whole_message(length: int) -> None:
     line = b"".join(map(encode_frame, MESSAGES))
     stream = io.BytesIO(line[:length])
     received = list(iter(lambda: read_frame(stream), b""))

@@ -247,7 +247,7 @@ def test_json_lines_are_columns_too(tmp_path: Path) -> None:
         ArrowData(tmp_path, cache=tmp_path / "cache")
 
 
-def test_rows_that_differ_in_length_are_for_a_collate_of_the_tasks_own(tmp_path: Path) -> None:
+def test_ragged_rows_need_a_custom_collate(tmp_path: Path) -> None:
     arrow_file(pa.table({"tokens": [[1, 2], [3], [4, 5, 6]], "label": [0, 1, 2]}), tmp_path / "x.arrow", 2)
     dataset = ArrowData(tmp_path / "x.arrow")
     with pytest.raises(DataInvalid, match=r"'tokens'.*Task\.collate"):
@@ -432,7 +432,7 @@ def test_files_that_differ_in_a_type_are_widened_or_refused(tmp_path: Path) -> N
         (("a.arrow", "b.parquet"), ".", "holds both Arrow and Parquet"),
     ],
 )
-def test_a_path_that_means_no_data_is_refused(tmp_path: Path, names: tuple[str, ...], path: str, message: str) -> None:
+def test_a_path_without_data_is_rejected(tmp_path: Path, names: tuple[str, ...], path: str, message: str) -> None:
     for name in names:
         (tmp_path / name).touch()
     with pytest.raises(DataInvalid, match=message):

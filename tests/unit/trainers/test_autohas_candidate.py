@@ -116,7 +116,7 @@ class UndefinedMetric(Digits):
         return {"ratio": float("nan")}
 
 
-def test_the_metric_that_is_chosen_by_is_divergence_too_if_it_is_not_finite() -> None:
+def test_a_non_finite_selection_metric_counts_as_divergence() -> None:
     context = Context(UndefinedMetric(), seed=3)
     assert candidate(context, steps=1, metric="ratio") == {"steps": 1, "diverged": 1}
     assert candidate(context, steps=1, metric="accuracy")["diverged"] == 0

@@ -68,7 +68,7 @@ def test_a_gradient_that_overflows_is_computed_again_at_half_the_scale_until_it_
     assert metrics == again
 
 
-def test_a_loss_that_is_not_finite_is_nobodys_overflow() -> None:
+def test_a_non_finite_loss_is_not_treated_as_overflow() -> None:
     training = Training("mlp")
     training.weights = {**training.weights, PARAMETERS: training.weights[PARAMETERS] * float("nan")}
     with pytest.raises(NonFinite):

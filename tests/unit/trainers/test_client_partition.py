@@ -132,7 +132,7 @@ def test_a_column_may_take_the_place_of_the_classes() -> None:
 
 
 @given(st.integers(0, 999_999), st.sampled_from([None, 0.1, 10.0]))
-def test_clients_that_draw_their_own_are_as_many_as_you_like(number: int, alpha: float | None) -> None:
+def test_sampled_clients_can_be_arbitrarily_many(number: int, alpha: float | None) -> None:
     description, dataset = Drawn(1_000_000, 3, samples=30, alpha=alpha), labelled(list(range(5)) * 20)
     clients = partition_dataset(description, dataset)
     assert len(clients) == 1_000_000
@@ -227,9 +227,7 @@ def test_targets_that_are_not_classes_are_rejected(dataset: Dataset[Any]) -> Non
 
 
 @given(label_lists, st.data(), st.integers(0, 2**63 - 1))
-def test_a_balanced_draw_takes_no_class_more_than_once_beyond_another(
-    labels: list[int], data: st.DataObject, seed: int
-) -> None:
+def test_a_balanced_sample_differs_by_at_most_one_per_class(labels: list[int], data: st.DataObject, seed: int) -> None:
     samples = data.draw(st.integers(1, len(labels)))
     indices = sample_balanced(torch.tensor(labels), samples, seed)
     assert len(set(indices.tolist())) == samples

@@ -26,7 +26,7 @@ def test_compressed_size_of_a_million_elements(name: str, most: float) -> None:
     more=st.integers(0, 1),
     fraction=st.floats(1e-3, 1),
 )
-def test_matrices_are_all_numbers_once_and_within_the_budget(shapes: Shapes, more: int, fraction: float) -> None:
+def test_matrices_cover_all_elements_once_and_fit_the_budget(shapes: Shapes, more: int, fraction: float) -> None:
     size = sum(prod(shape) for shape in shapes) + more
     assume(size)
     vector, found = torch.arange(1.0, size + 1), torch.zeros(size)

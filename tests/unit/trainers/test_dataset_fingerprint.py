@@ -55,7 +55,7 @@ def test_equal_data_have_equal_fingerprints_even_with_global_rng_transforms() ->
         TensorDataset(X, Y, Y),
     ],
 )
-def test_another_order_and_other_contents_have_another(other: Dataset[Any]) -> None:
+def test_order_and_contents_change_the_fingerprint(other: Dataset[Any]) -> None:
     assert compute_fingerprint(other) != pytest.approx(compute_fingerprint(TensorDataset(X, Y)), rel=1e-5)
 
 
@@ -71,7 +71,7 @@ def test_nondeterministic_data_have_no_fingerprint() -> None:
     assert fingerprint_dataset(partial(load_batch, Words({"even": 1, "odd": 2}, clock=True)), 20, 3) is None
 
 
-def test_nan_and_infinities_are_numbers_too() -> None:
+def test_nan_and_infinities_have_a_fingerprint() -> None:
     strange = torch.tensor([[float("nan")], [float("inf")], [1.0]])
     assert compute_fingerprint(TensorDataset(strange), 3) == compute_fingerprint(TensorDataset(strange.clone()), 3)
 

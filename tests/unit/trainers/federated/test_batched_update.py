@@ -157,7 +157,7 @@ def test_large_convolutions_match_too(optimizer: Mapping[str, Any]) -> None:
     require_equal(Small(), "large convolutions", settings("large convolutions", optimizer, proximal=0.1))
 
 
-def test_channels_are_last_while_clients_are_together_and_for_no_work_after_that() -> None:
+def test_channels_last_applies_only_during_the_vectorized_update() -> None:
     context, model = Context(Small(), seed=3), "large convolutions"
     weights, request, last = first(context, model), settings(model, {**SGD, "lr": 0.01}, epochs=1), set()
     context.model(request["model"]).module.get_submodule("2").register_forward_hook(

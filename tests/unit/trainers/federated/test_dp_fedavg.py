@@ -95,7 +95,7 @@ def test_the_noise_multiplier_found_is_just_enough() -> None:
     assert compute_epsilon(0.1, 50, enough, 1e-5) <= 2.0 < compute_epsilon(0.1, 50, enough - 0.01, 1e-5)
 
 
-def test_epsilon_falls_with_the_part_that_takes_part_and_is_infinite_without_noise() -> None:
+def test_epsilon_falls_with_the_sampling_rate_and_is_infinite_without_noise() -> None:
     assert (
         compute_epsilon(0.01, 50, 1.0, 1e-5) < compute_epsilon(0.1, 50, 1.0, 1e-5) < compute_epsilon(1.0, 50, 1.0, 1e-5)
     )

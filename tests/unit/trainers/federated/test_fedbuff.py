@@ -40,7 +40,7 @@ def test_fresh_updates_are_averaged_without_weights_bit_for_bit(clients: int) ->
 
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=6), st.floats(0.1, 2.0))
-def test_the_step_is_the_sum_of_updates_each_by_the_root_of_its_staleness(stale: list[int], server_lr: float) -> None:
+def test_each_update_is_discounted_by_the_root_of_its_staleness(stale: list[int], server_lr: float) -> None:
     weights = flat(0)
     updates = [
         Update(number, str(number), 5.0, flat(1 + number), flat(100 + number), staleness)

@@ -161,7 +161,7 @@ def test_a_clamped_scale_is_reported(limit: float, clamped: float) -> None:
     assert combined.metrics["clamped"] == clamped
 
 
-def test_few_one_sided_clients_a_round_do_not_stall_it() -> None:
+def test_a_few_non_iid_clients_per_round_do_not_stall_training() -> None:
     rules = {
         "fedavg": FEDAVG,
         "faithful": {**FEDLAW, "guard": False},
@@ -222,7 +222,7 @@ def test_a_client_whose_labels_are_wrong_loses_its_share() -> None:
     assert metrics["proxy_loss_after"] < metrics["proxy_loss_before"]
 
 
-def test_learning_on_the_proxy_helps_one_sided_clients() -> None:
+def test_learning_on_the_proxy_helps_non_iid_clients() -> None:
     accuracies = {}
     for rule in (FEDAVG, FEDLAW, {"name": "fine_tuning"}):
         federation = Federation(rule, clients=10, alpha=0.1, epochs=2)

@@ -116,7 +116,7 @@ def test_no_input_is_modified() -> None:
     assert [fingerprint(value) for value in given_values] == before
 
 
-def test_an_optimizers_memory_does_not_outlive_the_work() -> None:
+def test_optimizer_state_does_not_outlive_the_work_item() -> None:
     federation = Federation(FEDAVG, optimizer=SGD)
     first, _ = federation.local_update(0)
     federation.work_id -= 1
@@ -125,7 +125,7 @@ def test_an_optimizers_memory_does_not_outlive_the_work() -> None:
 
 
 @given(st.integers(2, 80), st.integers(1, 40), st.integers(0, 3))
-def test_an_epoch_shows_each_sample_once_and_never_one_alone(samples: int, batch_size: int, epoch: int) -> None:
+def test_an_epoch_has_each_sample_once_and_no_single_sample_batch(samples: int, batch_size: int, epoch: int) -> None:
     indices = torch.arange(100, 100 + samples)
     context = Context(Digits(), seed=5)
     data = SubsetLoader(context, Split.TRAIN, indices, batch_size)

@@ -26,7 +26,7 @@ def trained(
     return run_kind("local_update", inputs, params, federation.context.for_work(5))
 
 
-def test_the_server_gets_its_own_numbers_back_where_a_client_has_others() -> None:
+def test_the_server_receives_its_own_values_for_personal_parameters() -> None:
     federation = Federation({"name": "fedavg"})
     outputs, metrics = trained(federation, HEAD)
     spans = find_personal_spans(federation.context.model(federation.arguments).layout, HEAD)

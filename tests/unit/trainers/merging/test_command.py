@@ -108,7 +108,7 @@ def test_only_config_and_tokenizer_files_are_copied_from_the_first_source_that_h
         ),
     ],
 )
-def test_models_that_mean_other_words_by_a_row_are_refused(
+def test_models_with_different_vocabularies_are_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], file: str, words: object, others: object
 ) -> None:
     folders = [tmp_path / name for name in ("one", "two", "three")]

@@ -123,7 +123,7 @@ def test_crossing_quantiles_are_moved_outwards(seed: int) -> None:
     assert compute_coverage(outputs, truth, LEVELS) >= compute_coverage(raw, truth, LEVELS)
 
 
-def test_a_quantile_near_the_end_takes_many_samples() -> None:
+def test_an_extreme_quantile_needs_many_samples() -> None:
     require_calibration_samples(48, (0.05, 0.95))
     with pytest.raises(PredictionsInvalid, match=r"quantile 0\.05 .* 48 .* 47"):
         require_calibration_samples(47, (0.05, 0.95))

@@ -75,7 +75,7 @@ def test_no_weights_on_the_simplex_are_better(seed: int, members: int) -> None:
 
 
 @given(seed=seeds, members=st.integers(1, 8))
-def test_numbers_are_weighed_by_least_squares(seed: int, members: int) -> None:
+def test_regression_weights_are_least_squares(seed: int, members: int) -> None:
     draw = torch.Generator().manual_seed(seed)
     targets = torch.randn(40, 2, generator=draw)
     predictions = [targets + torch.randn(40, 2, generator=draw) for _ in range(members)]

@@ -56,7 +56,7 @@ def test_regmean_of_equal_inputs_is_the_mean_and_of_equal_layers_the_layer(seed:
 
 
 @given(seed=SEEDS)
-def test_fisher_weighs_each_number_by_its_information(seed: int) -> None:
+def test_fisher_weights_each_element_by_its_information(seed: int) -> None:
     weights, information = drawn(seed, 3, 4, 5), drawn(seed + 1, 3, 4, 5).square() + 0.1
     merged = fisher.function(None, list(weights), information=list(information))
     expected = np.average(weights.numpy(), axis=0, weights=information.numpy())
@@ -180,7 +180,7 @@ def test_every_recipe_that_learns_gives_the_same_bits_again(recipe: str, archite
     assert bool(one[PARAMETERS].isfinite().all())
 
 
-def test_data_of_their_own_must_be_named_by_the_data_set() -> None:
+def test_per_source_data_need_client_ids() -> None:
     _, children = parents("mlp", 2)
     with pytest.raises(ClientIdsMissing, match=r"`clients`.*`client_of`"):
         run("regmean_plusplus", children)

@@ -266,14 +266,14 @@ def patched(seed: int, rank: int) -> tuple[Tensor, list[Tensor], Tensor]:
 
 @given(seed=seeds, rank=st.integers(1, 4))
 @pytest.mark.parametrize("name", ["tsv_m", "wudi"])
-def test_tasks_that_do_not_meet_are_added_up_unharmed(name: str, seed: int, rank: int) -> None:
+def test_orthogonal_tasks_are_summed_unchanged(name: str, seed: int, rank: int) -> None:
     base, sources, total = patched(seed, rank)
     close(apply(name, base, sources), base + total, 1e-6)
 
 
 @given(seed=seeds)
 @pytest.mark.parametrize("name", ["tsv_m", "wudi", "wise_ft"])
-def test_one_model_is_given_back(name: str, seed: int) -> None:
+def test_a_single_model_is_returned_unchanged(name: str, seed: int) -> None:
     base, sources = models(seed, 1, 6, 4)
     close(apply(name, base, sources, alpha=1.0), sources[0])
 
@@ -312,7 +312,7 @@ def test_nuslerp_is_slerp_of_the_task_vectors(seed: int, t: float) -> None:
 
 
 @given(seed=seeds, count=counts, decay=st.floats(0, 0.99))
-def test_an_exponential_mean_is_the_one_that_a_training_keeps(seed: int, count: int, decay: float) -> None:
+def test_ema_equals_the_average_kept_during_training(seed: int, count: int, decay: float) -> None:
     _, sources = models(seed, count, 6)
     kept = sources[0]
     for source in sources[1:]:

@@ -97,7 +97,7 @@ def test_a_merge_of_batch_norm_has_statistics_of_its_own_activations() -> None:
     assert int(outputs["weights"]["buffer.2.num_batches_tracked"]) == 10
 
 
-def test_a_merge_that_cannot_be_is_refused() -> None:
+def test_an_invalid_merge_is_rejected() -> None:
     _, children = parents("mlp", 2)
     with pytest.raises(MethodNeeds, match="ties needs a base"):
         run("merge", sources(children), method="ties", options={}, sources=2)

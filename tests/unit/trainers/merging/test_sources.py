@@ -218,7 +218,7 @@ def test_a_file_that_is_not_a_model_is_identified(tmp_path: Path) -> None:
         (torch.complex64, "C64"),
     ],
 )
-def test_numbers_that_cannot_be_merged_are_named(tmp_path: Path, dtype: torch.dtype, code: str) -> None:
+def test_unmergeable_dtypes_are_named(tmp_path: Path, dtype: torch.dtype, code: str) -> None:
     path = tmp_path / "x.safetensors"
     save_file({"layer.weight": torch.zeros(4, dtype=dtype)}, path)
     with pytest.raises(SourceInvalid, match=rf"'layer.weight' .* {code} .*F32"):
@@ -245,7 +245,7 @@ def test_a_models_value_is_the_same_source_flat_or_as_a_state_dict() -> None:
         of_model("other", model.layout, {**module.state_dict(), "extra": torch.ones(1)})
 
 
-def test_sources_that_differ_are_refused_all_at_once_and_without_reading_numbers() -> None:
+def test_all_differences_between_sources_are_reported_from_headers_alone() -> None:
     tensors = dict(TENSORS)
     sources = [
         InMemory("one", tensors),
@@ -278,7 +278,7 @@ def test_every_tensor_that_is_not_finite_is_named_with_its_source() -> None:
     ]
 
 
-def test_a_mask_of_infinities_that_all_have_is_nothing_wrong() -> None:
+def test_a_shared_mask_of_infinities_is_accepted() -> None:
     mask = torch.full((4, 4), -torch.inf).triu(1)
     sources = [InMemory(name, {"mask": mask.clone(), "bias": torch.ones(2) * len(name)}) for name in ("one", "other")]
     assert unusable(sources, allow_unrelated=True) == []
@@ -318,7 +318,7 @@ def test_factors_that_both_differ_are_refused_and_one_that_differs_is_merged(pai
 
 
 @pytest.mark.parametrize("dtype", [torch.int8, torch.uint8, torch.int32, torch.bool])
-def test_integers_that_differ_are_refused_but_for_a_counter(dtype: torch.dtype) -> None:
+def test_differing_integers_are_rejected_except_for_a_counter(dtype: torch.dtype) -> None:
     scales = torch.ones(2)
     one = {"weight": torch.tensor([[0, 1], [1, 1]], dtype=dtype), "scale": scales, "seen": torch.tensor(3)}
     other = {**one, "scale": 2 * scales, "seen": torch.tensor(4)}

@@ -72,14 +72,14 @@ def test_regression_stacking_equals_scikit_learns_ridge(seed: int, members: int)
         assert weights[:-1, output].min() >= 0
 
 
-def test_the_module_of_numbers_adds_the_constant_to_any_shape() -> None:
+def test_the_regression_module_adds_its_bias_for_any_shape() -> None:
     predictions = [torch.randn(7), torch.randn(7)]
     module = Stacked([Constant(one) for one in predictions], 1, is_regression=True)
     module.weights.copy_(torch.tensor([[2.0], [0.5], [3.0]]))
     torch.testing.assert_close(module(torch.ones(1)), 2 * predictions[0] + predictions[1] / 2 + 3)
 
 
-def test_members_that_know_different_classes_are_worth_more_than_by_one_weight_each() -> None:
+def test_per_class_weights_beat_one_weight_per_member() -> None:
     draw = torch.Generator().manual_seed(1)
     targets = torch.arange(2000) % 4
     knows = torch.tensor([[4.0, 4, 0, 0], [0, 0, 4, 4]])

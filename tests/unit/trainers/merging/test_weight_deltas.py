@@ -53,7 +53,7 @@ def test_without_a_limit_a_residual_is_lossless(
     assert all(encode({"": again.tensor(name)}) == encode({"": model.tensor(name)}) for name in ("x", "y"))
 
 
-def test_a_change_of_few_directions_takes_few_bytes_and_more_bytes_keep_more(tmp_path: Path) -> None:
+def test_a_low_rank_delta_is_small_and_a_larger_budget_keeps_more(tmp_path: Path) -> None:
     model, base = tuned(tmp_path)
     wrong, kept = list[float](), list[float]()
     for share in (0.06, 0.09, 0.2):

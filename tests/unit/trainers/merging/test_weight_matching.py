@@ -85,7 +85,7 @@ def seen(module: nn.Module, inputs: Tensor) -> tuple[dict[str, Tensor], Symmetri
 
 
 @pytest.mark.parametrize("name", sorted(MODELS))
-def test_another_order_computes_the_same_and_is_found_again_to_the_bit(name: str) -> None:
+def test_a_permuted_model_computes_the_same_and_is_recovered_exactly(name: str) -> None:
     make, units = MODELS[name]
     torch.manual_seed(3)
     module, inputs = make().eval(), torch.randn(5, 6)
