@@ -46,7 +46,7 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
 
 def _compress_arrivals(arrivals: Sequence[Arrival], load: float, gpus: int) -> Sequence[Arrival]:
     """Compress the arrival times so that the work that fits before the last arrival is `load` of the capacity."""
-    lasts_s, wide = (np.array([getattr(arrival, name) for arrival in arrivals]) for name in ("lasts_s", "gpus"))
+    lasts_s, wide = (np.array([getattr(arrival, name) for arrival in arrivals]) for name in ("duration_s", "gpus"))
     when = np.array([arrival.arrived_s for arrival in arrivals]) / arrivals[-1].arrived_s
     shortest_s, longest_s = 3600.0, 1e8
     for _ in range(60):

@@ -56,7 +56,9 @@ def test_weights_equal_those_of_one_host_after_a_rank_on_the_second_node_is_kill
 
 def test_a_two_node_member_restarts_elsewhere_when_one_node_is_lost(cluster: Cluster, tmp_path: Path) -> None:
     file, launcher, lost = tmp_path / "begun", RayLauncher(cluster.address), list[bool]()
-    entry, peer_entry = (f"tests.support.forked_entry_points:{name}" for name in ("note_further", "answer"))
+    entry, peer_entry = (
+        f"tests.support.forked_entry_points:{name}" for name in ("record_peer_hosts", "accept_first_host")
+    )
     member = Member("both", entry, str(file), hosts=2, peer_entry=peer_entry)
     try:
         launcher.set_members([member], Mock(died=lambda member, _: lost.append(launcher.is_node_lost(member))))

@@ -45,7 +45,7 @@ class Command:
     ) -> None:
         with Path(os.devnull).open() as devnull, output.open("ab") as file:
             self._child = (fork_server or get_fork_server()).fork(
-                f"{__name__}:begin",
+                f"{__name__}:enter_and_run",
                 json.dumps([entry, argument, namespaces]),
                 path=sys.path,
                 environment={HASH_SEED: "0", **environment},
