@@ -111,9 +111,13 @@ def _save_refusal(file: str | None, error: RipienoError) -> None:
     from ripieno.orchestrator.storage.uris import redact_credentials
 
     if file and isinstance(error, BadInput) and not isinstance(error, JournalHeld | NoPlace):
-        first, *more = [one.message for one in error.problems] if isinstance(error, SpecInvalid) else [str(error)]
+        first, *messages = (
+            [problem.message for problem in error.problems] if isinstance(error, SpecInvalid) else [str(error)]
+        )
         with suppress(OSError):
-            text = first.replace(f"({Path.cwd()}/", "(") + (f" See the log for {len(more)} more." if more else "")
+            text = first.replace(f"({Path.cwd()}/", "(") + (
+                f" See the log for {len(messages)} more." if messages else ""
+            )
             Path(file).write_text(redact_credentials(text), encoding="utf-8", errors="backslashreplace")
 
 
@@ -125,8 +129,8 @@ app = typer.Typer(
 )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         try:
             print(f"ripieno {version('ripieno')}")
         except PackageNotFoundError:  # running from a working tree, as in `ray job submit --working-dir .`
@@ -177,10 +181,10 @@ def run(
     from ripieno.orchestrator.storage.recent_state_folders import remember_state_folder
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
-    usual, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
-    add_import_paths(*([usual.folder] if usual else []), Path.cwd(), *([spec.absolute().parent] if spec else []))
+    derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
+    add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *([spec.absolute().parent] if spec else []))
     served = [] if serve is None else [f"serve.address={json_.dumps(serve)}"]
-    given = [
+    all_overrides = [
         *([] if spec else make_tracking_overrides()),
         *overrides,
         *served,
@@ -189,69 +193,79 @@ def run(
     if debug:
         if check or seeds > 1:
             raise typer.BadParameter("--debug makes one run, so it cannot be combined with --check or --seeds.")
-        _exit(_debug(usual.spec if usual else spec or {}, given, name, show, resume=resume))
-    with Prestart(_get_ray_address()) as ahead:
+        _exit(_debug(derived.spec if derived else spec or {}, all_overrides, name, show, resume=resume))
+    with Prestart(_get_ray_address()) as prestart:
         log_to_stderr("warning")
-        begin = partial(_prestart_for_check, ahead) if check else partial(_prestart, ahead, name if resume else None)
-        wanted = checked(usual.spec if usual else spec or {}, given, make_capacity_check(ahead), begin, ahead)
-        if usual is not None and show == "people":
-            print(f"# Default spec. Save it to edit it, then: ripieno run FILE\n{format_spec(wanted)}", flush=True)
+        start_cluster = (
+            partial(_prestart_for_check, prestart) if check else partial(_prestart, prestart, name if resume else None)
+        )
+        checked_spec = checked(
+            derived.spec if derived else spec or {},
+            all_overrides,
+            make_capacity_check(prestart),
+            start_cluster,
+            prestart,
+        )
+        if derived is not None and show == "people":
+            print(
+                f"# Default spec. Save it to edit it, then: ripieno run FILE\n{format_spec(checked_spec)}", flush=True
+            )
         if check:
-            _print_plan(wanted, ahead, json)
+            _print_plan(checked_spec, prestart, json)
             return
-        remember_state_folder(Path(wanted.state))
+        remember_state_folder(Path(checked_spec.state))
         if seeds > 1:
             _run_seeds(
-                wanted,
+                checked_spec,
                 seeds,
-                lambda one, name: _start_or_resume(one, ahead, name, show, resume=resume),
+                lambda seeded, name: _start_or_resume(seeded, prestart, name, show, resume=resume),
                 name,
                 json=json,
             )
-        outcome = _start_or_resume(wanted, ahead, name, show, resume=resume)
+        outcome = _start_or_resume(checked_spec, prestart, name, show, resume=resume)
     _exit(outcome)
 
 
-def _debug(given: SpecInput, overrides: list[str], name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
+def _debug(source: SpecInput, overrides: list[str], name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.running.debug_run import check_for_debugging, debug_run
     from ripieno.orchestrator.storage.recent_state_folders import remember_state_folder
 
-    spec = check_for_debugging(given, overrides)
+    spec = check_for_debugging(source, overrides)
     remember_state_folder(Path(spec.state))
     watch = partial(run_in_foreground, show=show, live=False)
     return _finish_output(spec, debug_run(spec, name=name, resume=resume, watch=watch), show)
 
 
-def _run_seeds(spec: Spec, seeds: int, do: DoNamed, name: str | None, *, json: bool) -> NoReturn:
+def _run_seeds(spec: Spec, seeds: int, run_one: DoNamed, name: str | None, *, json: bool) -> NoReturn:
     """Run the spec once per seed and exit. If `name` is given, the runs are named `NAME-SEED`."""
     from ripieno.orchestrator.cli.multi_seed_runs import print_seed_summary, run_with_seeds
 
-    result = run_with_seeds(spec, seeds, lambda one: do(one, name and f"{name}-{one.seed}"))
+    result = run_with_seeds(spec, seeds, lambda seeded: run_one(seeded, name and f"{name}-{seeded.seed}"))
     print_seed_summary(result, as_json=json)
     raise typer.Exit(EXIT_CODES[result.outcome])
 
 
-def _prestart(ahead: Prestart, name: str | None, spec: Spec) -> ForkServer | None:
+def _prestart(prestart: Prestart, name: str | None, spec: Spec) -> ForkServer | None:
     """Prestart Ray and the workers, unless the run `name` exists and will be resumed.
 
     Resuming may re-execute this process with the run's hash seed, so nothing may be started before that.
     """
-    return ahead.begin(spec) if name is None or not (Path(spec.state) / name).exists() else None
+    return prestart.begin(spec) if name is None or not (Path(spec.state) / name).exists() else None
 
 
-def _prestart_for_check(ahead: Prestart, spec: Spec) -> ForkServer | None:
+def _prestart_for_check(prestart: Prestart, spec: Spec) -> ForkServer | None:
     """Prestart Ray and the fork server if the dry run needs a worker."""
     from ripieno.orchestrator.workers.temporary_worker import needs_worker
 
-    return ahead.begin(spec) if spec.task and needs_worker(spec, ahead.address) else None
+    return prestart.begin(spec) if spec.task and needs_worker(spec, prestart.address) else None
 
 
 def _select_output_mode(json: bool, quiet: bool) -> OutputMode:
     return "json" if json else "quiet" if quiet else "people"
 
 
-def _start_or_resume(spec: Spec, ahead: Prestart, name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
+def _start_or_resume(spec: Spec, prestart: Prestart, name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
     """Start the run or chain, or resume it if `resume` is set and it exists."""
     from ripieno.orchestrator.running.existing_run import find_existing_run
 
@@ -260,11 +274,13 @@ def _start_or_resume(spec: Spec, ahead: Prestart, name: str | None, show: Output
 
         before = read_run(folder)
         updated = before.spec.model_copy(update={"resources": spec.resources, "environment": spec.environment})
-        return _resume_run(before._replace(spec=updated), ahead, show)
+        return _resume_run(before._replace(spec=updated), prestart, show)
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.running.launch import launch_run
 
-    return _finish_output(spec, launch_run(spec, ahead, name=name, watch=partial(run_in_foreground, show=show)), show)
+    return _finish_output(
+        spec, launch_run(spec, prestart, name=name, watch=partial(run_in_foreground, show=show)), show
+    )
 
 
 @app.command()
@@ -298,9 +314,9 @@ def predict(
     paths = [str(file.absolute()) for file in files or ()]
     spec = build_predict_spec(trained, {"workers": workers, "split": split, "files": paths})
     add_import_paths(*trained.started.paths, Path.cwd())
-    with use_original_directory(trained.started), Prestart(_get_ray_address()) as ahead:
-        wanted = check(spec, overrides or (), make_capacity_check(ahead), ahead.begin, ahead)
-        outcome = _start_or_resume(wanted, ahead, name, _select_output_mode(json, quiet), resume=False)
+    with use_original_directory(trained.started), Prestart(_get_ray_address()) as prestart:
+        checked_spec = check(spec, overrides or (), make_capacity_check(prestart), prestart.begin, prestart)
+        outcome = _start_or_resume(checked_spec, prestart, name, _select_output_mode(json, quiet), resume=False)
     if to is not None and outcome.outcome == "done":
         copy_table(outcome.folder, to)
     _exit(outcome)
@@ -336,8 +352,8 @@ def resume(
 
     before = read_run(find_run_anywhere(run, state))
     updated = override_resources(before.spec, resources or ())
-    with Prestart(_get_ray_address()) as ahead:
-        outcome = _resume_run(before._replace(spec=updated), ahead, _select_output_mode(json, quiet))
+    with Prestart(_get_ray_address()) as prestart:
+        outcome = _resume_run(before._replace(spec=updated), prestart, _select_output_mode(json, quiet))
     _exit(outcome)
 
 
@@ -457,7 +473,7 @@ def sync(run: RunName, state: State = RUNS) -> None:
 add_examples(app)
 
 
-def _resume_run(run: RecordedRun, ahead: Prestart, show: OutputMode) -> Outcome:
+def _resume_run(run: RecordedRun, prestart: Prestart, show: OutputMode) -> Outcome:
     """Resume a run or a chain."""
     add_import_paths(Path.cwd())  # fallback for importing the task if the run's original folders are gone
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
@@ -465,7 +481,7 @@ def _resume_run(run: RecordedRun, ahead: Prestart, show: OutputMode) -> Outcome:
     from ripieno.orchestrator.running.launch import resume_run
 
     log_to_stderr("warning")  # keep early log lines out of --json output
-    return _finish_output(run.spec, resume_run(run, ahead, watch=partial(run_in_foreground, show=show)), show)
+    return _finish_output(run.spec, resume_run(run, prestart, watch=partial(run_in_foreground, show=show)), show)
 
 
 def _finish_output(spec: Spec, outcome: Outcome, show: OutputMode) -> Outcome:
@@ -477,11 +493,11 @@ def _finish_output(spec: Spec, outcome: Outcome, show: OutputMode) -> Outcome:
     return outcome
 
 
-def _print_plan(spec: Spec, ahead: Prestart, json: bool) -> None:
+def _print_plan(spec: Spec, prestart: Prestart, json: bool) -> None:
     from ripieno.orchestrator.cli.render_runs import render_plan
     from ripieno.orchestrator.running.run_plan import plan_run
 
-    found = plan_run(spec, ahead.address, ahead)
+    found = plan_run(spec, prestart.address, prestart)
     print_text_or_json(found, render_plan(found), json)
 
 

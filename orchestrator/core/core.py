@@ -103,7 +103,7 @@ class Core:
                     fail_unplaceable(state, attempt)
         state.needed = max(state.expected if state.now_s < state.grace_ends_s else 0, state.min_workers)
         state.short = len(placement.ready[WORKER]) < state.needed
-        placement.open(but=WORKER if state.short else ANY)
+        placement.open(excluded=WORKER if state.short else ANY)
         settle_rounds(state, strategy, self.quorum)
         for _ in range(MAX_ASKS_PER_BATCH):
             if state.due:
@@ -111,7 +111,7 @@ class Core:
                 state.actions.told.extend(due)
                 state.actions.rows.extend(strategy.tell(due))
             self._ask()
-            settle_rounds(state, strategy, self.quorum, asked=True)
+            settle_rounds(state, strategy, self.quorum, requested=True)
             if not state.due:
                 break
         else:
@@ -126,7 +126,9 @@ class Core:
         state.wakes += 1
         actions, state.actions = state.actions, NO_ACTIONS
         if self.common_inputs:
-            actions.submit = [one._replace(work=self.add_common_inputs(one.work)) for one in actions.submit]
+            actions.submit = [
+                assignment._replace(work=self.add_common_inputs(assignment.work)) for assignment in actions.submit
+            ]
         self._hash_decisions(actions)
         return actions
 
@@ -146,8 +148,8 @@ class Core:
         state = self.state
         deadlines_s = [round_.deadline_s for round_ in state.rounds.values()]
         deadlines_s += (state.patience_ends_s, state.grace_ends_s if state.short else inf)
-        ahead_s = [at_s for at_s in deadlines_s if state.now_s < at_s < inf]
-        return min(ahead_s) if ahead_s else None
+        future_s = [time_s for time_s in deadlines_s if state.now_s < time_s < inf]
+        return min(future_s) if future_s else None
 
     def _ask(self) -> None:
         state, placement = self.state, self.state.placement

@@ -110,12 +110,13 @@ class Pool(Protocol):
         """
 
     def reconcile(
-        self, outstanding: Sequence[Assignment], present: Sequence[str], wakes_seen: int, now_s: float
+        self, outstanding: Sequence[Assignment], present: Sequence[str], batches_handled: int, now_s: float
     ) -> None:
         """Make the pool agree with the journal after a resume.
 
-        A pool that survived redelivers every event batch after the first `wakes_seen`, and submits any of `outstanding`
-        that it never received. A new pool's first batch reports each of `outstanding` as PREEMPTED and each of
+        A pool that survived redelivers every event batch after the first `batches_handled`, and submits any of
+        `outstanding` that it never received. A new pool's first batch reports each of `outstanding` as PREEMPTED and
+        each of
         `present` (the workers connected according to the journal) as Left. The clock continues from `now_s`, the
         journal's last time.
         """

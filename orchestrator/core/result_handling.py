@@ -23,22 +23,24 @@ WORKER_GONE = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED)  # a `Left` 
 
 def handle_result(state: State, result: Result) -> None:
     """Handle a result. Duplicates and results of superseded attempts are ignored."""
-    flight = state.placement.flights.get(result.work_id)
-    if flight is None or flight.number != result.attempt:
+    attempt = state.placement.flights.get(result.work_id)
+    if attempt is None or attempt.number != result.attempt:
         state.repeats += 1
         return
-    state.placement.finish_attempt(flight)
-    work, worker, received_s = flight.work, flight.worker, result.received_s
+    state.placement.finish_attempt(attempt)
+    work, worker, received_s = attempt.work, attempt.worker, result.received_s
     round_ = state.find_awaiting_round(work)
     rung = round_ is not None and round_.rung is not None
     if work.counts is Counts.QUORUM and (round_trips := state.history.round_trips.get(worker)) is not None:
-        round_trips.append(RoundTrip(received_s, received_s - flight.dispatched_s, result.failure is None and not rung))
+        round_trips.append(
+            RoundTrip(received_s, received_s - attempt.dispatched_s, result.failure is None and not rung)
+        )
     if result.failure is not None:
-        _handle_failure(state, flight, result, result.failure)
+        _handle_failure(state, attempt, result, result.failure)
         return
     if work.counts is not Counts.TRANSFER and work.counts not in CONTROL:
         state.troubles.succeeded(worker)
-    completed = WorkResult(work, result, flight.dispatched_s)
+    completed = WorkResult(work, result, attempt.dispatched_s)
     if round_ is not None:
         round_.pending.discard(work.id)
         round_.counted.append(completed)
@@ -67,22 +69,22 @@ def fail_unplaceable(state: State, attempt: Attempt) -> None:
     _retry_or_give_up(state, attempt, WorkResult(work, result, now_s), failure)
 
 
-def _handle_failure(state: State, flight: Attempt, result: Result, failure: Failure) -> None:
-    work, worker, workers = flight.work, flight.worker, state.placement.workers
+def _handle_failure(state: State, attempt: Attempt, result: Result, failure: Failure) -> None:
+    work, worker, workers = attempt.work, attempt.worker, state.placement.workers
     state.note("failed", work.kind, work.id, worker, failure.cause, failure.message)
     peers = state.placement.ready[workers[worker].role]
     if work.kind == PREPARE:
         if failure.cause in WORKER_GONE:
             return
         peers = {other for other, joined in workers.items() if joined.role == workers[worker].role}
-    if reason := state.troubles.failed(flight, failure, peers):
+    if reason := state.troubles.failed(attempt, failure, peers):
         raise state.failed(reason, failure.traceback)
     if work.kind == PREPARE:
         mark_ready(state, worker)
     elif (
         work.counts is not Counts.QUORUM or work.late is Late.KEEP or state.find_awaiting_round(work)
     ):  # else no round needs it
-        _retry_or_give_up(state, flight, WorkResult(work, result, flight.dispatched_s), failure)
+        _retry_or_give_up(state, attempt, WorkResult(work, result, attempt.dispatched_s), failure)
 
 
 def _retry_or_give_up(state: State, attempt: Attempt, completed: WorkResult, failure: Failure) -> None:

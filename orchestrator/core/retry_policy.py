@@ -52,8 +52,8 @@ def decide_retry(attempt: Attempt, failure: Failure) -> Attempt | str | None:
     """Return the next attempt, an error message if the work was required, or None to report it as failed."""
     work, rule = attempt.work, RETRY_RULES[failure.cause]
     failures = (*attempt.failures, (failure.cause, failure.message))
-    often = sum(cause == failure.cause for cause, _ in failures) >= rule.attempts
-    if not often and work.counts not in CONTROL and not (rule.elsewhere and work.place.worker):
+    exhausted = sum(cause == failure.cause for cause, _ in failures) >= rule.attempts
+    if not exhausted and work.counts not in CONTROL and not (rule.elsewhere and work.place.worker):
         return Attempt(work, attempt.number + 1, attempt.worker if rule.elsewhere else ANY, failures)
     if work.counts is Counts.REQUIRED:
         return f"{work.kind} {work.id} failed permanently: {failure.cause}: {failure.message}"
@@ -87,35 +87,35 @@ class FailureTracker(Struct):
         failed = ", ".join(f"{worker} ({cause})" for worker, (cause, _) in self.latest.items())
         return f"no usable worker is left; the last attempt failed on {failed}" if failed else ""
 
-    def failed(self, flight: Attempt, failure: Failure, alike: Collection[str]) -> str:
-        """Record a failure and return the reason to end the run, or "". `alike` are workers that could take over."""
-        work, cause, message = flight.work, failure.cause, failure.message
+    def failed(self, attempt: Attempt, failure: Failure, peers: Collection[str]) -> str:
+        """Record a failure and return the reason to end the run, or "". `peers` are workers that could take over."""
+        work, cause, message = attempt.work, failure.cause, failure.message
         if OPTIONAL in work.params:
             return ""
         if self.independent and work.kind != PREPARE and work.counts is not Counts.REQUIRED:
             return ""
         if cause is Cause.USER_ERROR and work.kind != PREPARE:  # one worker's failed preparation is not conclusive
-            if (cause, message) in flight.failures:
+            if (cause, message) in attempt.failures:
                 return f"{work.kind} {work.id} raised {message} on two workers"
             if message == self.last_error:
                 return f"two work items in a row raised {message}"
             self.last_error = message
         if not RETRY_RULES[cause].hopeless:
             return ""
-        text = self.latest[flight.worker] = (cause, message if cause is Cause.USER_ERROR else "")
-        if any(self.latest.get(worker) != text for worker in alike):
+        text = self.latest[attempt.worker] = (cause, message if cause is Cause.USER_ERROR else "")
+        if any(self.latest.get(worker) != text for worker in peers):
             return ""
         return (
             NON_FINITE_AT_START if cause is Cause.NON_FINITE and not self.begun else RETRY_RULES[cause].hopeless
         ).format(message)
 
-    def check_fingerprints(self, worker: str, figures: Mapping[str, float]) -> str:
+    def check_fingerprints(self, worker: str, metrics: Mapping[str, float]) -> str:
         """Return an error message if a worker's data fingerprint differs from another worker's, else ""."""
-        for name in figures:
+        for name in metrics:
             if name.startswith(FINGERPRINT):
                 known = self.likenesses.setdefault(name, {})
-                known[worker] = figures[name]
+                known[worker] = metrics[name]
                 other, fingerprint = next(iter(known.items()))
-                if not isclose(figures[name], fingerprint, rel_tol=FINGERPRINT_TOLERANCE):
+                if not isclose(metrics[name], fingerprint, rel_tol=FINGERPRINT_TOLERANCE):
                     return DATA_MISMATCH.format(worker, other, name.removeprefix(FINGERPRINT))
         return ""

@@ -41,11 +41,11 @@ def accept_work(state: State, work: Work) -> None:
             history.tails_s, history.met_s = [*history.tails_s, state.now_s - history.met_s][-TAILS:], None
 
 
-def settle_rounds(state: State, strategy: Strategy, quorum: Quorum, asked: bool = False) -> None:
+def settle_rounds(state: State, strategy: Strategy, quorum: Quorum, requested: bool = False) -> None:
     """Consult the quorum for rounds that changed, and end the rounds whose quorum is met.
 
     Args:
-        asked: The strategy was just asked, so workers that are still idle get no more work in these rounds.
+        requested: The strategy was just asked, so workers that are still idle get no more work in these rounds.
     """
     for round_ in state.rounds.values():
         if state.short or round_.met or not round_.counted:
@@ -58,7 +58,7 @@ def settle_rounds(state: State, strategy: Strategy, quorum: Quorum, asked: bool 
         wait_for, arrived = decided.decision.wait_for, len(round_.counted)
         if state.now_s >= round_.deadline_s:
             wait_for = min(wait_for, decided.decision.at_least)
-        if arrived >= wait_for or (asked and not round_.pending and not _list_askable(round_, state, strategy)):
+        if arrived >= wait_for or (requested and not round_.pending and not _list_askable(round_, state, strategy)):
             _reach_quorum(round_, state, decided)
 
 
@@ -72,8 +72,8 @@ def _list_askable(round_: Round, state: State, strategy: Strategy) -> set[str]:
     """Return the busy or newly free workers that have no work in this round yet and may still get some."""
     placement, requested = state.placement, round_.asked
     ready = placement.ready[WORKER]
-    seen_again = {flight.worker for flight in placement.flights.values()}.union(placement.fresh)
-    return {worker for worker in seen_again if worker in ready and worker not in requested and strategy.may_ask(worker)}
+    changed = {attempt.worker for attempt in placement.flights.values()}.union(placement.fresh)
+    return {worker for worker in changed if worker in ready and worker not in requested and strategy.may_ask(worker)}
 
 
 def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> DecisionRecord:

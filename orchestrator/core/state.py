@@ -93,5 +93,5 @@ class State(Struct):
         del self.story[:-RECENT_EVENTS]
 
     def failed(self, reason: str, traceback: str = "") -> RunFailed:
-        lines = (f"  {at_s:10.3f} s  {' '.join(map(str, words))}" for at_s, *words in self.story)
+        lines = (f"  {time_s:10.3f} s  {' '.join(map(str, words))}" for time_s, *words in self.story)
         return RunFailed(reason, ("recent events:", *lines), traceback)

@@ -51,11 +51,11 @@ class Placement(Struct):
         self.absent.discard(worker)
         self.closed[worker] = None
 
-    def open(self, but: str) -> None:
-        """Make the slots of all ready workers available, except for the role `but`."""
+    def open(self, excluded: str) -> None:
+        """Make the slots of all ready workers available, except for the role `excluded`."""
         for worker in list(self.closed):
             joined = self.workers[worker]
-            if joined.role != but:
+            if joined.role != excluded:
                 del self.closed[worker]
                 self.free[joined.role][worker] = joined.slots
                 self.fresh.append(worker)
@@ -78,7 +78,7 @@ class Placement(Struct):
         place = attempt.work.place
         queue = self.queues.setdefault(PINNED if place.worker else place.role, [])
         if attempt.number > 1:
-            same_worker = (at for at, other in enumerate(queue) if other.work.place.worker == place.worker)
+            same_worker = (index for index, other in enumerate(queue) if other.work.place.worker == place.worker)
             queue.insert(next(same_worker, len(queue)), attempt)
         else:
             queue.append(attempt)
@@ -86,7 +86,7 @@ class Placement(Struct):
     def drop(self, work_ids: Set[int]) -> None:
         """Remove queued work, except work with `Late.KEEP`. Cost: O(queued)."""
         for queue in self.queues.values():
-            queue[:] = [one for one in queue if one.work.id not in work_ids or one.work.late is Late.KEEP]
+            queue[:] = [queued for queued in queue if queued.work.id not in work_ids or queued.work.late is Late.KEEP]
 
     def place(self, now_s: float) -> Iterator[Assignment]:
         """Assign queued work to free slots: pinned work first, then in request order."""
@@ -107,13 +107,13 @@ class Placement(Struct):
         self.flights[work.id] = Attempt(work, number, worker, failures, now_s)
         return Assignment(work, worker, number)
 
-    def finish_attempt(self, flight: Attempt) -> None:
+    def finish_attempt(self, attempt: Attempt) -> None:
         """Remove a finished attempt and free its slot."""
-        del self.flights[flight.work.id]
-        if flight.work.kind != PREPARE and flight.work.counts not in CONTROL:
-            free = self.free[self.workers[flight.worker].role]
-            free[flight.worker] = free.get(flight.worker, 0) + 1
-            self.fresh.append(flight.worker)
+        del self.flights[attempt.work.id]
+        if attempt.work.kind != PREPARE and attempt.work.counts not in CONTROL:
+            free = self.free[self.workers[attempt.worker].role]
+            free[attempt.worker] = free.get(attempt.worker, 0) + 1
+            self.fresh.append(attempt.worker)
 
     def _choose(self, place: Place, avoid: str) -> str:
         """Return a worker with a free slot, or ANY. `avoid` is used only if it is the only ready worker."""

@@ -43,15 +43,15 @@ def leave(state: State, left: Left) -> list[Attempt]:
     state.note("left", worker, left.cause)
     state.troubles.left(worker)
     state.history.round_trips.pop(worker, None)
-    for unsent in [given for given in submit if given.worker == worker]:
+    for unsent in [assignment for assignment in submit if assignment.worker == worker]:
         submit.remove(unsent)  # it joined in this batch, and its PREPARE was not sent yet
         del placement.flights[unsent.work.id]
     if worker in placement.ready[placement.workers[worker].role]:
-        nobody = placement.ready[WORKER] <= {worker}
-        state.grace_ends_s = inf if nobody else state.grace_ends_s
+        is_last = placement.ready[WORKER] <= {worker}
+        state.grace_ends_s = inf if is_last else state.grace_ends_s
         for round_ in state.rounds.values():
             round_.asked.discard(worker)  # it may be asked again after reconnecting
-            round_.decided, round_.interrupted = None, round_.interrupted or nobody
+            round_.decided, round_.interrupted = None, round_.interrupted or is_last
     return placement.leave(worker)
 
 

@@ -73,7 +73,7 @@ def decode_header(file: Path, data: bytes) -> tuple[Header, int, int]:
     head = _HEAD_1 if data.startswith(_MAGIC + b"\1\0") else _HEAD
     if data[: len(_MAGIC)] != _MAGIC[: len(data)] or len(data) < head.size + _CRC.size:
         raise JournalDamaged(str(file), 0, "this file is not a Ripieno journal file")
-    _, version, *born, fence, position, run_bytes = head.unpack_from(data)
+    _, version, *journal_id, fence, position, run_bytes = head.unpack_from(data)
     if version not in (1, _FORMAT):
         raise JournalDamaged(
             str(file),
@@ -85,7 +85,7 @@ def decode_header(file: Path, data: bytes) -> tuple[Header, int, int]:
     if data[end : end + _CRC.size] != _CRC.pack(seal):
         raise JournalDamaged(str(file), 0, "the segment's header fails its checksum")
     return (
-        Header(data[head.size : end].decode(), born[0] if born else FIRST_RELEASE, fence, position),
+        Header(data[head.size : end].decode(), journal_id[0] if journal_id else FIRST_RELEASE, fence, position),
         end + _CRC.size,
         seal,
     )

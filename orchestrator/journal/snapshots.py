@@ -52,7 +52,9 @@ def _pack_round_trips(trips: Any) -> str:
 def _unpack_round_trips(_: type, packed: str) -> deque[RoundTrip]:
     flat = iter(array("d", b64decode(packed)))
     round_trips = zip(flat, flat, flat, strict=True)
-    return deque((RoundTrip(ended_s, took_s, bool(finished)) for ended_s, took_s, finished in round_trips), ROUND_TRIPS)
+    return deque(
+        (RoundTrip(ended_s, duration_s, bool(finished)) for ended_s, duration_s, finished in round_trips), ROUND_TRIPS
+    )
 
 
 class RestorePoint(NamedTuple):
@@ -91,22 +93,22 @@ class Snapshots:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def save(self, wakes: int, state: Json, checksums: Mapping[Ref, str] = {}) -> Snapshot:
+    def save(self, batches: int, state: Json, checksums: Mapping[Ref, str] = {}) -> Snapshot:
         """Write a state durably and return the record that the caller must append to the journal.
 
         Keeps the two previous snapshots, and deletes older ones and any that are ahead of this one. Raises OSError.
         Cost: 20 ms per MB of JSON, plus two syncs.
         """
-        file = self._folder / f"snapshot-{wakes:09d}.json"
-        content = {"format": _FORMAT, "wakes": wakes, "state": state, "checksums": checksums}
+        file = self._folder / f"snapshot-{batches:09d}.json"
+        content = {"format": _FORMAT, "wakes": batches, "state": state, "checksums": checksums}
         data = json.dumps(content, separators=(",", ":")).encode()
         write_durably(file, [data])
         for number, later in self._list_files():
-            if number > wakes:  # the journal has since lost its end
+            if number > batches:  # the journal has since lost its end
                 later.unlink()
         for _, old in self._list_files()[:-_KEPT]:
             old.unlink()
-        return Snapshot(wakes, file.name, sha256(data).hexdigest(), get_code_version())
+        return Snapshot(batches, file.name, sha256(data).hexdigest(), get_code_version())
 
     def points(self, journal: Journal | JournalReader) -> Iterator[RestorePoint]:
         """Yield restore points: the valid snapshots, newest first, then the start of the run.
@@ -154,13 +156,13 @@ class Snapshots:
         )
 
 
-def _find_records(journal: Journal | JournalReader, wakes: int, file: str) -> dict[str, tuple[int, Snapshot]]:
+def _find_records(journal: Journal | JournalReader, batches: int, file: str) -> dict[str, tuple[int, Snapshot]]:
     """Map each checksum journaled for this file to its replay position and record.
 
     A record that follows n event batches has a position of at least n, so earlier records are not read.
     """
     return {
         record.sha256: (position - record.lag if record.lag else position + 1, record)
-        for position, record in enumerate(journal.records(since=wakes), start=wakes)
+        for position, record in enumerate(journal.records(since=batches), start=batches)
         if isinstance(record, Snapshot) and record.file == file
     }

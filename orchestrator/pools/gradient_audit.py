@@ -101,7 +101,7 @@ class GradientAuditor:
             if len(checksums) > 1:
                 ((usual, votes),) = Counter(checksums.values()).most_common(1)
                 majority = sorted(
-                    name for name, one in checksums.items() if one == usual and 2 * votes > len(checksums)
+                    name for name, checksum in checksums.items() if checksum == usual and 2 * votes > len(checksums)
                 )
                 others = sorted(checksums.keys() - majority)
                 for name in others if majority else ():

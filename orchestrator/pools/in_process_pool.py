@@ -60,7 +60,7 @@ class InlinePool:
         return EventBatch(self._now_s(), ())
 
     def reconcile(
-        self, outstanding: Sequence[Assignment], present: Sequence[str], wakes_seen: int, now_s: float
+        self, outstanding: Sequence[Assignment], present: Sequence[str], batches_handled: int, now_s: float
     ) -> None:
         self._started_s = self._clock() - now_s
         left = [Left(worker, Cause.PREEMPTED) for worker in present]

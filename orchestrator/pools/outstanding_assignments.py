@@ -71,8 +71,8 @@ class OutstandingAssignments:
         elif was_running:
             self._start_timeout(next(iter(queue)))
 
-    def record_duration(self, kind: str, took_s: float) -> None:
-        self._longest_s[kind] = max(self._longest_s.get(kind, 0.0), took_s)
+    def record_duration(self, kind: str, duration_s: float) -> None:
+        self._longest_s[kind] = max(self._longest_s.get(kind, 0.0), duration_s)
 
     def list_queued(self, worker: str) -> list[Assignment]:
         """Return a worker's assignments except control work, the running one first."""

@@ -29,7 +29,7 @@ def assignment_to_proto(assignment: Assignment) -> pb.Assignment:
 
 def assignment_from_proto(message: pb.Assignment, worker: str) -> Assignment:
     """Convert an assignment received by `worker`."""
-    inputs = {given.input: Ref(given.value) for given in message.inputs}
+    inputs = {item.input: Ref(item.value) for item in message.inputs}
     work = Work(message.attempt.work_id, message.round, message.kind, inputs, _unpacked(message.params))
     return Assignment(work, worker, message.attempt.attempt)
 
@@ -71,8 +71,10 @@ def result_from_proto(message: pb.Result, worker: str, received_s: float) -> Res
     return Result(attempt.work_id, attempt.attempt, worker, outputs, metrics, message.computed_s, received_s, failure)
 
 
-def _failure_from_proto(said: pb.Failure) -> Failure:
+def _failure_from_proto(message: pb.Failure) -> Failure:
     try:
-        return Failure(Cause(said.cause), said.message, said.traceback)
+        return Failure(Cause(message.cause), message.message, message.traceback)
     except ValueError:
-        return Failure(Cause.BAD_REPLY, f"the worker reported the unknown failure cause {said.cause!r}: {said.message}")
+        return Failure(
+            Cause.BAD_REPLY, f"the worker reported the unknown failure cause {message.cause!r}: {message.message}"
+        )

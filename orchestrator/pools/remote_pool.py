@@ -278,7 +278,7 @@ class RemotePool:
         return [*map(_sanitize_event, self._take_audits(events))], None in notifications
 
     def reconcile(
-        self, outstanding: Sequence[Assignment], present: Sequence[str], wakes_seen: int, now_s: float
+        self, outstanding: Sequence[Assignment], present: Sequence[str], batches_handled: int, now_s: float
     ) -> None:
         """Fail all work and workers of the previous engine. Workers exit with their engine, so none survive."""
         self._zero_s = monotonic() - now_s

@@ -34,24 +34,24 @@ class SilenceDetector:
         self._lagging: set[str] = set()  # at the previous check
         self._suspected: dict[str, float] = {}  # worker -> when it was last heard
 
-    def check(self, heard_s: Mapping[str, float | None]) -> set[str]:
+    def check(self, last_message_s: Mapping[str, float | None]) -> set[str]:
         """Return the workers that are silent now and were at the previous check. Call it every `interval_s`.
 
         Args:
-            heard_s: For each member, when it was last heard; None if its stream is broken.
+            last_message_s: For each member, when it was last heard; None if its stream is broken.
         """
         self._limit_s = max(self._shortest_s, self._limit_s * max(0.0, 1 - self.interval_s / DECAY_S))
         for worker, before_s in list(self._suspected.items()):
-            now_s = heard_s.get(worker)
+            now_s = last_message_s.get(worker)
             if now_s != before_s:
                 del self._suspected[worker]
                 if now_s is not None and 2 * (now_s - before_s) <= self._longest_s:
                     self._limit_s = max(self._limit_s, 2 * (now_s - before_s))
-        known = {worker: at_s for worker, at_s in heard_s.items() if at_s is not None}
+        known = {worker: time_s for worker, time_s in last_message_s.items() if time_s is not None}
         if not known:
             return set()
         oldest_s = max(known.values()) - self._limit_s
-        lagging = {worker for worker in heard_s if worker not in known or known[worker] < oldest_s}
+        lagging = {worker for worker in last_message_s if worker not in known or known[worker] < oldest_s}
         silent, self._lagging = lagging & self._lagging, lagging
         self._suspected.update((worker, known[worker]) for worker in silent & known.keys())
         return silent

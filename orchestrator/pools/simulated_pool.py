@@ -125,10 +125,10 @@ class VirtualPool:
             self._push(0.0, Joined(f"{AGGREGATOR}-{number}", role=AGGREGATOR))
         for number in range(workers):
             self._push(0.0, Joined(f"worker-{number}", slots))
-        for at_s, worker in self._faults.leaves:
-            self._push(at_s, Left(worker, Cause.PREEMPTED))
-        for at_s, worker in self._faults.joins:
-            self._push(at_s, Joined(worker, slots))
+        for time_s, worker in self._faults.leaves:
+            self._push(time_s, Left(worker, Cause.PREEMPTED))
+        for time_s, worker in self._faults.joins:
+            self._push(time_s, Joined(worker, slots))
 
     def submit(self, assignments: Sequence[Assignment]) -> None:
         latency, faults, now_s, seed = self._latency, self._faults, self._now_s, self._seed
@@ -159,20 +159,20 @@ class VirtualPool:
                 self._push(now_s + seconds, Reply(assignment, now_s))
 
     def cancel(self, work_ids: Sequence[int]) -> None:
-        wanted = set(work_ids)
-        for key, assignment in self._outstanding.items() if wanted else ():
-            if key[0] in wanted and key not in self._hung:
+        ids = set(work_ids)
+        for key, assignment in self._outstanding.items() if ids else ():
+            if key[0] in ids and key not in self._hung:
                 self._push(*self._cancel_attempt(key, assignment))
 
     def _cancel_attempt(self, key: Key, assignment: Assignment) -> tuple[float, Reply]:
         """Return the end time and reply of a cancelled attempt. Multi-step work returns its completed steps."""
-        begun_s, seconds = self._takes_s.get(key, (self._now_s, 1.0))
+        start_s, seconds = self._takes_s.get(key, (self._now_s, 1.0))
         work, steps = assignment.work, cast(int, assignment.work.params.get(STOP_AFTER) or 1)
-        done = ceil((self._now_s - begun_s) / seconds * steps - STEP_TOLERANCE)
+        done = ceil((self._now_s - start_s) / seconds * steps - STEP_TOLERANCE)
         if done <= 0 or steps == 1:
             return self._now_s, Reply(assignment, self._now_s, CANCELLED)
         part = work._replace(params={**work.params, STOP_AFTER: min(done, steps)})
-        return max(self._now_s, begun_s + done * seconds / steps), Reply(assignment._replace(work=part), begun_s)
+        return max(self._now_s, start_s + done * seconds / steps), Reply(assignment._replace(work=part), start_s)
 
     def wait(self, deadline_s: float | None) -> EventBatch:
         batch = self._again.popleft() if self._again else self._take_batch(deadline_s)
@@ -194,23 +194,23 @@ class VirtualPool:
         return EventBatch(self._now_s, tuple(events))
 
     def reconcile(
-        self, outstanding: Sequence[Assignment], present: Sequence[str], wakes_seen: int, now_s: float
+        self, outstanding: Sequence[Assignment], present: Sequence[str], batches_handled: int, now_s: float
     ) -> None:
         """Redeliver the events that the resumed engine has not seen, and submit work that the pool never got."""
-        if self._deliveries < wakes_seen:  # a new pool: outstanding work was lost with the old one
-            self._deliveries = wakes_seen
+        if self._deliveries < batches_handled:  # a new pool: outstanding work was lost with the old one
+            self._deliveries = batches_handled
             self._start_over(outstanding, present, now_s)
             return
-        while self._deliveries > wakes_seen:
+        while self._deliveries > batches_handled:
             self._again.appendleft(self._delivered.pop())
             self._deliveries -= 1
-        again = {
+        redelivered = {
             (event.work_id, event.attempt)
             for batch in self._again
             for event in batch.events
             if isinstance(event, Result)
         }
-        known = again | self._outstanding.keys()
+        known = redelivered | self._outstanding.keys()
         self.submit([item for item in outstanding if (item.work.id, item.attempt) not in known])
 
     def interrupt(self) -> None:
@@ -219,8 +219,8 @@ class VirtualPool:
     def close(self) -> None:
         """Do nothing; there are no resources to free."""
 
-    def _push(self, at_s: float, due: Scheduled) -> None:
-        heappush(self._heap, (at_s, self._pushed, due))
+    def _push(self, time_s: float, due: Scheduled) -> None:
+        heappush(self._heap, (time_s, self._pushed, due))
         self._pushed += 1
 
     def _process_scheduled(self, due: Scheduled, events: list[Event]) -> None:
@@ -277,7 +277,7 @@ class VirtualPool:
 
     def _start_over(self, outstanding: Sequence[Assignment], present: Sequence[str], now_s: float) -> None:
         self._now_s = now_s
-        self._heap = [(max(at_s, now_s), number, due) for at_s, number, due in self._heap]
+        self._heap = [(max(time_s, now_s), number, due) for time_s, number, due in self._heap]
         heapify(self._heap)
         lost = Failure(
             Cause.PREEMPTED,

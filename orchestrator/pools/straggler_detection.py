@@ -22,9 +22,9 @@ class StragglerDetector:
         self._quickest_s: defaultdict[str, dict[str, float]] = defaultdict(dict)  # by kind of work, and by worker
         self._answers = Counter[tuple[str, str]]()
 
-    def answered(self, worker: str, kind: str, took_s: float) -> None:
+    def answered(self, worker: str, kind: str, duration_s: float) -> None:
         quickest_s = self._quickest_s[kind]
-        quickest_s[worker] = min(took_s, quickest_s.get(worker, took_s))
+        quickest_s[worker] = min(duration_s, quickest_s.get(worker, duration_s))
         self._answers[kind, worker] += 1
 
     def found(self, now_s: float) -> Set[str]:
@@ -34,10 +34,12 @@ class StragglerDetector:
         slow = set[str]()
         for kind, quickest_s in self._quickest_s.items():
             known = {
-                worker: took_s for worker, took_s in quickest_s.items() if self._answers[kind, worker] >= MIN_RESULTS
+                worker: duration_s
+                for worker, duration_s in quickest_s.items()
+                if self._answers[kind, worker] >= MIN_RESULTS
             }
             usual_s = median_low(known.values()) if known else 0.0
-            slow |= {worker for worker, took_s in known.items() if took_s > SLOWDOWN_THRESHOLD * usual_s}
+            slow |= {worker for worker, duration_s in known.items() if duration_s > SLOWDOWN_THRESHOLD * usual_s}
         self._looked_s = now_s
         self._quickest_s.clear()
         self._answers.clear()

@@ -47,22 +47,22 @@ def run_unobserved(spec: Spec, runner: Runner) -> Outcome:
 
 def launch_run(
     spec: Spec,
-    ahead: Prestart,
+    prestart: Prestart,
     *,
     name: str | None = None,
     watch: RunWrapper = run_unobserved,
     callbacks: Sequence[Callback] = (),
 ) -> Outcome:
     """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `lifecycle.start`."""
-    ahead.begin(spec)
+    prestart.begin(spec)
     require_experiment(spec)
-    engine = _Launcher(ahead, watch, callbacks)
+    engine = _Launcher(prestart, watch, callbacks)
     if spec.then:
-        return run_chain(spec, do=engine.do, name=name, fork_server=ahead.fork_server)
+        return run_chain(spec, do=engine.do, name=name, fork_server=prestart.fork_server)
     return engine.start(spec, name)
 
 
-def resume_run(run: RecordedRun, ahead: Prestart, *, watch: RunWrapper = run_unobserved) -> Outcome:
+def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_unobserved) -> Outcome:
     """Resume a run or chain with the resources in its spec. Return the stored outcome if it is already done.
 
     Cluster capacity is checked again, because the cluster may have changed. May re-execute this process; see
@@ -72,20 +72,20 @@ def resume_run(run: RecordedRun, ahead: Prestart, *, watch: RunWrapper = run_uno
         NoPlace: The cluster cannot hold the run. See also `lifecycle.resume`.
     """
     if run.journal.is_of_first_release():
-        return _continue_first_release(run, ahead, watch)
+        return _continue_first_release(run, prestart, watch)
     ensure_hash_seed(run.started.hash_seed)
     folder, before = run.files.path, load_outcome(run.files.path)
     if before is None or before.outcome != "done":
         activate_environment(run.spec, run.files.state, Path(run.started.folder))
-        ahead.begin(run.spec)
-    require_capacity(run.spec, ahead)
-    engine = _Launcher(ahead, watch)
+        prestart.begin(run.spec)
+    require_capacity(run.spec, prestart)
+    engine = _Launcher(prestart, watch)
     if run.spec.then:
-        return resume_chain(folder, run.spec.resources, do=engine.do, fork_server=ahead.fork_server)
+        return resume_chain(folder, run.spec.resources, do=engine.do, fork_server=prestart.fork_server)
     return engine.resume(run.spec, folder)
 
 
-def _continue_first_release(run: RecordedRun, ahead: Prestart, watch: RunWrapper) -> Outcome:
+def _continue_first_release(run: RecordedRun, prestart: Prestart, watch: RunWrapper) -> Outcome:
     """Finish a run of release 06598dc as a new run, or resume that new run if it exists."""
     outcome = load_outcome(run.files.path)
     if outcome is not None and outcome.outcome == "done":
@@ -94,10 +94,10 @@ def _continue_first_release(run: RecordedRun, ahead: Prestart, watch: RunWrapper
     if has_started(successor):
         continued = read_run(successor.path)
         spec = continued.spec.model_copy(update={"resources": run.spec.resources})
-        return resume_run(continued._replace(spec=spec), ahead, watch=watch)
+        return resume_run(continued._replace(spec=spec), prestart, watch=watch)
     return launch_run(
-        check(plan_remainder(run), (), make_capacity_check(ahead), cluster=ahead),
-        ahead,
+        check(plan_remainder(run), (), make_capacity_check(prestart), cluster=prestart),
+        prestart,
         name=successor.run,
         watch=watch,
     )
@@ -122,14 +122,14 @@ class _Launcher:
     def resume(self, spec: Spec, folder: Path) -> Outcome:
         return self._run_observed(spec, partial(lifecycle.resume, folder, spec.resources))
 
-    def _run_observed(self, spec: Spec, carry: Callable[..., Outcome]) -> Outcome:
+    def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
         def go(observers: Sequence[Observer], stop: Stop) -> Outcome:
-            with send_heartbeats(spec, stop) as (scaling, heartbeat, told_to):
-                describe = partial(describe_command_members, stopped=told_to) if spec.command else None
-                return carry(
-                    open_pool=make_ray_pool_opener(self.ahead, scaling, told_to, describe),
+            with send_heartbeats(spec, stop) as (scaling, heartbeat, stop_signal):
+                describe = partial(describe_command_members, stopped=stop_signal) if spec.command else None
+                return execute(
+                    open_pool=make_ray_pool_opener(self.ahead, scaling, stop_signal, describe),
                     observers=[*observers, *heartbeat],
-                    stop=told_to,
+                    stop=stop_signal,
                     callbacks=self.callbacks,
                     fork_server=self.ahead.fork_server,
                 )

@@ -135,8 +135,8 @@ def start(
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         started = build_start_record(spec, files.run, parent, gpu)
         with open_run(files, spec, started, journal) as run:
-            given = run.store_inputs()
-            journal.append(started._replace(given=run.values.checksums(given)))
+            checksums = run.store_inputs()
+            journal.append(started._replace(given=run.values.checksums(checksums)))
             journal.sync()
             return _run_to_outcome(
                 run,
@@ -203,7 +203,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     """Run until the end, a failure or a stop. If `core` is None, restore it from the journal."""
     if run.spec.of_files:
         return _run_file_merge(run, hooks)
-    ending, resumed, seen_here = RunEnd("interrupted"), core is None, Summary()
+    ending, resumed, session_summary = RunEnd("interrupted"), core is None, Summary()
     tracker = _start_tracker(run, hooks.fork_server)
     callbacks = CallbackRunner(run, hooks.callbacks)
     recording = [tracker] if tracker else []
@@ -221,7 +221,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if lost is not None:
                 recompute(lost, executor, find_live_refs(restored), "the previous engine")
             core = restored
-            watching = [*hooks.observers, seen_here, *recording, callbacks, WarningLog(run.verb, core.strategy)]
+            watching = [*hooks.observers, session_summary, *recording, callbacks, WarningLog(run.verb, core.strategy)]
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
             if (
                 pool is None
@@ -244,7 +244,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             ending = finish_failed_run(run, core, failed, writer)
             if core is not None:  # otherwise the restore failed and the journal is unchanged
                 end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))
-    summary = _summarize_whole_run(run, ending, seen_here) if resumed else seen_here
+    summary = _summarize_whole_run(run, ending, session_summary) if resumed else session_summary
     if run.verb.detects_stragglers:
         with ending.tolerate_failure("the time saved by backup workers"):
             summary.time_saved = estimate_time_saved(
@@ -257,12 +257,12 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
 
 def _run_file_merge(run: OpenRun, hooks: RunHooks) -> Outcome:
     """Run a merge of files, which needs no core or workers."""
-    seen, tracker = Summary(), _start_tracker(run, hooks.fork_server)
-    ending, models = merge_files(run, [*hooks.observers, seen, *([tracker] if tracker else [])], hooks.stop)
+    summary, tracker = Summary(), _start_tracker(run, hooks.fork_server)
+    ending, models = merge_files(run, [*hooks.observers, summary, *([tracker] if tracker else [])], hooks.stop)
     if ending.outcome != "interrupted":
         end_journal(run.journal, Ended(ending.outcome, ending.reason, ending.weights_sha256, "", models))
-    CallbackRunner(run, hooks.callbacks).report_end(ending, seen)
-    return report_outcome(run, ending, seen, tracker)
+    CallbackRunner(run, hooks.callbacks).report_end(ending, summary)
+    return report_outcome(run, ending, summary, tracker)
 
 
 def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers: ExitStack) -> Pool:
@@ -308,13 +308,13 @@ def _drive_core(
         reconcile(core, pool)
     interval = SnapshotInterval(run.spec.times.snapshot_s)
     with (
-        JournalRetention(run.spec, run.files, run.journal, run.snapshots) as keeper,
+        JournalRetention(run.spec, run.files, run.journal, run.snapshots) as retention,
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
     ):
 
-        def taken(now_s: float, took_s: float) -> None:
-            interval.restart(now_s, took_s)
-            keeper.snapshot_taken()
+        def taken(now_s: float, duration_s: float) -> None:
+            interval.restart(now_s, duration_s)
+            retention.snapshot_taken()
 
         background = writer.submit if isinstance(pool, RemotePool) else run_now  # other pools' clocks are virtual
         engine = Engine(
@@ -339,7 +339,7 @@ def _build_end_record(run: OpenRun, ending: RunEnd, core: Core, reason: str = ""
     return Ended(ending.outcome, reason, ending.weights_sha256, core.state.decisions, models)
 
 
-def _summarize_whole_run(run: OpenRun, ending: RunEnd, seen_here: Summary) -> Summary:
+def _summarize_whole_run(run: OpenRun, ending: RunEnd, session_summary: Summary) -> Summary:
     """Summarize the whole run from its journal, including the part that earlier engines ran."""
     try:
         return summarize_journal(run.spec, run.journal.records())
@@ -347,7 +347,7 @@ def _summarize_whole_run(run: OpenRun, ending: RunEnd, seen_here: Summary) -> Su
         if run.spec.keep_journal == "all":
             raise
         ending.missing.append(("not counted", TRUNCATED_NOTE))
-        return seen_here
+        return session_summary
 
 
 def _start_tracker(run: OpenRun, fork_server: ForkServer | None) -> Tracker | None:
@@ -378,9 +378,9 @@ class SnapshotInterval:
     def is_due(self, batch: EventBatch) -> bool:
         return batch.now_s >= self._due_s
 
-    def restart(self, now_s: float, took_s: float) -> None:
-        """Schedule the next snapshot after one that ended at `now_s` and took `took_s`."""
-        interval_s = self._interval_s or max(MIN_INTERVAL_S, took_s / MAX_TIME_FRACTION)
+    def restart(self, now_s: float, duration_s: float) -> None:
+        """Schedule the next snapshot after one that ended at `now_s` and took `duration_s`."""
+        interval_s = self._interval_s or max(MIN_INTERVAL_S, duration_s / MAX_TIME_FRACTION)
         self._due_s = now_s + interval_s
-        if took_s > SLOW_S:
-            _log.info("snapshot_written", took_s=round(took_s, 1), next_in_s=round(interval_s))
+        if duration_s > SLOW_S:
+            _log.info("snapshot_written", took_s=round(duration_s, 1), next_in_s=round(interval_s))

@@ -76,7 +76,7 @@ def save_newest_checkpoint(run: RecordedRun, file: Path) -> str:
     run = read_run(run.files.path.absolute())
     with use_original_directory(run.started):
         for _ in range(ATTEMPTS):
-            for candidate in sorted([*_list_files(run), *_list_snapshots(run)], key=lambda one: -one.step):
+            for candidate in sorted([*_list_files(run), *_list_snapshots(run)], key=lambda each: -each.step):
                 try:
                     candidate.write(file)
                 except (FileNotFoundError, ValueMissing):

@@ -24,7 +24,9 @@ def leave_one_out(rewards: Sequence[float]) -> list[float]:
 def rank(rewards: Sequence[float]) -> list[float]:
     """Replace each of M >= 2 rewards by its rank, from 0 for the lowest to 1. Ties get their mean rank."""
     ordered = sorted(rewards)
-    return [(bisect_left(ordered, one) + bisect_right(ordered, one) - 1) / 2 / (len(ordered) - 1) for one in rewards]
+    return [
+        (bisect_left(ordered, other) + bisect_right(ordered, other) - 1) / 2 / (len(ordered) - 1) for other in rewards
+    ]
 
 
 class RewardAverage(Struct):
@@ -155,8 +157,8 @@ class Policy:
         """Sample a configuration, using one random number per active decision."""
         cell: list[int] = []
         for number, decision in enumerate(self.decisions):
-            made = is_decision_active(decision, cell)
-            cell.append(_pick(self.probabilities(number), random.random()) if made else NOT_MADE)
+            active = is_decision_active(decision, cell)
+            cell.append(_pick(self.probabilities(number), random.random()) if active else NOT_MADE)
         return tuple(cell)
 
     def log_probability(self, cell: Cell) -> float:

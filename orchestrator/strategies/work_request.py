@@ -27,7 +27,9 @@ class WorkRequest(NamedTuple):
     def place_on_aggregator(self) -> WorkRequest:
         return self._replace(place=Place(role=AGGREGATOR))
 
-    def to_work(self, id_: int, round_: int, model: Mapping[str, Json], *, lasting: bool = False) -> Work:
+    def to_work(self, id_: int, round_: int, model: Mapping[str, Json], *, irreplaceable: bool = False) -> Work:
         """Return the work item. `model` has the arguments of `Task.model`, which every operation receives."""
         params = {"model": model, **self.params}
-        return Work(id_, round_, self.kind, self.inputs, params, self.place, self.counts, self.late, lasting=lasting)
+        return Work(
+            id_, round_, self.kind, self.inputs, params, self.place, self.counts, self.late, lasting=irreplaceable
+        )

@@ -100,9 +100,9 @@ class Tracker:
         """The run time up to which MLflow is known to have the metrics."""
         return load_recorded_s(self._hello.folder, self._hello.uri)
 
-    def lacks(self, what: str) -> None:
+    def lacks(self, item: str) -> None:
         """Add an item that cannot be logged to the report."""
-        self._trouble = what
+        self._trouble = item
 
     def seen(self, batch: EventBatch, actions: Actions) -> None:
         """Record an event batch, and pass entries to the writer about once per second."""
@@ -134,12 +134,12 @@ class Tracker:
         answer = self._send_goodbye(Goodbye(final, timeout_s + MODEL_S * models, export_s))
         missing = self._list_missing(answer)
         identity = load_identity(self._hello.folder, self._hello.uri)
-        where = f"MLflow at {redact_credentials(self._hello.uri)}"
+        server = f"MLflow at {redact_credentials(self._hello.uri)}"
         if not missing:
-            message = f"{where} has all data of run {self._run}, in experiment {self._hello.experiment!r}."
+            message = f"{server} has all data of run {self._run}, in experiment {self._hello.experiment!r}."
         else:
             message = (
-                f"{where} is missing data of run {self._run}: {'; '.join(missing)}. The run itself is not "
+                f"{server} is missing data of run {self._run}: {'; '.join(missing)}. The run itself is not "
                 f"affected. Send the missing data from its journal with: ripieno track sync {self._run}"
             )
         remark = answer.remark if isinstance(answer, Report) else ""

@@ -119,7 +119,7 @@ class Writer:
             assert isinstance(started, Started)
             self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
             if not self._catching_up:
-                self._spans = self._start_trace(started, begins=not load_identity(hello.folder, hello.uri))
+                self._spans = self._start_trace(started, is_new=not load_identity(hello.folder, hello.uri))
                 self._inbox.wait_for_more(0 if is_command(started.spec) else IMPORT_DELAY_S)  # it waits for the ID
             run = self._retry_with_backoff(lambda: _open(hello, started))
             subject = "the latest metrics and the outcome"
@@ -140,7 +140,7 @@ class Writer:
         if self._spans is not None:
             self._spans.end(self._outcome, finished=self._outcome in ("done", "failed"))
 
-    def _start_trace(self, started: Started, *, begins: bool) -> RunTrace | None:
+    def _start_trace(self, started: Started, *, is_new: bool) -> RunTrace | None:
         if not any(map(os.environ.get, COLLECTORS)):
             return None
         try:
@@ -148,7 +148,7 @@ class Writer:
         except ImportError as error:
             self._remarks.append(f"No trace was recorded ({error}); install ripieno[opentelemetry].")
             return None
-        return RunTrace(started, is_new=begins)
+        return RunTrace(started, is_new=is_new)
 
     def _conclude(
         self, run: MlflowRun, started: Started, folder: Path, final: FinalRecord, records: UserRecords
@@ -157,17 +157,17 @@ class Writer:
         measured = {name: (self._zero_ms + round(now_s * 1000), step) for name, (now_s, step) in final.measured.items()}
         last = max(measured.values(), default=self._get_last_point(), key=lambda point: point[1])
 
-        def points_of(figures: Mapping[str, float]) -> list[Point]:
-            return [Point(sanitize_name(name), value, *measured.get(name, last)) for name, value in figures.items()]
+        def points_of(metrics: Mapping[str, float]) -> list[Point]:
+            return [Point(sanitize_name(name), value, *measured.get(name, last)) for name, value in metrics.items()]
 
-        of_model = points_of(final.metrics)
-        points = of_model + points_of(final.figures)
+        model_points = points_of(final.metrics)
+        points = model_points + points_of(final.figures)
         self._try("the final metrics", lambda: run.log(points))
         self._try("the outcome", lambda: run.end(final.outcome, self._get_end_ms() or final.ended_ms, final.tags))
         if artifacts := final.artifacts:
             self._try("the result files", lambda: run.upload(artifacts))
         if model := final.model:
-            logged = self._try("the model", lambda: _log_model(run, model, started.paths, of_model, self._exported))
+            logged = self._try("the model", lambda: _log_model(run, model, started.paths, model_points, self._exported))
             if logged and (name := final.registered):
                 self._try("the registry entry", lambda: self._register(run, name, started.run))
         self._try("what the task logged", lambda: _send_user_records(records, inf))
@@ -176,7 +176,7 @@ class Writer:
         parents = [*final.parents, *(ParentRun(run.run_id, child.key) for child in final.children if child.model)]
         if final.splits or parents:
             self._try("the datasets and parent models", lambda: _log_inputs(run, started, folder, final, parents))
-        missing = [f"{', '.join(whats)} ({reason})" for reason, whats in self._missing.items()]
+        missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
         return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._registered)
 
     def _register(self, run: MlflowRun, name: str, our_run: str) -> None:
@@ -190,15 +190,15 @@ class Writer:
         """Log these and all following messages. Return the Goodbye, or None if the engine died without one."""
         pending: deque[Point] = deque()
         goodbye: Goodbye | None = None
-        told_s = load_recorded_s(hello.folder, hello.uri)  # run time up to which metrics are logged
+        recorded_s = load_recorded_s(hello.folder, hello.uri)  # run time up to which metrics are logged
         while messages:
-            before_s = told_s
+            before_s = recorded_s
             for message in messages:
                 if isinstance(message, Entries):
                     pending.extend(point for entry in message.entries for point in make_points(entry, self._zero_ms))
                     if self._spans is not None:
                         self._spans.add([closed for entry in message.entries for closed in entry.closed])
-                    told_s = max(told_s, message.entries[-1].now_s) if message.whole else told_s
+                    recorded_s = max(recorded_s, message.entries[-1].now_s) if message.whole else recorded_s
                 elif isinstance(message, SystemMetrics):
                     pending.extend(message.points)
                 elif isinstance(message, ModelReady):
@@ -210,8 +210,8 @@ class Writer:
                     if not point.key.startswith(SYSTEM):
                         self._latest[point.key] = point
                     pending.popleft()
-            if told_s > before_s:
-                save_identity(hello.folder, hello.uri, run.run_id, told_s)
+            if recorded_s > before_s:
+                save_identity(hello.folder, hello.uri, run.run_id, recorded_s)
             if goodbye is None:
                 with contextlib.suppress(Exception):  # tried again with the next messages, and reported at the end
                     _send_user_records(records, USER_RECORDS_S)
@@ -245,14 +245,14 @@ class Writer:
     def _get_end_ms(self) -> int | None:
         return max((point.timestamp_ms for point in self._latest.values()), default=None)
 
-    def _try(self, what: str, attempt: Callable[[], str | None]) -> bool:
+    def _try(self, description: str, attempt: Callable[[], str | None]) -> bool:
         """Retry an upload and return whether it succeeded. On failure or after the deadline, record it as missing."""
         try:
             if self._over:
                 raise GaveUp(self._trouble)
             remark = self._retry_with_backoff(attempt)
         except GaveUp as error:
-            self._missing.setdefault(str(error), []).append(what)
+            self._missing.setdefault(str(error), []).append(description)
             return False
         self._remarks += [remark] if remark else []
         return True

@@ -43,10 +43,12 @@ def make_reproducible(work: Work, result: Result) -> Work:
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
     found = {param: int(result.metrics[metric]) for param, metric in text.items() if metric in result.metrics}
     present = {name: ref for name, ref in work.inputs.items() if MISSING_INPUT + name not in result.metrics}
-    wanted = LEAST in work.params and bool(result.outputs)  # force outputs, even if another machine rounds differently
-    if not found and not wanted and len(present) == len(work.inputs):
+    has_outputs = LEAST in work.params and bool(
+        result.outputs
+    )  # force outputs, even if another machine rounds differently
+    if not found and not has_outputs and len(present) == len(work.inputs):
         return work
-    params = {param: value for param, value in work.params.items() if param != LEAST or not wanted}
+    params = {param: value for param, value in work.params.items() if param != LEAST or not has_outputs}
     return work._replace(params={**params, **found}, inputs=present)
 
 
@@ -59,9 +61,9 @@ def find_root_refs(core: Core) -> set[Ref]:
 
 
 def _find_referenced(core: Core) -> set[Ref]:
-    given = (work.inputs.values() for work in iter_unfinished_work(core))
-    lasting = (completed.result.outputs.values() for completed in _iter_undelivered(core) if completed.work.lasting)
-    return set(core.strategy.held()).union(core.common_inputs.values(), *given, *lasting)
+    inputs = (work.inputs.values() for work in iter_unfinished_work(core))
+    undelivered = (completed.result.outputs.values() for completed in _iter_undelivered(core) if completed.work.lasting)
+    return set(core.strategy.held()).union(core.common_inputs.values(), *inputs, *undelivered)
 
 
 def find_live_refs(core: Core) -> set[Ref]:
@@ -114,9 +116,9 @@ def find_stateful_results(core: Core, batch: EventBatch) -> list[tuple[Result, R
 
 def _iter_current_results(core: Core, batch: EventBatch) -> Iterator[tuple[Work, Result]]:
     """Yield the results of current attempts, skipping duplicates and superseded attempts."""
-    flights = core.state.placement.flights
-    answered = ((event, flights.get(event.work_id)) for event in batch.events if isinstance(event, Result))
-    return ((flight.work, result) for result, flight in answered if flight and flight.number == result.attempt)
+    running = core.state.placement.flights
+    answered = ((event, running.get(event.work_id)) for event in batch.events if isinstance(event, Result))
+    return ((attempt.work, result) for result, attempt in answered if attempt and attempt.number == result.attempt)
 
 
 def _iter_undelivered(core: Core) -> Iterator[WorkResult]:

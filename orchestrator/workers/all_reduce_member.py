@@ -160,7 +160,7 @@ class Member:
 
     def _audit(self, work: Work, version: int) -> Outcome:
         """Run an audit as ordinary work on a copy of the weights, which leaves the replica alone."""
-        ref, params = Ref(f"{work.id}.audited"), {key: one for key, one in work.params.items() if key != RESIDENT}
+        ref, params = Ref(f"{work.id}.audited"), {key: value for key, value in work.params.items() if key != RESIDENT}
         self._values.put(ref, self._require_replica(version).weights)
         try:
             self._require_version(version)  # or a step has changed the weights while they were copied
@@ -176,31 +176,31 @@ class Member:
         return self._delays_step(gradient) or self._session.interrupted()
 
     def _compute_gradient(self, work: Work, weights: Tensors, gradient: LocalGradient, overlap: bool) -> Metrics:
-        given, started_s = self._session.current, perf_counter()
-        pace = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
+        received, started_s = self._session.current, perf_counter()
+        slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
 
         def announce(metrics: Metrics) -> None:
             delay_s = self._extra_s(work, perf_counter() - started_s)
             if not injected_slowdown.sleep(delay_s, partial(self._delays_step, gradient)):
                 raise Interrupted(0, 1)
-            self._answer(given, ({}, metrics), started_s)
-            pace.start()
+            self._answer(received, ({}, metrics), started_s)
+            slowdown.start()
 
         context = replace(self._context, interrupted=partial(self._is_interrupted, gradient)).for_work(work.id)
         request = msgspec.convert(work.params, GradientParams)
         self._sharing = context.model(request.model)
-        return stream_gradient(request, weights, context, gradient, announce if overlap else None, pace.poll)
+        return stream_gradient(request, weights, context, gradient, announce if overlap else None, slowdown.poll)
 
     def _take_local_steps(self, work: Work, weights: Tensors, gradient: LocalGradient, inner: str | None) -> Metrics:
         """Run local steps. The inner optimizer's state and the pseudo-gradient stay on the device."""
         inputs = {"weights": weights}
         if inner or "inner" in work.inputs:
             inputs["inner"] = self._inner[inner] if inner else self._values.get(work.inputs["inner"])
-        pace = injected_slowdown.Slowdown(self._slow_factor, partial(self._is_interrupted, gradient))
-        pace.start()
-        context = replace(self._context, interrupted=pace.poll).for_work(work.id)
+        slowdown = injected_slowdown.Slowdown(self._slow_factor, partial(self._is_interrupted, gradient))
+        slowdown.start()
+        context = replace(self._context, interrupted=slowdown.poll).for_work(work.id)
         outputs, metrics = run_kind(work.kind, inputs, work.params, context)
-        pace.poll()
+        slowdown.poll()
         if self._delays_step(gradient):  # the engine has not asked for a partial result
             raise Interrupted(0, 1)
         settings: Any = work.params["optimizer"]
@@ -222,7 +222,7 @@ class Member:
         finally:
             self._values.release(refs.values())
         copies = {
-            name: {key: one.clone() for key, one in self._values.get(ref).items()} for name, ref in outputs.items()
+            name: {key: item.clone() for key, item in self._values.get(ref).items()} for name, ref in outputs.items()
         }
         self._values.release(outputs.values())
         if "inner" in copies:
@@ -232,8 +232,8 @@ class Member:
 
     # -- the control thread -----------------------------------------------------------------------------------------
 
-    def _receive(self, given: ReceivedWork) -> None:
-        self._queue.put(given)
+    def _receive(self, received: ReceivedWork) -> None:
+        self._queue.put(received)
         self._wake.set()
         if self._thread.ident is None:
             self._thread.start()
@@ -252,8 +252,8 @@ class Member:
             "verify": self._verify,
         }
         while True:
-            given, started_s = self._queue.get(), perf_counter()
-            work = assignment_from_proto(given.assignment, self._session.worker).work
+            received, started_s = self._queue.get(), perf_counter()
+            work = assignment_from_proto(received.assignment, self._session.worker).work
             try:
                 with intercept_exits(), self._use_stream(wait=work.kind not in PER_STEP):
                     outcome: Outcome | Failure = operations[work.kind](work, work.params)
@@ -261,14 +261,16 @@ class Member:
                 outcome = (
                     Failure(Cause.NO_ROOM, str(error)) if isinstance(error, SharedMemoryFull) else classify_error(error)
                 )
-            self._answer(given, outcome, started_s)
+            self._answer(received, outcome, started_s)
 
-    def _answer(self, given: ReceivedWork, outcome: Outcome | Failure, started_s: float) -> None:
-        attempt = given.assignment.attempt
+    def _answer(self, received: ReceivedWork, outcome: Outcome | Failure, started_s: float) -> None:
+        attempt = received.assignment.attempt
         outputs, metrics, failure = ({}, {}, outcome) if isinstance(outcome, Failure) else (*outcome, None)
-        took_s = perf_counter() - started_s
-        result = Result(attempt.work_id, attempt.attempt, self._session.worker, outputs, metrics, took_s, 0.0, failure)
-        self._session.answer(given, result_to_proto(result))
+        duration_s = perf_counter() - started_s
+        result = Result(
+            attempt.work_id, attempt.attempt, self._session.worker, outputs, metrics, duration_s, 0.0, failure
+        )
+        self._session.answer(received, result_to_proto(result))
 
     def _block_on(self, operation: Callable[[Group], Any], timeout_s: float, *, wait: bool = True) -> Any:
         """Run an operation on the group in a thread that is abandoned on a timeout or when newer work arrives."""
@@ -402,17 +404,19 @@ class Member:
         weights = replica.weights
         if any(work_id not in self._gradients for _, work_id in params["own"]):
             raise WorkFailed(Failure(Cause.BAD_REPLY, f"{self._session.worker} does not hold its counted gradient"))
-        own = {position: self._gradients[work_id] for position, work_id in params["own"]}
+        gradients = {position: self._gradients[work_id] for position, work_id in params["own"]}
         for gradient in list(self._gradients.values()):
-            gradient.dropped |= gradient not in own.values()
+            gradient.dropped |= gradient not in gradients.values()
             gradient.timeout_s = params["timeout_s"] / 2  # expire before the peers do, to identify the slow worker
         layout, samples = self._context.model(_get_model_arguments(work)).layout, params["samples"]
-        reduce = partial(average, layout, weights, own, params["weights"], samples, wire_dtype=params["dtype"])
+        reduce = partial(average, layout, weights, gradients, params["weights"], samples, wire_dtype=params["dtype"])
         if self._context.device.type != "cpu":
             reduce = partial(reduce, measure=replica.measure)
         single = self._group.size == 1
         self._mean = reduce(self._group) if single else self._block_on(reduce, params["timeout_s"], wait=False)
-        metrics = {f"{name}.{at}": value for at, gradient in own.items() for name, value in gradient.metrics.items()}
+        metrics = {
+            f"{name}.{at}": value for at, gradient in gradients.items() for name, value in gradient.metrics.items()
+        }
         metrics |= {name: value for name, value in self._mean.measured.items() if name in ("checksum", "copied")}
         return {}, {**metrics, "gradient_bytes": float(weights[PARAMETERS].nbytes)}
 

@@ -160,7 +160,7 @@ class PoolContract:
         now_s, present = history.wakes[-1].now_s, sorted(history.free)
         history.pool.close()
         history.pool = make()
-        history.pool.reconcile(outstanding, present, wakes_seen=len(history.wakes), now_s=now_s)
+        history.pool.reconcile(outstanding, present, batches_handled=len(history.wakes), now_s=now_s)
         first = history.wait()
         results = [event for event in first.events if isinstance(event, Result)]
         assert [(result.work_id, result.attempt) for result in results] == [(0, 2), (1, 2)]

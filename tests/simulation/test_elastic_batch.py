@@ -93,6 +93,6 @@ def test_the_controller_predicts_the_speedup_of_more_workers(noise: float, worke
     """From one measurement and the run's estimate for twice the workers, since gradient noise follows Amdahl's law."""
     scale = NoiseScale(variance=noise, norm2=1.0, seen=1.0)
     counts = [workers, 2 * workers, 4 * workers, 10 * workers]
-    true = [scale.gain(count, than=1) for count in counts]
+    true = [scale.gain(count, baseline=1) for count in counts]
     rates = add_expected_rate({workers: true[0]}, workers, true[1] / true[0])
     assert predict_speeds(rates, counts) == pytest.approx(true, rel=1e-3)

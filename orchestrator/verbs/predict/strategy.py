@@ -74,7 +74,7 @@ class Prediction:
                 start, state.requested = state.requested, state.requested + self._part_size
             params = {**self._source, "start": start, "count": self._count_samples(start)}
             request = WorkRequest("predict_rows", {"weights": state.weights}, params, Place(), Counts.QUORUM, Late.KEEP)
-            works.append(request.to_work(state.next_id, 1, self._model, lasting=True))
+            works.append(request.to_work(state.next_id, 1, self._model, irreplaceable=True))
             state.next_id += 1
         return works
 

@@ -105,21 +105,24 @@ def _build_quorum(spec: Spec) -> Quorum:
 
 
 def _get_goal(spec: Spec) -> Goal:
-    then = "retraining the best configurations"
-    return Goal("update", get_options(get_search_section(spec)).updates, "updates", then, extra_metrics=("confidence",))
+    next_phase = "retraining the best configurations"
+    return Goal(
+        "update", get_options(get_search_section(spec)).updates, "updates", next_phase, extra_metrics=("confidence",)
+    )
 
 
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
     search, samples = get_search_section(spec), local.samples(Split.TRAIN)
     options, confirm = get_options(search), search.confirm
     assert confirm is not None
-    seen = options.updates * _count_candidates(search) * options.steps * search.batch_size / samples
+    samples_seen = options.updates * _count_candidates(search) * options.steps * search.batch_size / samples
     runs = confirm.top * confirm.seeds
     return [
         ("data", f"{samples:,} samples"),
         (
             "cost",
-            f"at most about {seen:.3g} epochs for the search, and {runs * search.epochs:g} epochs to retrain the best "
+            f"at most about {samples_seen:.3g} epochs for the search, "
+            f"and {runs * search.epochs:g} epochs to retrain the best "
             "configurations",
         ),
     ]
@@ -136,8 +139,8 @@ def _describe(spec: Spec) -> str:
 def _write_results(finished: FinishedRun) -> Results:
     autohas = finished.strategy
     assert isinstance(autohas, Autohas)
-    sure = f" (stopped early: one configuration exceeded probability {autohas.settings.confident:.0%})"
-    return write_results(finished, autohas, sure if autohas.updates < autohas.settings.updates else "")
+    early_note = f" (stopped early: one configuration exceeded probability {autohas.settings.confident:.0%})"
+    return write_results(finished, autohas, early_note if autohas.updates < autohas.settings.updates else "")
 
 
 def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, about_updates: str) -> Results:
@@ -156,7 +159,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
     runs = len(rows) // len(autohas.finale.confirmation.configs)
     tags, compared = {"ripieno.chosen": json.dumps(best.config)}, []
     if len(ranking) >= MIN_COMPARED:
-        tau = compute_rank_agreement([one.candidate for one in ranking])
+        tau = compute_rank_agreement([ranked.candidate for ranked in ranking])
         tags["ripieno.kendall_tau"] = f"{tau:.3f}"
         compared.append(
             (
@@ -175,7 +178,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
         )
     costs = autohas.table.trials[autohas.finale.chosen].others
     goal = "limit" if autohas.settings.costs.limit else "target"
-    wanted = [
+    target_rows = [
         ("", f"{name} {format_objective(costs[name])}, {goal} {format_objective(target)}")
         for name, target in autohas.settings.costs.targets.items()
     ]
@@ -190,7 +193,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
             f"{plan.metric} {plan.to_metric(best.score):.4g}, {trained} from scratch",
         ),
         ("", format_config(best.config)),
-        *wanted,
+        *target_rows,
         *compared,
     ]
     return Results(children=kept.children, tags=tags, rows=[*summary, *kept.rows])

@@ -121,7 +121,7 @@ class BufferedFederation(FederatedStrategy):
         state = self.state
         kept = request._replace(late=Late.KEEP)
         work = kept.to_work(
-            state.next_id, round_, self.settings.model, lasting=self.settings.is_irreplaceable(request.kind)
+            state.next_id, round_, self.settings.model, irreplaceable=self.settings.is_irreplaceable(request.kind)
         )
         state.next_id += 1
         return work

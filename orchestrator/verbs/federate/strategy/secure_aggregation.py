@@ -142,7 +142,7 @@ class SecureFederation(FederatedStrategy):
         """Create the next work item. Round n produces version n. Site outputs cannot be recomputed, and are kept."""
         state, versions = self.state, self.state.versions
         round_ = 0 if versions.phase is Phase.BEGIN else versions.number + 1
-        work = request.to_work(state.next_id, round_, self.settings.model, lasting=request.kind in KINDS)
+        work = request.to_work(state.next_id, round_, self.settings.model, irreplaceable=request.kind in KINDS)
         state.next_id += 1
         if work.place.worker:
             state.in_flight[work.id] = work.place.worker

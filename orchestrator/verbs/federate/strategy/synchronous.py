@@ -149,7 +149,7 @@ class Federation(FederatedStrategy):
     def _make_work(self, request: WorkRequest) -> Work:
         state = self.state
         persistent = self.settings.is_irreplaceable(request.kind)
-        work = request.to_work(state.next_id, self._round, self.settings.model, lasting=persistent)
+        work = request.to_work(state.next_id, self._round, self.settings.model, irreplaceable=persistent)
         state.next_id += 1
         return work
 

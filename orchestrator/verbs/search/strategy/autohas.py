@@ -187,7 +187,7 @@ class Autohas(PolicySearch):
                 rows.extend(row._replace(step=row.step + self._state.updates) for row in finals)
             else:
                 self._handle_init(completed)
-        if any(one.unscored for one in counted) and all(one.reward is None for one in counted):
+        if any(each.unscored for each in counted) and all(each.reward is None for each in counted):
             self._widen_validation()
         elif counted:
             rows.append(self._handle_quorum(counted))
@@ -347,7 +347,7 @@ class Autohas(PolicySearch):
     def _handle_candidate(self, completed: WorkResult) -> Iterable[FinishedCandidate]:
         """Yield the candidate if it counts for this update; save a late one for the next."""
         state = self._state
-        trying = state.out.pop(completed.work.id)
+        running = state.out.pop(completed.work.id)
         if state.phase is Phase.FINAL:
             return
         if completed.result.failure is not None:
@@ -361,12 +361,12 @@ class Autohas(PolicySearch):
         unscored = self.settings.widen and partial and (missing or "undefined" in metrics)
         reward = None if unscored else self._compute_reward(metrics)
         if reward is not None:
-            self.settings.costs.remember(state.within, trying.cell, metrics, self.policy, self.settings.final.top)
-        tried = FinishedCandidate(completed.work.id, trying.cell, trying.log_probability, reward, unscored)
+            self.settings.costs.remember(state.within, running.cell, metrics, self.policy, self.settings.final.top)
+        finished = FinishedCandidate(completed.work.id, running.cell, running.log_probability, reward, unscored)
         if completed.work.id in state.waiting:
-            yield tried
+            yield finished
         elif not unscored:
-            state.late.append(tried)
+            state.late.append(finished)
 
     def _compute_reward(self, metrics: Mapping[str, float]) -> float | None:
         if metrics["diverged"]:
@@ -407,11 +407,11 @@ class Autohas(PolicySearch):
         late, state.late, state.waiting = state.late, [], []
         if not settings.late:
             state.out.clear()  # late results are never reported
-        tried = sorted([*counted, *late], key=lambda one: one.work_id)  # independent of arrival order
-        state.least = min([state.least, *(one.reward for one in tried if one.reward is not None)])
-        rewards = [state.least if one.reward is None else one.reward for one in tried]
-        samples = zip(tried, rewards, strict=True)
-        self.policy.update([Sample(one.cell, reward, one.log_probability) for one, reward in samples])
+        candidates = sorted([*counted, *late], key=lambda each: each.work_id)  # independent of arrival order
+        state.least = min([state.least, *(each.reward for each in candidates if each.reward is not None)])
+        rewards = [state.least if each.reward is None else each.reward for each in candidates]
+        samples = zip(candidates, rewards, strict=True)
+        self.policy.update([Sample(each.cell, reward, each.log_probability) for each, reward in samples])
         state.updates += 1
         metrics = compute_policy_metrics(self.policy)
         row = Row(
@@ -420,7 +420,7 @@ class Autohas(PolicySearch):
                 "update": float(state.updates),
                 "reward": fmean(rewards),
                 "reward_sd": pstdev(rewards),
-                "diverged": sum(one.reward is None for one in tried) / len(tried),
+                "diverged": sum(each.reward is None for each in candidates) / len(candidates),
                 "waited_for": float(len(counted)),
                 "late": float(len(late)),
                 "cost_steps": state.cost_steps,
@@ -433,14 +433,14 @@ class Autohas(PolicySearch):
             state.round += 1  # skip training weights that would be discarded
             self._next_round()
         else:
-            state.drawn = [one.cell for one in sorted(counted, key=lambda one: one.work_id)]
+            state.drawn = [each.cell for each in sorted(counted, key=lambda each: each.work_id)]
             self._enter(Phase.LEARN)
         return row
 
     def _confirm(self) -> None:
         state, settings = self._state, self.settings
-        likely = settings.costs.list_finalists(state.within, self.policy, settings.final.top)
-        cells = likely if settings.weights == "kept" else add_conservative_candidate(settings.decisions, likely)
+        finalists = settings.costs.list_finalists(state.within, self.policy, settings.final.top)
+        cells = finalists if settings.weights == "kept" else add_conservative_candidate(settings.decisions, finalists)
         configs = [build_config(settings.decisions, cell) for cell in cells]
         state.shared, state.late, state.phase = NONE, [], Phase.FINAL
         state.finale = FinalSelection.start(configs, state.samples, settings.final, state.now_s)

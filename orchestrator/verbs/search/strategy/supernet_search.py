@@ -249,9 +249,9 @@ class SupernetSearch(PolicySearch):
         config = {}
         for number, decision in enumerate(self.settings.tuning):
             options: Sequence[Any] = decision.options
-            forward, back = (log, exp) if min(options) > 0 else (float, float)
-            mean = back(
-                sum(p * forward(one) for p, one in zip(self._tuner.probabilities(number), options, strict=True))
+            forward, inverse = (log, exp) if min(options) > 0 else (float, float)
+            mean = inverse(
+                sum(p * forward(option) for p, option in zip(self._tuner.probabilities(number), options, strict=True))
             )
             config[decision.name] = float(f"{mean:.3g}")
         return config
@@ -331,7 +331,9 @@ class SupernetSearch(PolicySearch):
             Sample(cell, value, probability) for (cell, _, probability), value in zip(pending, values, strict=True)
         ]
         is_early = state.gradients < CHOICE_WARM_UP * plan.gradients
-        policy.update(samples, [n for n, one in enumerate(policy.decisions) if is_early and not _is_numeric(one)])
+        policy.update(
+            samples, [n for n, decision in enumerate(policy.decisions) if is_early and not _is_numeric(decision)]
+        )
         state.rows += 1
         metrics = {
             "update": float(state.rows),
@@ -390,6 +392,6 @@ def _enlarge(decisions: Sequence[Category], cell: Cell, probability: float, rand
 def split_decisions(decisions: Sequence[Category]) -> tuple[tuple[Category, ...], tuple[Category, ...]]:
     """Split decisions into those about the model and the others. Conditional ones must stay within the model."""
     numbers = [number for number, decision in enumerate(decisions) if decision.name.startswith(MODEL)]
-    own = (decisions[number] for number in numbers)
-    model = (one if one.parent is None else replace(one, parent=numbers.index(one.parent)) for one in own)
+    selected = (decisions[number] for number in numbers)
+    model = (one if one.parent is None else replace(one, parent=numbers.index(one.parent)) for one in selected)
     return tuple(model), tuple(decision for decision in decisions if not decision.name.startswith(MODEL))

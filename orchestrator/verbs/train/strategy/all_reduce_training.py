@@ -140,7 +140,7 @@ class CollectiveTraining(ReplicaGradients):
             return self._next_batch()
         if exchange.applied < len(exchange.log):
             step = exchange.log[exchange.applied]
-            if not all(one.worker for one in step.contributions):
+            if not all(contribution.worker for contribution in step.contributions):
                 return self._recompute(step)
             return self._start("reduce", step_log.request_reduce(exchange, self.collective.dtype))
         snapshot_due = step_log.is_snapshot_due(exchange, self.collective.snapshot_s)
@@ -174,9 +174,9 @@ class CollectiveTraining(ReplicaGradients):
             kind, [self._request_control(kind, worker, counts, params, inputs) for worker, params in requests.items()]
         )
 
-    def _open(self, kind: str, asked: list[Work]) -> list[Work]:
-        self._exchange.batch = Batch(kind, self._exchange.now_s, {work.id: work.place.worker for work in asked})
-        return asked
+    def _open(self, kind: str, requests: list[Work]) -> list[Work]:
+        self._exchange.batch = Batch(kind, self._exchange.now_s, {work.id: work.place.worker for work in requests})
+        return requests
 
     def _abort(self) -> list[Work]:
         """Release the members that wait for a failed one; gloo does not notify all of them."""
@@ -234,7 +234,7 @@ class CollectiveTraining(ReplicaGradients):
                     setattr(state, part, ref)
         elif RESIDENT in work.params:
             step = exchange.log[exchange.applied]
-            contribution = next(one for one in step.contributions if one.work_id == work.id)
+            contribution = next(each for each in step.contributions if each.work_id == work.id)
             self._locate(contribution, completed)
             if step.params is None and all(gradient.work_id != contribution.id for gradient in state.gradients):
                 (gradient,) = self._collect_gradients([step_log.add_resident_outputs(completed)])
@@ -244,10 +244,14 @@ class CollectiveTraining(ReplicaGradients):
         exchange, worker, first = self._exchange, completed.result.worker, not batch.failed
         batch.failed = True
         step = exchange.log[exchange.applied] if batch.kind == "reduce" else None
-        own = [one for one in step.contributions if one.worker == worker] if step and step.params is None else []
-        if step and own and failure.cause in BACKWARD_FAILURES:
-            step.contributions.remove(own[-1])  # only a member's last gradient is counted before it is finished
-            self._blame(self.state.blocks.release(own[-1].id), completed)
+        of_worker = (
+            [contribution for contribution in step.contributions if contribution.worker == worker]
+            if step and step.params is None
+            else []
+        )
+        if step and of_worker and failure.cause in BACKWARD_FAILURES:
+            step.contributions.remove(of_worker[-1])  # only a member's last gradient is counted before it is finished
+            self._blame(self.state.blocks.release(of_worker[-1].id), completed)
             if failure.cause is Cause.UNFIT:
                 self._membership.warn(f"{worker}: {failure.message}")
             return
@@ -275,22 +279,28 @@ class CollectiveTraining(ReplicaGradients):
         if not log or log[-1].params is not None:
             return
         if self.settings.shared is None:
-            log[-1].contributions = [one for one in log[-1].contributions if one.worker]
+            log[-1].contributions = [contribution for contribution in log[-1].contributions if contribution.worker]
         if not log[-1].contributions:
             log.pop()
             self._abandon_round()
 
     def _recompute(self, step: LoggedStep) -> list[Work]:
-        missing = [one for one in step.contributions if not one.worker]
-        if any(one.has_inner and one.owner not in self._exchange.inner for one in missing):
+        missing = [contribution for contribution in step.contributions if not contribution.worker]
+        if any(contribution.has_inner and contribution.owner not in self._exchange.inner for contribution in missing):
             return self._load()  # an inner optimizer's state was lost: restart from the snapshot
         requests: list[Work] = []
-        for one, worker, inner in step_log.assign(self._exchange, missing, by_owner=self.settings.shared is None):
-            requests.append(self._on_replica(WorkRequest(one.kind, {}, one.params, Place(worker), Counts.ASIDE), inner))
-            one.work_id = requests[-1].id
+        for contribution, worker, inner in step_log.assign(
+            self._exchange, missing, by_owner=self.settings.shared is None
+        ):
+            requests.append(
+                self._on_replica(
+                    WorkRequest(contribution.kind, {}, contribution.params, Place(worker), Counts.ASIDE), inner
+                )
+            )
+            contribution.work_id = requests[-1].id
         return self._open("recompute", requests)
 
-    def _take_mean(self, answers: Sequence[Answer], took_s: float) -> None:
+    def _take_mean(self, answers: Sequence[Answer], duration_s: float) -> None:
         """Commit the step now that every member has the mean, unless the step is being recomputed."""
         state, exchange, settings = self.state, self._exchange, self.settings
         step, exchange.reduced = exchange.log[exchange.applied], True
@@ -298,7 +308,7 @@ class CollectiveTraining(ReplicaGradients):
             return
         metrics = {name: value for answer in answers for name, value in answer.metrics.items()}
         gradients = {gradient.work_id: gradient for gradient in state.gradients}
-        state.gradients = [gradients[one.id] for one in step.contributions]
+        state.gradients = [gradients[contribution.id] for contribution in step.contributions]
         for position, gradient in enumerate(state.gradients):
             gradient.norm2 = metrics.get(f"norm2.{position}", gradient.norm2)
         state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
@@ -309,7 +319,7 @@ class CollectiveTraining(ReplicaGradients):
         step.params["mean_norm2"] = metrics.get("mean_norm2")
         exchange.gradient_bytes = metrics.get("gradient_bytes", 0.0)
         exchange.backward_s = [value for name, value in metrics.items() if name.startswith("backward_s.")]
-        self._membership.watch_links(took_s)
+        self._membership.watch_links(duration_s)
 
     def _take_step(self, answers: Sequence[Answer]) -> Sequence[Row]:
         state, exchange = self.state, self._exchange
@@ -330,8 +340,8 @@ class CollectiveTraining(ReplicaGradients):
         )
         exchange.unverified = bool(first.metrics.pop("unverified", False))
         exchange.asked.clear()
-        for one in step.contributions:
-            one.worker = ""
+        for contribution in step.contributions:
+            contribution.worker = ""
         earlier, step.checksum = step.checksum, first.metrics["checksum"]
         if earlier is not None:
             if earlier != step.checksum and self.collective.exact:
@@ -356,7 +366,7 @@ class CollectiveTraining(ReplicaGradients):
         held_up = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
         exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if held_up else 0.0), 1e-6)
         if exchange.backward_s:
-            forward_s = sum(one.computed_s for one in step.contributions) / len(step.contributions)
+            forward_s = sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions)
             ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)
             self.state.signals |= {"remaining_ratio": ratio, "exchange_s": exchange.exchange_s}
 

@@ -26,20 +26,22 @@ def choose_block(
         workers: Number of workers in the run.
         end: The run ends when all blocks below this one are used.
     """
-    own = [block for block in reserved.pop(worker, ()) if blocks.is_unassigned(block)]
+    next_blocks = [block for block in reserved.pop(worker, ()) if blocks.is_unassigned(block)]
     lowest = blocks.left[0].first
-    for other in [other for other, held in reserved.items() if own and max(held) < min(own) - depth * workers]:
+    for other in [
+        other for other, theirs in reserved.items() if next_blocks and max(theirs) < min(next_blocks) - depth * workers
+    ]:
         del reserved[other]  # that worker is gone or far behind
-    taken = {*own, *chain.from_iterable(reserved.values())}
+    taken = {*next_blocks, *chain.from_iterable(reserved.values())}
 
     def iter_free(candidates: Iterator[int]) -> Iterator[int]:
         return (block for block in candidates if block not in taken and blocks.is_unassigned(block))
 
-    block = own[0] if own else next(iter_free(blocks.iter_unassigned()))
+    block = next_blocks[0] if next_blocks else next(iter_free(blocks.iter_unassigned()))
     if lowest < end <= block:
         block = lowest  # do not wait for the worker that reserved it
     taken.add(block)
-    candidates = blocks.iter_unassigned() if own else count(block, workers)
-    own = [other for other in own if other != block][:depth]
-    reserved[worker] = [block, *own, *islice(iter_free(candidates), depth - len(own))]
+    candidates = blocks.iter_unassigned() if next_blocks else count(block, workers)
+    next_blocks = [other for other in next_blocks if other != block][:depth]
+    reserved[worker] = [block, *next_blocks, *islice(iter_free(candidates), depth - len(next_blocks))]
     return block

@@ -40,8 +40,9 @@ class NoiseScale(Struct):
         self.variance += share * (variance - self.variance)
         self.norm2 += share * (estimate_gradient_norm2(step, variance) - self.norm2)
 
-    def gain(self, gradients: int, than: int) -> float:
-        """Return how many steps of `than` gradients one step of `gradients` is worth: (V/than + N) / (V/gradients + N).
+    def gain(self, gradients: int, baseline: int) -> float:
+        """Return how many steps of `baseline` gradients one step of `gradients` is worth: (V/than + N) / (V/gradients +
+        N).
 
         Invariant: between 1 and gradients / than; 1 before any observation.
         Source: Johnson et al. 2020, AdaScale SGD, arXiv:2007.05105, section 3; the statistical efficiency of Qiao et
@@ -49,7 +50,7 @@ class NoiseScale(Struct):
         """
         norm2 = max(self.norm2, 0.0)
         noise = self.variance / gradients + norm2
-        return (self.variance / than + norm2) / noise if noise > 0 else 1.0
+        return (self.variance / baseline + norm2) / noise if noise > 0 else 1.0
 
 
 class BatchProgress(Struct):
@@ -70,7 +71,7 @@ class BatchProgress(Struct):
 
     def gain(self, shared: GlobalBatch | None, gradients: int) -> float:
         """Return the number of base steps that one step of `gradients` gradients is worth."""
-        return self.noise.gain(gradients, than=shared.gradients) if shared is not None and shared.elastic else 1.0
+        return self.noise.gain(gradients, baseline=shared.gradients) if shared is not None and shared.elastic else 1.0
 
     def stepped(
         self, shared: GlobalBatch | None, gradients: int, sum_norm2: float, norm2: float

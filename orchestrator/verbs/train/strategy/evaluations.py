@@ -42,14 +42,14 @@ class Evaluations:
         if self.training_ends:
             if settings.best is not None and not self.stopped_early and not self._is_evaluated:
                 state.phase, state.asked_aside = Phase.CHOICE, True
-                self._evaluate(together=True)  # the last version may be the best
+                self._evaluate(all_at_once=True)  # the last version may be the best
                 return ()
             return self._end()
         if state.due(settings.evaluate_every, state.evaluations, state.step):
             state.evaluations += 1
             if state.evaluation is None and not self._is_evaluated:  # skipped while another is running
                 waits = settings.learning_rate.plateau is not None
-                self._evaluate(together=waits or settings.on_workers)  # one part would hold up all GPUs
+                self._evaluate(all_at_once=waits or settings.on_workers)  # one part would hold up all GPUs
                 if waits:
                     state.phase, state.asked_aside = Phase.JUDGEMENT, True
         return ()
@@ -73,15 +73,15 @@ class Evaluations:
         """True if the current model is already evaluated, as a LAWA average is between its intervals."""
         return self._state.current == self._state.newest.weights
 
-    def _evaluate(self, *, together: bool) -> None:
-        """Start validating the newest version, if there is such data. With `together`, request all parts at once."""
+    def _evaluate(self, *, all_at_once: bool) -> None:
+        """Start validating the newest version, if there is such data. With `all_at_once`, request all parts at once."""
         state, weights = self._state, self._state.current
         if state.evaluation is None or state.evaluation.weights != weights:
             samples = state.samples["validation"]
             state.evaluation = Evaluation("validation", state.step, weights, samples) if samples else None
             state.evaluating_epoch = state.passed / state.blocks.per_epoch
         if state.evaluation is not None:
-            state.evaluation.all_at_once = together
+            state.evaluation.all_at_once = all_at_once
 
     def take_result(self, completed: WorkResult) -> Sequence[Row]:
         state, evaluation = self._state, self._state.evaluation

@@ -59,23 +59,23 @@ class OverlappedTraining(SyncTraining):
 
     def _start_exchange(self) -> list[Work]:
         """Send the last round's pseudo-gradients and, if data remains, queue the next local steps on their workers."""
-        state, ways, requests = self.state, self.state.ahead.ways, list[Work]()
-        blocks = state.blocks.use({delta.work_id: delta.steps for delta in ways})
-        for delta in ways:
+        state, deltas, requests = self.state, self.state.ahead.ways, list[Work]()
+        blocks = state.blocks.use({delta.work_id: delta.steps for delta in deltas})
+        for delta in deltas:
             requests.append(
                 self._work(work_items.add_compression(work_items.request_send(delta), self.settings, state))
             )
             state.sending[requests[-1].id] = PendingSend(delta, blocks[delta.work_id])
-        state.phase = Phase.SENDING if ways else Phase.GRADIENTS
+        state.phase = Phase.SENDING if deltas else Phase.GRADIENTS
         if state.blocks.all_used(below=state.last_block(self.settings.epochs)):
             state.ahead.ways = []
             return requests
         state.ahead = NextRound(state.ahead.round + 1, open=True, delivered=state.given)
         state.asked, state.published = {}, True
-        return requests + [self._steps(delta.worker, delta.ref) for delta in ways if self._claim_worker(delta.worker)]
+        return requests + [self._steps(delta.worker, delta.ref) for delta in deltas if self._claim_worker(delta.worker)]
 
-    def _steps(self, worker: str, own: Ref) -> Work:
-        return self._work(work_items.defer_send(self._request_next_blocks(worker), own))._replace(
+    def _steps(self, worker: str, own_delta: Ref) -> Work:
+        return self._work(work_items.defer_send(self._request_next_blocks(worker), own_delta))._replace(
             round=self.state.ahead.round
         )
 

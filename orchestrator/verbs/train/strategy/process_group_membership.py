@@ -133,8 +133,8 @@ class Membership:
         """Admit all waiting workers. Workers on one host get adjacent ranks, so that a ring crosses each link once."""
         members = self._members
         if members.waiting:
-            everybody = {**members.hosts, **members.waiting}
-            members.hosts = dict(sorted(everybody.items(), key=lambda item: (item[1], len(item[0]), item[0])))
+            all_workers = {**members.hosts, **members.waiting}
+            members.hosts = dict(sorted(all_workers.items(), key=lambda item: (item[1], len(item[0]), item[0])))
             members.waiting, members.connected = {}, False
             self._exchange.reduce_s.clear()
 
@@ -177,9 +177,9 @@ class Membership:
         requests: dict[str, Mapping[str, Json]] = {}
         supplied: set[str] = set()  # hosts: one copy crosses the network, and the next batch spreads it
         for worker in (worker for worker in hosts if worker not in self._members.holders):
-            near = [donor for donor in donors if hosts[donor] == hosts[worker]]
-            if donors and (near or hosts[worker] not in supplied):
-                donor = (near or donors)[0]
+            same_host = [donor for donor in donors if hosts[donor] == hosts[worker]]
+            if donors and (same_host or hosts[worker] not in supplied):
+                donor = (same_host or donors)[0]
                 donors.remove(donor)
                 supplied.add(hosts[worker])
                 requests |= {donor: {"to": ranks[worker]}, worker: {"from": ranks[donor]}}
@@ -272,8 +272,8 @@ class Membership:
         ring = list(ranks.values())
         size = int(min(max(self._exchange.gradient_bytes, PROBE_BYTES[0]), PROBE_BYTES[1]))
         return {
-            worker: {"from": ring[at - 1][0], "to": ring[(at + 1) % len(ring)][0], "bytes": size}
-            for at, (_, worker) in enumerate(ring)
+            worker: {"from": ring[index - 1][0], "to": ring[(index + 1) % len(ring)][0], "bytes": size}
+            for index, (_, worker) in enumerate(ring)
         }
 
     def take_measurement(self, answers: Sequence[Answer]) -> None:
@@ -285,9 +285,9 @@ class Membership:
             host = members.hosts[answer.worker]
             rates[host] = max(rates.get(host, 0.0), answer.metrics.get("bytes_per_s", inf))
         ring = list(rates)
-        by_host = {host: max(rates[host], rates[ring[(at + 1) % len(ring)]]) for at, host in enumerate(ring)}
+        by_host = {host: max(rates[host], rates[ring[(index + 1) % len(ring)]]) for index, host in enumerate(ring)}
         host, fast = min(by_host, key=by_host.__getitem__), max(rates.values())
-        on_host = [worker for worker, where in members.hosts.items() if where == host]
+        on_host = [worker for worker, member_host in members.hosts.items() if member_host == host]
         traffic = 2 * exchange.gradient_bytes * (1 - 1 / len(members.hosts))
         slow_s = traffic / by_host[host]
         extra_s = min(slow_s, exchange.reduce_s[-1]) - traffic / fast

@@ -133,7 +133,10 @@ class ReplicaGradients(SyncTraining):
         for worker in holders:
             if not counts[worker]:
                 exchange.gradient_s[worker] = 0.9 * each_s[worker]  # so that it is eventually timed again
-        return [self._request_gradient(worker, last=worker not in chosen[at + 1 :]) for at, worker in enumerate(chosen)]
+        return [
+            self._request_gradient(worker, last=worker not in chosen[index + 1 :])
+            for index, worker in enumerate(chosen)
+        ]
 
     def _request_gradient(self, worker: str, last: bool = True) -> Work:
         state, exchange = self.state, self._exchange

@@ -177,7 +177,7 @@ class State(Struct):
 
     def refs(self) -> Iterable[Ref]:
         """Return the references that may still be used."""
-        held = {
+        refs = {
             self.weights,
             self.optimizer,
             self.coasted,
@@ -186,10 +186,10 @@ class State(Struct):
             self.average,
             self.best.weights,
         }
-        held.update(self.kept, self.inner.values(), self.residuals.values(), self.checkpoints.values())
-        held.update(gradient.ref for gradient in (*self.gradients, *self.ahead.ways))
+        refs.update(self.kept, self.inner.values(), self.residuals.values(), self.checkpoints.values())
+        refs.update(gradient.ref for gradient in (*self.gradients, *self.ahead.ways))
         if self.evaluation is not None:
-            held.update(self.evaluation.refs())
+            refs.update(self.evaluation.refs())
         if self.final is not None:
-            held.update(self.final.refs())
-        return held - {NONE}
+            refs.update(self.final.refs())
+        return refs - {NONE}

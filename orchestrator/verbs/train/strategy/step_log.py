@@ -56,22 +56,25 @@ def assign(
 ) -> Iterator[tuple[Contribution, str, Inner | None]]:
     """Yield each lost gradient with the member that will recompute it, and its inner optimizer's state."""
     load = dict.fromkeys(exchange.members.hosts, 0)
-    for one in sorted(missing, key=lambda one: one.owner not in load):
-        inner = exchange.inner[one.owner] if one.has_inner else None
-        owner = one.owner if by_owner and one.owner in load else ""
+    for contribution in sorted(missing, key=lambda contribution: contribution.owner not in load):
+        inner = exchange.inner[contribution.owner] if contribution.has_inner else None
+        owner = contribution.owner if by_owner and contribution.owner in load else ""
         worker = (inner.worker if inner else "") or owner or min(load, key=load.__getitem__)
         load[worker] += 1
-        yield one, worker, inner
+        yield contribution, worker, inner
 
 
 def request_reduce(exchange: Exchange, dtype: str) -> Requests:
     contributions = exchange.log[exchange.applied].contributions
-    samples, weights = [one.samples for one in contributions], [one.weight for one in contributions]
+    samples, weights = (
+        [contribution.samples for contribution in contributions],
+        [contribution.weight for contribution in contributions],
+    )
     common: dict[str, Json] = {"samples": samples, "weights": weights if any(weights) else samples, "dtype": dtype}
-    own: dict[str, list[Json]] = {worker: [] for worker in exchange.members.hosts}
-    for position, one in enumerate(contributions):
-        own[one.worker].append([position, one.work_id])
-    return {worker: {**common, "own": gradients} for worker, gradients in own.items()}
+    by_worker: dict[str, list[Json]] = {worker: [] for worker in exchange.members.hosts}
+    for position, contribution in enumerate(contributions):
+        by_worker[contribution.worker].append([position, contribution.work_id])
+    return {worker: {**common, "own": gradients} for worker, gradients in by_worker.items()}
 
 
 def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:
@@ -80,7 +83,8 @@ def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:
     assert step.params is not None
     inputs = {"weights": exchange.weights, "state": exchange.rest}
     inputs |= {
-        f"gradient.{at}": make_resident_ref(one.work_id, "gradient") for at, one in enumerate(step.contributions)
+        f"gradient.{position}": make_resident_ref(contribution.work_id, "gradient")
+        for position, contribution in enumerate(step.contributions)
     }
     keep: dict[str, list[Ref]] = {worker: [] for worker in members}
     for inner in find_inner_after(exchange).values():
@@ -95,11 +99,11 @@ def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:
 def find_inner_after(exchange: Exchange) -> dict[str, Inner]:
     """Return the inner optimizer states that are current once the step is taken."""
     inner = dict(exchange.inner)
-    for one in exchange.log[exchange.applied].contributions:
-        if STOP_AFTER in one.params and one.worker:
-            inner[one.owner] = Inner(make_resident_ref(one.work_id, "inner"), one.worker)
+    for contribution in exchange.log[exchange.applied].contributions:
+        if STOP_AFTER in contribution.params and contribution.worker:
+            inner[contribution.owner] = Inner(make_resident_ref(contribution.work_id, "inner"), contribution.worker)
         else:
-            inner.pop(one.owner, None)
+            inner.pop(contribution.owner, None)
     return inner
 
 
@@ -110,8 +114,8 @@ def rewind(exchange: Exchange) -> None:
     exchange.applied, exchange.distributing, exchange.next_snapshot = 0, True, None
     exchange.inner = {owner: Inner(ref) for owner, ref in exchange.snapshot.inner.items()}
     for step in exchange.log:
-        for one in step.contributions:
-            one.worker = ""
+        for contribution in step.contributions:
+            contribution.worker = ""
 
 
 def is_snapshot_due(exchange: Exchange, snapshot_s: float | None) -> bool:
@@ -149,6 +153,6 @@ def take_shard(exchange: Exchange, snapshot: Snapshot, completed: WorkResult, sn
             return
         exchange.snapshot, exchange.applied = snapshot, exchange.applied - snapshot.steps
         del exchange.log[: snapshot.steps]
-    took_s, exchange.next_snapshot = exchange.now_s - snapshot.started_s, None
-    interval_s = snapshot_s or max(SNAPSHOT_S, took_s / SNAPSHOT_SHARE)
-    exchange.snapshot_due_s = exchange.now_s + (interval_s if completed.result.failure is None else took_s)
+    duration_s, exchange.next_snapshot = exchange.now_s - snapshot.started_s, None
+    interval_s = snapshot_s or max(SNAPSHOT_S, duration_s / SNAPSHOT_SHARE)
+    exchange.snapshot_due_s = exchange.now_s + (interval_s if completed.result.failure is None else duration_s)

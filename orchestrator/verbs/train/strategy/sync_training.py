@@ -151,11 +151,11 @@ class SyncTraining:
         return self.state.blocks.order
 
     def held(self) -> Iterable[Ref]:
-        given = [
+        inputs = [
             *([START] if self.settings.started else []),
             *(FINAL_CHECKPOINT.values() if self.settings.continues else []),
         ]
-        return {*(given if self.state.phase is Phase.INIT else ()), *self.state.refs()}
+        return {*(inputs if self.state.phase is Phase.INIT else ()), *self.state.refs()}
 
     @property
     def _evaluations(self) -> Evaluations:
@@ -303,16 +303,16 @@ class SyncTraining:
             return
         if failure.cause in LOST:
             state.losses[block] = state.losses.get(block, 0) + 1
-            happened = f"crashed its worker {LOSSES} times" if state.losses[block] >= LOSSES else ""
+            description = f"crashed its worker {LOSSES} times" if state.losses[block] >= LOSSES else ""
         else:
             state.suspects[worker] = None
             failed = state.failures.setdefault(block, [])
             failed.append(worker)
-            enough = len(set(failed)) >= WORKERS_FAILED or len(failed) >= FAILURES
-            happened = f"failed {len(failed)} times" if enough else ""
-        if happened:
+            exhausted = len(set(failed)) >= WORKERS_FAILED or len(failed) >= FAILURES
+            description = f"failed {len(failed)} times" if exhausted else ""
+        if description:
             epoch, number = divmod(block, state.blocks.per_epoch)
-            reason = f"batch {number} of epoch {epoch} {happened}: check its samples"
+            reason = f"batch {number} of epoch {epoch} {description}: check its samples"
             raise RunFailed(f"{reason} ({failure.cause}: {failure.message})", traceback=failure.traceback)
 
     def _handle_quorum(self, counted: Sequence[WorkResult]) -> None:

@@ -36,9 +36,9 @@ LOW, HIGH = 1e-3, 1e2  # bounds of a range test, relative to the configured lear
 
 
 def request_init(settings: SyncTrainingSettings) -> WorkRequest:
-    given = FINAL_CHECKPOINT if settings.continues else {"given": START} if settings.started else {}
+    inputs = FINAL_CHECKPOINT if settings.continues else {"given": START} if settings.started else {}
     place = Place(role=WORKER if settings.on_workers or settings.single_worker else AGGREGATOR)
-    return WorkRequest("init", given, {"optimizer": settings.stepped_by}, place, Counts.REQUIRED)
+    return WorkRequest("init", inputs, {"optimizer": settings.stepped_by}, place, Counts.REQUIRED)
 
 
 def request_range_tests(settings: SyncTrainingSettings, state: State) -> Sequence[WorkRequest]:
@@ -88,7 +88,7 @@ def request_gradient(settings: SyncTrainingSettings, state: State, worker: str, 
         params |= {"blocks": parts, STOP_AFTER: sum(count for *_, count in parts)}
         params |= {"optimizer": _build_optimizer_params(settings, state), **settings.step}
         params |= _build_schedule_params(settings, state)
-        params |= _build_progress_params(settings, state, ahead=settings.workers * settings.local.steps)
+        params |= _build_progress_params(settings, state, steps_ahead=settings.workers * settings.local.steps)
         if worker in state.inner:
             inputs["inner"] = state.inner[worker]
     return WorkRequest(kind, inputs, params, Place(worker=worker), Counts.QUORUM, settings.late)
@@ -103,14 +103,14 @@ def add_compression(request: WorkRequest, settings: SyncTrainingSettings, state:
     return request._replace(inputs=inputs, params={**request.params, "compression": settings.compression})
 
 
-def defer_send(steps: WorkRequest, own: Ref) -> WorkRequest:
-    """Make local steps keep their pseudo-gradient for a later SEND. `own` is the worker's unapplied one, or NONE."""
-    inputs = {**steps.inputs, **({"own": own} if own else {})}
+def defer_send(steps: WorkRequest, own_delta: Ref) -> WorkRequest:
+    """Make local steps keep their pseudo-gradient for a later SEND. `own_delta` is the worker's unapplied one, or NONE."""
+    inputs = {**steps.inputs, **({"own": own_delta} if own_delta else {})}
     return steps._replace(inputs=inputs, params={**steps.params, SENT_LATER: True})
 
 
-def request_send(way: Gradient) -> WorkRequest:
-    return WorkRequest(SEND, {"own": way.ref}, {}, Place(worker=way.worker), Counts.TRANSFER)
+def request_send(delta: Gradient) -> WorkRequest:
+    return WorkRequest(SEND, {"own": delta.ref}, {}, Place(worker=delta.worker), Counts.TRANSFER)
 
 
 def request_receive(weights: Ref, worker: str) -> WorkRequest:
@@ -180,11 +180,11 @@ def _build_optimizer_params(settings: SyncTrainingSettings, state: State) -> Map
     return settings.optimizer if plateau is None else plateau.lowered(settings.optimizer, state.plateau.lowered)
 
 
-def _build_progress_params(settings: SyncTrainingSettings, state: State, ahead: int = 0) -> Mapping[str, Json]:
-    """Return the fraction of the training that is done after the used blocks and `ahead` more."""
+def _build_progress_params(settings: SyncTrainingSettings, state: State, steps_ahead: int = 0) -> Mapping[str, Json]:
+    """Return the fraction of the training that is done after the used blocks and `steps_ahead` more."""
     if not settings.send_progress:
         return {}
-    return {"progress": min(1.0, (state.blocks.used + ahead) / max(1, state.last_block(settings.epochs)))}
+    return {"progress": min(1.0, (state.blocks.used + steps_ahead) / max(1, state.last_block(settings.epochs)))}
 
 
 def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapping[str, Json]:
