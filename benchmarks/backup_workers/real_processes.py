@@ -55,7 +55,7 @@ class TargetLossObserver:
         self._first_s: float | None = None
         self._losses: list[tuple[float, float]] = []  # (loss, samples) per step
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for row in actions.rows:
             if "waited_for" not in row.metrics or self.took_s is not None:
                 continue

@@ -95,7 +95,7 @@ def _wait_for_target(folder: Path) -> float:
     losses: dict[int, tuple[float, int]] = {}
     latest: deque[float] = deque(maxlen=SMOOTHED)
     for record in run.journal.records():
-        for completed in core.handle(record).told if isinstance(record, EventBatch) else ():
+        for completed in core.handle(record).completed if isinstance(record, EventBatch) else ():
             metrics = completed.result.metrics
             if "loss" in metrics and completed.work.kind in ("gradient", "local_steps"):
                 began_s = began_s or completed.result.received_s

@@ -61,7 +61,7 @@ def _read_journal(folder: Path, window_s: float, killed: int) -> History:
         if not isinstance(record, EventBatch):
             continue
         arrived += [event.received_s for event in record.events if isinstance(event, Result) and _computed(event)]
-        for completed in core.handle(record).told:
+        for completed in core.handle(record).completed:
             if completed.result.failure is not None:
                 continue
             if completed.work.kind == "gradient":

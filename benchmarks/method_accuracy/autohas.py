@@ -111,7 +111,7 @@ def autohas(weights: Weights, seed: int) -> Search:
     strategy = Autohas(settings)
     cost = _run(strategy, Full(), seed)
     likely = find_most_likely(strategy.policy, 1)[0].cell
-    best = strategy.finale.confirmation.ranking()[0]
+    best = strategy.final_selection.confirmation.ranking()[0]
     return Search(config_to_cell(best.config), config_to_cell(build_config(decisions, likely)), cost)
 
 
@@ -137,7 +137,7 @@ def _run(strategy: Strategy, quorum: Quorum, seed: int) -> float:
     values = MemoryValues()
     core = Core(strategy, quorum, seed=seed)
     pool = InlinePool(WORKERS, make_executor(values, Context(DigitCells(), seed)))
-    return sum(_count_steps(completed) for _, actions in run_event_loop(core, pool) for completed in actions.told)
+    return sum(_count_steps(completed) for _, actions in run_event_loop(core, pool) for completed in actions.completed)
 
 
 def _count_steps(completed: WorkResult) -> float:

@@ -30,7 +30,7 @@ class StepLog:
     def __init__(self, file: TextIO) -> None:
         self._file, self._workers = file, set[str]()
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self._workers.add(event.worker)

@@ -35,7 +35,7 @@ WORKERS = 4
 class Steps(list[float]):
     """An observer that records the time of each outer step."""
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.extend(batch.now_s for row in actions.rows if "waited_for" in row.metrics)
 
 

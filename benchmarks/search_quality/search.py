@@ -48,13 +48,13 @@ def search(problem: str, epochs: float, method: str, trainings: float, seed: int
         update = CANDIDATES * (SHORT_RUN_STEPS + SHORT_RUN_SAMPLES * FORWARD + sharing)
         options = {"updates": max(1, int((trainings - 1) * whole / update))}
     spec = _make_spec(problem, epochs, seed, method={"autohas": options}, confirm={"top": 1})
-    strategy, steps = next((own, steps) for own, steps in _run(spec) if own.finale.table.trials)
+    strategy, steps = next((own, steps) for own, steps in _run(spec) if own.final_selection.table.trials)
     policy = strategy.policy
     chances = {
         one.name: dict(zip(map(str, one.options), policy.probabilities(number), strict=True))
         for number, one in enumerate(policy.decisions)
     }
-    return {"config": strategy.finale.confirmation.configs[0], "cost": steps / whole + 1, "policy": chances}
+    return {"config": strategy.final_selection.confirmation.configs[0], "cost": steps / whole + 1, "policy": chances}
 
 
 def _search_with_asha(problem: str, epochs: float, method: str, trainings: float, seed: int) -> Row:

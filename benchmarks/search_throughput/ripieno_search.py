@@ -43,7 +43,7 @@ class _Clock:
     def __init__(self) -> None:
         self.read_s: list[tuple[float, float]] = []
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         started = len(self.read_s) == 1
         if len(self.read_s) < 2 and any((one.work.kind == "trial") != started for one in actions.submit):
             self.read_s.append((time.perf_counter(), time.process_time()))

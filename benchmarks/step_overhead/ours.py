@@ -46,7 +46,7 @@ class Windows:
         """Wake any caller that waits for a window, because the run has ended."""
         self._taken_s.put(nan)
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def observe(self, wake: EventBatch, actions: Actions) -> None:
         if self._missing:
             self._missing -= sum(type(event) is Joined for event in wake.events)
             if not self._missing:

@@ -96,7 +96,7 @@ class Trace:
     def submitted(self) -> None:
         self._submitted_s = time.monotonic()
 
-    def seen(self, wake: EventBatch, actions: Actions) -> None:
+    def observe(self, wake: EventBatch, actions: Actions) -> None:
         for event in wake.events:
             if type(event) is Result and "begun" in event.metrics:
                 self._result(event)

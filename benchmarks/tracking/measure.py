@@ -121,9 +121,9 @@ class _Engine:
         report = self.tracker.finish(FinalRecord("done"), PATIENCE_S)
         assert report.complete, report.message
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         if self.on:
-            self.tracker.seen(batch, actions)
+            self.tracker.observe(batch, actions)
 
     def __call__(self) -> bool:
         return self._stopped

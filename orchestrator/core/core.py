@@ -78,7 +78,7 @@ class Core:
         self.common_inputs = common_inputs or {}
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
         troubles = FailureTracker(independent)
-        self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, troubles=troubles)
+        self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=troubles)
         self.state.history.tails_s = [] if whole_rounds else None
 
     def handle(self, batch: EventBatch) -> Actions:
@@ -102,13 +102,13 @@ class Core:
                 for attempt in leave(state, event):
                     fail_unplaceable(state, attempt)
         state.needed = max(state.expected if state.now_s < state.grace_ends_s else 0, state.min_workers)
-        state.short = len(placement.ready[WORKER]) < state.needed
-        placement.open(excluded=WORKER if state.short else ANY)
+        state.below_minimum = len(placement.ready[WORKER]) < state.needed
+        placement.open(excluded=WORKER if state.below_minimum else ANY)
         settle_rounds(state, strategy, self.quorum)
         for _ in range(MAX_ASKS_PER_BATCH):
             if state.due:
                 due, state.due = state.due, []
-                state.actions.told.extend(due)
+                state.actions.completed.extend(due)
                 state.actions.rows.extend(strategy.tell(due))
             self._ask()
             settle_rounds(state, strategy, self.quorum, requested=True)
@@ -121,9 +121,9 @@ class Core:
                 close(state, round_)
         if not strategy.finished:
             state.actions.waiting = check_missing_workers(state)
-            if not state.actions.waiting and not placement.flights:
-                raise state.failed(state.troubles.describe_stall() or STALLED)
-        state.wakes += 1
+            if not state.actions.waiting and not placement.attempts:
+                raise state.failed(state.failure_tracker.describe_stall() or STALLED)
+        state.batches_handled += 1
         actions, state.actions = state.actions, NO_ACTIONS
         if self.common_inputs:
             actions.submit = [
@@ -147,7 +147,7 @@ class Core:
         """The time on the pool's clock at which `handle` must be called even if no event arrives."""
         state = self.state
         deadlines_s = [round_.deadline_s for round_ in state.rounds.values()]
-        deadlines_s += (state.patience_ends_s, state.grace_ends_s if state.short else inf)
+        deadlines_s += (state.patience_ends_s, state.grace_ends_s if state.below_minimum else inf)
         future_s = [time_s for time_s in deadlines_s if state.now_s < time_s < inf]
         return min(future_s) if future_s else None
 
@@ -167,7 +167,7 @@ class Core:
         for assignment in placement.place(state.now_s):
             round_ = state.rounds.get(assignment.work.round)
             if round_ is not None and assignment.work.counts is Counts.QUORUM:
-                round_.asked.add(assignment.worker)
+                round_.requested.add(assignment.worker)
             state.actions.submit.append(assignment)
 
     def _hash_decisions(self, actions: Actions) -> None:

@@ -64,7 +64,7 @@ class Strategy(Protocol):
         """The model that the run would deliver now, or None if there is none yet."""
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         """Whole-split metrics of exactly `model`, named `<split>_<name>`; None while the model may still change.
 
         They are complete once the strategy is finished.
@@ -74,7 +74,7 @@ class Strategy(Protocol):
     def signals(self) -> Mapping[str, float]:
         """Statistics of the last step for the quorum; see `Evidence.signals`."""
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         """Return all references that may still be used: the roots of garbage collection and of snapshots."""
 
 
@@ -133,7 +133,7 @@ class Values(Protocol):
     def put(self, ref: Ref, value: Tensors) -> None:
         """Store a value. Repeating it with equal bytes is a no-op; different bytes raise ValueConflict."""
 
-    def room(self, like: Tensors) -> Tensors:
+    def allocate(self, like: Tensors) -> Tensors:
         """Allocate uninitialized tensors with the names, shapes and dtypes of `like`.
 
         Fill them, `put` them once and do not modify them afterward. The store then avoids a copy where it can.
@@ -151,7 +151,7 @@ class Values(Protocol):
     def checksums(self, refs: Collection[Ref]) -> Mapping[Ref, str]:
         """Return the checksums of the persisted or kept values among `refs`, for the next engine to verify."""
 
-    def vouch(self, checksums: Mapping[Ref, str]) -> None:
+    def register_checksums(self, checksums: Mapping[Ref, str]) -> None:
         """Register the checksums recorded by an earlier engine. Other values found in storage are not trusted."""
 
     def release(self, refs: Collection[Ref]) -> None:
@@ -186,5 +186,5 @@ class Journal(Protocol):
 class Observer(Protocol):
     """A listener such as the tracker or live view. It must not block or raise."""
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Observe an event batch and its actions. The batch at which a run fails is observed with no actions."""

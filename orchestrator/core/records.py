@@ -166,8 +166,8 @@ class Work(NamedTuple):
         kind: The operation in `trainers` that runs it ("init", "gradient", "aggregate", "evaluate", …).
         timeout_s: Positive time after which the pool fails the attempt with TIMEOUT. None uses the pool's hard
             deadline.
-        lasting: The outputs cannot be recomputed (e.g. a site's data), so they are stored permanently before the result
-            is journaled.
+        irreplaceable: The outputs cannot be recomputed (e.g. a site's data), so they are stored permanently before the
+            result is journaled.
     """
 
     id: int
@@ -179,7 +179,7 @@ class Work(NamedTuple):
     counts: Counts = Counts.QUORUM
     late: Late = Late.DROP
     timeout_s: float | None = None
-    lasting: bool = False
+    irreplaceable: bool = False
 
 
 class Assignment(NamedTuple):
@@ -413,7 +413,7 @@ class Actions(Struct):
     submit: list[Assignment] = []
     cancel: list[int] = []
     late: list[int] = []
-    told: list[WorkResult] = []
+    completed: list[WorkResult] = []
     rows: list[Row] = []
     decided: list[DecisionRecord] = []
     closed: list[ClosedRound] = []

@@ -23,7 +23,7 @@ WORKER_GONE = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED)  # a `Left` 
 
 def handle_result(state: State, result: Result) -> None:
     """Handle a result. Duplicates and results of superseded attempts are ignored."""
-    attempt = state.placement.flights.get(result.work_id)
+    attempt = state.placement.attempts.get(result.work_id)
     if attempt is None or attempt.number != result.attempt:
         state.repeats += 1
         return
@@ -39,7 +39,7 @@ def handle_result(state: State, result: Result) -> None:
         _handle_failure(state, attempt, result, result.failure)
         return
     if work.counts is not Counts.TRANSFER and work.counts not in CONTROL:
-        state.troubles.succeeded(worker)
+        state.failure_tracker.succeeded(worker)
     completed = WorkResult(work, result, attempt.dispatched_s)
     if round_ is not None:
         round_.pending.discard(work.id)
@@ -51,7 +51,7 @@ def handle_result(state: State, result: Result) -> None:
         if work.round in state.history.rounds:
             opened_s, arrivals = state.history.rounds[work.round]
             arrivals.offsets_s.append(received_s - opened_s)
-    elif reason := state.troubles.check_fingerprints(worker, result.metrics):
+    elif reason := state.failure_tracker.check_fingerprints(worker, result.metrics):
         raise state.failed(reason)
     elif work.counts in (Counts.REQUIRED, Counts.EXCHANGE):
         state.rounds[work.round].required -= 1
@@ -71,13 +71,13 @@ def fail_unplaceable(state: State, attempt: Attempt) -> None:
 
 def _handle_failure(state: State, attempt: Attempt, result: Result, failure: Failure) -> None:
     work, worker, workers = attempt.work, attempt.worker, state.placement.workers
-    state.note("failed", work.kind, work.id, worker, failure.cause, failure.message)
+    state.log_event("failed", work.kind, work.id, worker, failure.cause, failure.message)
     peers = state.placement.ready[workers[worker].role]
     if work.kind == PREPARE:
         if failure.cause in WORKER_GONE:
             return
         peers = {other for other, joined in workers.items() if joined.role == workers[worker].role}
-    if reason := state.troubles.failed(attempt, failure, peers):
+    if reason := state.failure_tracker.failed(attempt, failure, peers):
         raise state.failed(reason, failure.traceback)
     if work.kind == PREPARE:
         mark_ready(state, worker)

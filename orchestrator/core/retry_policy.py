@@ -9,32 +9,33 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import ANY, CONTROL, OPTIONAL, PREPARE, Cause, Counts, Failure
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.core.work_placement import Attempt
 
 
 class RetryRule(NamedTuple):
     attempts: float  # maximum failures of one work item with this cause
-    elsewhere: bool  # retry on another worker
+    other_worker: bool  # retry on another worker
     # if set, the run fails with this message once this is the latest failure of every connected worker
-    hopeless: str = ""
+    fatal_message: str = ""
 
 
 RETRY_RULES: Mapping[Cause, RetryRule] = {
-    Cause.LOST_WORKER: RetryRule(3, elsewhere=True),
-    Cause.LOST_NODE: RetryRule(3, elsewhere=True),
-    Cause.PREEMPTED: RetryRule(inf, elsewhere=True),
-    Cause.TIMEOUT: RetryRule(2, elsewhere=False),
+    Cause.LOST_WORKER: RetryRule(3, other_worker=True),
+    Cause.LOST_NODE: RetryRule(3, other_worker=True),
+    Cause.PREEMPTED: RetryRule(inf, other_worker=True),
+    Cause.TIMEOUT: RetryRule(2, other_worker=False),
     Cause.USER_ERROR: RetryRule(2, True, "every connected worker raised {}"),
     Cause.OUT_OF_MEMORY: RetryRule(1, True, "every connected worker ran out of memory ({}): reduce the batch size"),
     Cause.NON_FINITE: RetryRule(1, True, "every connected worker returned NaN or Inf: {}"),
-    Cause.BAD_REPLY: RetryRule(2, elsewhere=True),
-    Cause.UNFIT: RetryRule(1, elsewhere=False),
-    Cause.CANCELLED: RetryRule(1, elsewhere=False),
-    Cause.SILENT: RetryRule(1, elsewhere=True),
+    Cause.BAD_REPLY: RetryRule(2, other_worker=True),
+    Cause.UNFIT: RetryRule(1, other_worker=False),
+    Cause.CANCELLED: RetryRule(1, other_worker=False),
+    Cause.SILENT: RetryRule(1, other_worker=True),
     Cause.DEVICE_ERROR: RetryRule(1, True, "every connected worker raised {}"),
-    Cause.NETWORK: RetryRule(1, elsewhere=True),
+    Cause.NETWORK: RetryRule(1, other_worker=True),
 }
-"""Retry rules by cause. Pinned work cannot move, so with `elsewhere` it is reported as failed at once."""
+"""Retry rules by cause. Pinned work cannot move, so with `other_worker` it is reported as failed at once."""
 
 # Replaces the NON_FINITE message before the first step, when the learning rate cannot be the cause.
 NON_FINITE_AT_START = (
@@ -53,14 +54,14 @@ def decide_retry(attempt: Attempt, failure: Failure) -> Attempt | str | None:
     work, rule = attempt.work, RETRY_RULES[failure.cause]
     failures = (*attempt.failures, (failure.cause, failure.message))
     exhausted = sum(cause == failure.cause for cause, _ in failures) >= rule.attempts
-    if not exhausted and work.counts not in CONTROL and not (rule.elsewhere and work.place.worker):
-        return Attempt(work, attempt.number + 1, attempt.worker if rule.elsewhere else ANY, failures)
+    if not exhausted and work.counts not in CONTROL and not (rule.other_worker and work.place.worker):
+        return Attempt(work, attempt.number + 1, attempt.worker if rule.other_worker else ANY, failures)
     if work.counts is Counts.REQUIRED:
         return f"{work.kind} {work.id} failed permanently: {failure.cause}: {failure.message}"
     return None
 
 
-class FailureTracker(Struct):
+class FailureTracker(Struct, rename=STORED_NAMES):
     """Detector of failures that a retry would only repeat.
 
     Attributes:
@@ -70,8 +71,8 @@ class FailureTracker(Struct):
     independent: bool = False
     last_error: str = ""  # message of the latest USER_ERROR, if no work succeeded since
     latest: dict[str, tuple[str, str]] = {}  # worker -> fatal cause and message of its latest failure
-    likenesses: dict[str, dict[str, float]] = {}  # fingerprint name -> connected worker -> value
-    begun: bool = False  # a round's quorum has been met
+    fingerprints: dict[str, dict[str, float]] = {}  # fingerprint name -> connected worker -> value
+    quorum_met: bool = False  # a round's quorum has been met
 
     def succeeded(self, worker: str) -> None:
         self.last_error = ""
@@ -79,7 +80,7 @@ class FailureTracker(Struct):
 
     def left(self, worker: str) -> None:
         self.latest.pop(worker, None)
-        for known in self.likenesses.values():
+        for known in self.fingerprints.values():
             known.pop(worker, None)  # its data may be fixed when it reconnects
 
     def describe_stall(self) -> str:
@@ -100,20 +101,22 @@ class FailureTracker(Struct):
             if message == self.last_error:
                 return f"two work items in a row raised {message}"
             self.last_error = message
-        if not RETRY_RULES[cause].hopeless:
+        if not RETRY_RULES[cause].fatal_message:
             return ""
         text = self.latest[attempt.worker] = (cause, message if cause is Cause.USER_ERROR else "")
         if any(self.latest.get(worker) != text for worker in peers):
             return ""
         return (
-            NON_FINITE_AT_START if cause is Cause.NON_FINITE and not self.begun else RETRY_RULES[cause].hopeless
+            NON_FINITE_AT_START
+            if cause is Cause.NON_FINITE and not self.quorum_met
+            else RETRY_RULES[cause].fatal_message
         ).format(message)
 
     def check_fingerprints(self, worker: str, metrics: Mapping[str, float]) -> str:
         """Return an error message if a worker's data fingerprint differs from another worker's, else ""."""
         for name in metrics:
             if name.startswith(FINGERPRINT):
-                known = self.likenesses.setdefault(name, {})
+                known = self.fingerprints.setdefault(name, {})
                 known[worker] = metrics[name]
                 other, fingerprint = next(iter(known.items()))
                 if not isclose(metrics[name], fingerprint, rel_tol=FINGERPRINT_TOLERANCE):

@@ -48,7 +48,7 @@ def settle_rounds(state: State, strategy: Strategy, quorum: Quorum, requested: b
         requested: The strategy was just asked, so workers that are still idle get no more work in these rounds.
     """
     for round_ in state.rounds.values():
-        if state.short or round_.met or not round_.counted:
+        if state.below_minimum or round_.met or not round_.counted:
             continue
         if round_.rung:
             if not round_.pending or state.now_s >= round_.deadline_s:
@@ -70,9 +70,9 @@ def close(state: State, round_: Round) -> None:
 
 def _list_askable(round_: Round, state: State, strategy: Strategy) -> set[str]:
     """Return the busy or newly free workers that have no work in this round yet and may still get some."""
-    placement, requested = state.placement, round_.asked
+    placement, requested = state.placement, round_.requested
     ready = placement.ready[WORKER]
-    changed = {attempt.worker for attempt in placement.flights.values()}.union(placement.fresh)
+    changed = {attempt.worker for attempt in placement.attempts.values()}.union(placement.fresh)
     return {worker for worker in changed if worker in ready and worker not in requested and strategy.may_ask(worker)}
 
 
@@ -81,7 +81,7 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
     present = arrived + len(round_.pending) + len(_list_askable(round_, state, strategy))
     eligible = present + sum(map(strategy.may_ask, state.placement.absent))
     arrivals = [arrivals for _, arrivals in history.rounds.values()]
-    latest_first = reversed(state.placement.flights.values())  # so that each worker's oldest attempt wins
+    latest_first = reversed(state.placement.attempts.values())  # so that each worker's oldest attempt wins
     in_flight_s = {out.worker: now_s - out.dispatched_s for out in latest_first if out.work.counts is Counts.QUORUM}
     shown = (
         history.round_trips,
@@ -98,7 +98,7 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
     round_.deadline_s = inf if decision.deadline_s is None else decision.deadline_s
     round_.decided = DecisionRecord(number, eligible, present, arrived, decision)
     state.actions.decided.append(round_.decided)
-    state.note("decided", number, decision.wait_for, present, decision.why)
+    state.log_event("decided", number, decision.wait_for, present, decision.why)
     return round_.decided
 
 
@@ -107,7 +107,7 @@ def _reach_quorum(round_: Round, state: State, decided: DecisionRecord) -> None:
 
     Their deadline derives from earlier partial results. The first time, only the pool's timeout applies.
     """
-    out = round_.pending & state.placement.flights.keys()
+    out = round_.pending & state.placement.attempts.keys()
     if not (decided.decision.rings and out):
         _mark_met(round_, state, decided)
         return
@@ -131,10 +131,10 @@ def _mark_met(round_: Round, state: State, decided: DecisionRecord) -> None:
         state.history.rounds[number] = (opened_s, Arrivals(round_.waited_for_before, offsets_s))
         if len(state.history.rounds) > ROUNDS:
             del state.history.rounds[next(iter(state.history.rounds))]
-    state.waited_for, state.troubles.begun = len(counted), True
-    out = sorted(pending & state.placement.flights.keys())
-    state.actions.cancel.extend(id_ for id_ in out if state.placement.flights[id_].work.late is Late.INTERRUPT)
-    state.actions.late.extend(id_ for id_ in out if state.placement.flights[id_].work.late is Late.DROP)
+    state.waited_for, state.failure_tracker.quorum_met = len(counted), True
+    out = sorted(pending & state.placement.attempts.keys())
+    state.actions.cancel.extend(id_ for id_ in out if state.placement.attempts[id_].work.late is Late.INTERRUPT)
+    state.actions.late.extend(id_ for id_ in out if state.placement.attempts[id_].work.late is Late.DROP)
     if len(out) < len(pending):
         state.placement.drop(pending)
     pending.clear()

@@ -19,6 +19,7 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.core.retry_policy import FailureTracker
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.core.work_placement import Placement
 from ripieno.orchestrator.errors import RunFailed
 
@@ -28,7 +29,7 @@ PARTIAL_DELAYS = 100
 TAILS = 9
 
 
-class Round(Struct):
+class Round(Struct, rename=STORED_NAMES):
     """A round, from its first work request until its quorum is met and its REQUIRED work is done."""
 
     number: int
@@ -37,7 +38,7 @@ class Round(Struct):
     pending: set[int] = set()  # ids of quorum work neither counted nor given up; emptied when the quorum is met
     required: int = 0  # outstanding REQUIRED and EXCHANGE work items
     counted: list[WorkResult] = []
-    asked: set[str] = set()  # workers that got quorum work in this round and have not left since
+    requested: set[str] = set()  # workers that got quorum work in this round and have not left since
     decided: DecisionRecord | None = None  # None until decided, and again after a membership change
     deadline_s: float = inf  # of the latest decision
     rung: DecisionRecord | None = None  # the decision by which partial results were requested
@@ -56,7 +57,7 @@ class History(Struct):
     met_s: float | None = None  # when the latest quorum was met, until the next round opens
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The core's state. The first four fields are arguments of `Core`."""
 
     seed: int
@@ -66,14 +67,14 @@ class State(Struct):
     patience_ends_s: float  # when the run fails for lack of workers; inf while enough are connected
     grace_ends_s: float = inf  # end of the wait for all expected workers; inf while none is ready
     needed: int = 1  # number of workers that must be ready
-    short: bool = True  # fewer than `needed` are ready
+    below_minimum: bool = True  # fewer than `needed` are ready
     placement: Placement = field(default_factory=Placement)
     history: History = field(default_factory=History)
-    troubles: FailureTracker = field(default_factory=FailureTracker)
+    failure_tracker: FailureTracker = field(default_factory=FailureTracker)
     rounds: dict[int, Round] = {}
     actions: Actions = field(default_factory=Actions)  # for the current event batch
     due: list[WorkResult] = []  # results not yet passed to the strategy
-    wakes: int = 0  # event batches handled so far
+    batches_handled: int = 0  # event batches handled so far
     now_s: float = 0.0
     repeats: int = 0  # results dropped because their attempt was not outstanding
     decisions: str = ""  # hash of all decisions and assignments so far; a replay must reproduce it
@@ -81,17 +82,17 @@ class State(Struct):
     waited_for: int = 0  # results counted by the latest round that met its quorum
     memory: Json = None  # the latest `Decision.memory`
     stopped_by: str = ""  # the first `EventBatch.stop`
-    story: list[tuple[Any, ...]] = []  # recent events: (time, *words)
+    recent_events: list[tuple[Any, ...]] = []  # recent events: (time, *words)
 
     def find_awaiting_round(self, work: Work) -> Round | None:
         """Return the round whose quorum this work can still count toward, if any."""
         round_ = self.rounds.get(work.round)
         return round_ if round_ is not None and work.id in round_.pending else None
 
-    def note(self, *words: object) -> None:
-        self.story.append((self.now_s, *words))
-        del self.story[:-RECENT_EVENTS]
+    def log_event(self, *words: object) -> None:
+        self.recent_events.append((self.now_s, *words))
+        del self.recent_events[:-RECENT_EVENTS]
 
     def failed(self, reason: str, traceback: str = "") -> RunFailed:
-        lines = (f"  {time_s:10.3f} s  {' '.join(map(str, words))}" for time_s, *words in self.story)
+        lines = (f"  {time_s:10.3f} s  {' '.join(map(str, words))}" for time_s, *words in self.recent_events)
         return RunFailed(reason, ("recent events:", *lines), traceback)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import ANY, CONTROL, PREPARE, WORKER, Assignment, Joined, Late, Place, Work
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 
 PINNED = ""  # key of the queue for work pinned to one worker
 
@@ -22,7 +23,7 @@ class Attempt(NamedTuple):
     dispatched_s: float = 0.0  # on the pool's clock
 
 
-class Placement(Struct):
+class Placement(Struct, rename=STORED_NAMES):
     """Slots, running attempts and queues. An event batch costs O(changes), never O(workers).
 
     A worker joins, becomes ready, and is then opened for work.
@@ -35,7 +36,7 @@ class Placement(Struct):
     absent: set[str] = set()  # disconnected workers of role "worker" that were ready before
     free: dict[str, dict[str, int]] = field(default_factory=lambda: {WORKER: {}})  # role -> worker -> slots, if any
     fresh: list[str] = []  # opened, or freed a slot, since the last `Strategy.ask`
-    flights: dict[int, Attempt] = {}  # running attempts by work id
+    attempts: dict[int, Attempt] = {}  # running attempts by work id
     queues: dict[str, list[Attempt]] = field(default_factory=lambda: {PINNED: []})  # by role, first in, first out
 
     def join(self, joined: Joined) -> None:
@@ -104,12 +105,12 @@ class Placement(Struct):
         free = self.free[self.workers[worker].role]
         if work.counts not in CONTROL and (left := free.pop(worker, 0) - 1) > 0:
             free[worker] = left  # moves to the end, so that work is spread over workers
-        self.flights[work.id] = Attempt(work, number, worker, failures, now_s)
+        self.attempts[work.id] = Attempt(work, number, worker, failures, now_s)
         return Assignment(work, worker, number)
 
     def finish_attempt(self, attempt: Attempt) -> None:
         """Remove a finished attempt and free its slot."""
-        del self.flights[attempt.work.id]
+        del self.attempts[attempt.work.id]
         if attempt.work.kind != PREPARE and attempt.work.counts not in CONTROL:
             free = self.free[self.workers[attempt.worker].role]
             free[attempt.worker] = free.get(attempt.worker, 0) + 1

@@ -15,7 +15,7 @@ GRACE_S = 30.0  # how long to wait for all expected workers after the first is r
 
 def join(state: State, joined: Joined, preparation: Mapping[str, Mapping[str, Json]]) -> None:
     worker, role = joined.worker, joined.role
-    state.note("joined", worker)
+    state.log_event("joined", worker)
     state.placement.join(joined)
     if role not in preparation:
         mark_ready(state, worker)
@@ -40,17 +40,17 @@ def mark_ready(state: State, worker: str) -> None:
 def leave(state: State, left: Left) -> list[Attempt]:
     """Remove a worker and return the queued work pinned to it. The failures of its running work were handled before."""
     placement, worker, submit = state.placement, left.worker, state.actions.submit
-    state.note("left", worker, left.cause)
-    state.troubles.left(worker)
+    state.log_event("left", worker, left.cause)
+    state.failure_tracker.left(worker)
     state.history.round_trips.pop(worker, None)
     for unsent in [assignment for assignment in submit if assignment.worker == worker]:
         submit.remove(unsent)  # it joined in this batch, and its PREPARE was not sent yet
-        del placement.flights[unsent.work.id]
+        del placement.attempts[unsent.work.id]
     if worker in placement.ready[placement.workers[worker].role]:
         is_last = placement.ready[WORKER] <= {worker}
         state.grace_ends_s = inf if is_last else state.grace_ends_s
         for round_ in state.rounds.values():
-            round_.asked.discard(worker)  # it may be asked again after reconnecting
+            round_.requested.discard(worker)  # it may be asked again after reconnecting
             round_.decided, round_.interrupted = None, round_.interrupted or is_last
     return placement.leave(worker)
 
@@ -61,7 +61,7 @@ def check_missing_workers(state: State) -> str:
     for role, queue in state.placement.queues.items():
         if queue and role and not connected.get(role):
             missing = f"no {role} is connected"
-    if state.short and connected.get(WORKER, 0) < state.needed:
+    if state.below_minimum and connected.get(WORKER, 0) < state.needed:
         missing = f"{connected.get(WORKER, 0)} of at least {state.needed} workers are connected"
     if not missing:
         state.patience_ends_s = inf
@@ -69,6 +69,6 @@ def check_missing_workers(state: State) -> str:
         state.patience_ends_s = state.now_s + state.patience_s
     elif state.now_s >= state.patience_ends_s:
         raise state.failed(f"{missing} for {state.patience_s:g} s")
-    if state.short and not missing:
+    if state.below_minimum and not missing:
         return f"{len(state.placement.ready[WORKER])} of at least {state.needed} workers are ready"
     return missing

@@ -43,7 +43,7 @@ class History:
     connected: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
     _classifier: ResultClassifier = field(default_factory=ResultClassifier)
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
         now_s = self.elapsed_s = batch.now_s
         if self.started_s is None and any(assignment.work.counts is Counts.QUORUM for assignment in actions.submit):

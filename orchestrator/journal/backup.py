@@ -41,7 +41,7 @@ class JournalBackup:
     def __init__(self, storage: Storage, segments: Path, snapshots: Path) -> None:
         self._storage = storage
         self._folders = {"segment": segments, "snapshot": snapshots}
-        self._seen: dict[str, _ManifestEntry] = {}  # cached entries of local files
+        self._cached: dict[str, _ManifestEntry] = {}  # cached entries of local files
 
     def copy(self) -> None:
         """Upload new closed files, and delete backed-up files that were discarded locally.
@@ -117,9 +117,9 @@ class JournalBackup:
                 raise CopyConflict(name)
 
     def _describe_cached(self, name: str, path: Path) -> _ManifestEntry:
-        if name not in self._seen:
-            self._seen[name] = _describe(path.read_bytes())
-        return self._seen[name]
+        if name not in self._cached:
+            self._cached[name] = _describe(path.read_bytes())
+        return self._cached[name]
 
     def _fetch(self, name: str, copied: _ManifestEntry) -> memoryview | None:
         """Return a file's bytes, or None if it is missing or corrupt."""

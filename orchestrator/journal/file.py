@@ -109,7 +109,7 @@ class FileJournal:
         try:
             last = self._reader.read_last_header()
             self._number, self.position, self.torn = _recover_end(folder, self._reader)
-            journal_id, newest = (last.birth, last.fence) if last else (secrets.token_bytes(8), 0)
+            journal_id, newest = (last.journal_id, last.fence) if last else (secrets.token_bytes(8), 0)
             self.fence = self._lease.fence(newest)
             self._number += 1
             header = Header(run, journal_id, self.fence, self.position)

@@ -63,7 +63,7 @@ class JournalLock:
         except BaseException:
             os.close(self._descriptor)
             raise
-        self._mine = _get_file_identity(os.fstat(self._descriptor))
+        self._identity = _get_file_identity(os.fstat(self._descriptor))
 
     def fence(self, last: int) -> int:
         """Append this process to the lock file and return the next fencing number. Raises OSError."""
@@ -71,7 +71,7 @@ class JournalLock:
             os.write(self._descriptor, f"{os.getpid()} {socket.gethostname()}\n".encode())
         except OSError as error:
             raise OSError(error.errno, error.strerror, str(self._path)) from None
-        self._mine = _get_file_identity(os.fstat(self._descriptor))
+        self._identity = _get_file_identity(os.fstat(self._descriptor))
         return last + 1
 
     def check(self) -> None:
@@ -80,7 +80,7 @@ class JournalLock:
             now = _get_file_identity(self._path.stat())
         except FileNotFoundError:
             now = None
-        if now != self._mine:
+        if now != self._identity:
             raise JournalLost(str(self._path.parent), *read_lock_holder(self._path.parent))
 
     def release(self) -> None:

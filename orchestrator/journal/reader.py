@@ -68,12 +68,12 @@ class JournalReader:
 
         Cost: memory for one segment; 8 µs per batch of 8 results, and 1 µs per skipped record.
         """
-        numbers, journal_id = list_segments(self._folder), self.birth()
+        numbers, journal_id = list_segments(self._folder), self.read_journal_id()
         first = max(bisect_right(numbers, since, key=lambda number: self.header(number).position) - 1, 0)
         position: int | None = None
         for number in numbers[first:]:
             segment = self.segment(number)
-            if segment.header.birth != journal_id:
+            if segment.header.journal_id != journal_id:
                 raise _make_foreign_error(segment.file, OTHER_JOURNAL)
             position = self._require_next(
                 segment, min(since, segment.header.position) if position is None else position
@@ -98,14 +98,14 @@ class JournalReader:
                 return _decode(segment, newest[0])
         return None
 
-    def birth(self) -> bytes:
+    def read_journal_id(self) -> bytes:
         """Return the journal's random ID (see `Header`), or b"" if it is empty."""
         numbers = list_segments(self._folder)
-        return self.header(numbers[0]).birth if numbers else b""
+        return self.header(numbers[0]).journal_id if numbers else b""
 
-    def is_of_first_release(self) -> bool:
+    def is_first_release(self) -> bool:
         """Return whether release 06598dc wrote the journal. Such a journal can be read but not replayed."""
-        return self.birth() == FIRST_RELEASE
+        return self.read_journal_id() == FIRST_RELEASE
 
     def segment(self, number: int) -> SegmentReader:
         """Open a plain or compressed segment. The header is checked now, the frames during iteration."""
@@ -132,7 +132,7 @@ class JournalReader:
             raise JournalDamaged(str(get_segment_path(self._folder, numbers[0])), 0, "the first segment is missing")
         for number, before, header in zip(numbers[1:], headers, headers[1:], strict=False):
             file = get_segment_path(self._folder, number)
-            if header.birth != before.birth:
+            if header.journal_id != before.journal_id:
                 raise _make_foreign_error(file, OTHER_JOURNAL)
             if header.position < before.position or (header.fence, header.position) <= before[2:]:
                 raise _make_foreign_error(

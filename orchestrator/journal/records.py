@@ -42,14 +42,14 @@ class Started(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """A record that `file` holds the state after the first `wakes` event batches.
+    """A record that `file` holds the state after the first `batches` event batches.
 
     Attributes:
         code: The Ripieno version that produced the state.
         lag: Number of records appended while the snapshot was written. The state does not include them.
     """
 
-    wakes: int
+    batches: int
     file: str
     sha256: str
     code: CodeVersion = CodeVersion()

@@ -38,13 +38,13 @@ class Header(NamedTuple):
     """A segment's header.
 
     Attributes:
-        birth: 8 random bytes that identify the journal, since runs in two state folders may share a name.
+        journal_id: 8 random bytes that identify the journal, since runs in two state folders may share a name.
         fence: Fencing number of the engine that wrote the segment.
         position: Position of the segment's first record, from 0.
     """
 
     run: str
-    birth: bytes
+    journal_id: bytes
     fence: int
     position: int
 
@@ -52,7 +52,7 @@ class Header(NamedTuple):
 def encode_header(header: Header) -> tuple[bytes, int]:
     """Return the encoded header and the initial seal."""
     run = header.run.encode()
-    head = _HEAD.pack(_MAGIC, _FORMAT, header.birth, header.fence, header.position, len(run)) + run
+    head = _HEAD.pack(_MAGIC, _FORMAT, header.journal_id, header.fence, header.position, len(run)) + run
     seal = crc32(head)
     return head + _CRC.pack(seal), seal
 

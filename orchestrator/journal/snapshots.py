@@ -62,14 +62,14 @@ class RestorePoint(NamedTuple):
 
     Attributes:
         since: Journal position from which to replay.
-        wakes: Number of event batches that the state includes.
+        batches: Number of event batches that the state includes.
         state: State of the core and its strategy; None at the start of the run.
         code: The code version that produced the state; None at the start.
         checksums: Checksums of the values persisted with the state.
     """
 
     since: int
-    wakes: int
+    batches: int
     state: Any
     code: CodeVersion | None = None
     checksums: Mapping[Ref, str] = {}
@@ -118,7 +118,7 @@ class Snapshots:
         """
         for since, record, content in self.read(journal):
             if content["format"] == _FORMAT:
-                yield RestorePoint(since, record.wakes, content["state"], record.code, content["checksums"])
+                yield RestorePoint(since, record.batches, content["state"], record.code, content["checksums"])
             else:
                 file = self._folder / record.file
                 _log.warning("snapshot_passed_over", file=str(file), reason=f"it has format {content['format']}")

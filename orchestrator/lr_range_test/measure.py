@@ -50,7 +50,7 @@ class CurveRecorder:
     def notify(self, callback: Callable[[], None]) -> None:
         self._stop.notify(callback)
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for row in actions.rows:
             if "loss" in row.metrics and not self._complete:
                 works = self.curve.add(LOW * FACTOR ** (row.step - 1), row.metrics["loss"])

@@ -73,7 +73,7 @@ def load_final_checkpoint(run: str, state: Path) -> FinalCheckpoint:
             "its weights",
         )
     values = PersistedValues(Storage(locate_part("values", spec["storage"], files)))
-    values.vouch(point.checksums)
+    values.register_checksums(point.checksums)
     weights, optimizer = (_read(run, values, Ref(strategy_state[name])) for name in ("weights", "optimizer"))
     epoch = (strategy_state["blocks"]["used"] - strategy_state["batches"]["surplus"]) / strategy_state["blocks"][
         "per_epoch"

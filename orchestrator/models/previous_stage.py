@@ -76,7 +76,7 @@ def load_stored_previous(files: RunFolder, *names: str) -> Mapping[str, Tensors]
     files = RunFolder(files.state / list_stage_names(spec, files.run)[0]) if spec.then else files
     values = MemoryValues(kept=PersistedValues(Storage(locate_part("kept", spec.storage, files))))
     started = JournalReader(files.journal, files.run).started()
-    values.vouch(started.given if started else {})
+    values.register_checksums(started.given if started else {})
     return {name: values.get(PREVIOUS[name]) for name in names}
 
 

@@ -59,7 +59,7 @@ class Verdict(NamedTuple):
 @dataclass(slots=True)
 class _Audit:
     work: Work
-    asked: set[str] = field(default_factory=set)
+    requested: set[str] = field(default_factory=set)
     pending: int = 0
     checksums: defaultdict[float, dict[str, float]] = field(default_factory=lambda: defaultdict(dict))  # by type
 
@@ -81,9 +81,9 @@ class GradientAuditor:
             self._latest = _Audit(_without_worker_state(work))
         audit = self._latest
         is_current = audit.work.round == work.round and audit.work.inputs.get("weights") == work.inputs.get("weights")
-        if worker in audit.asked or not is_current:
+        if worker in audit.requested or not is_current:
             return None
-        audit.asked.add(worker)
+        audit.requested.add(worker)
         audit.pending += 1
         self._running[attempt := next(attempts)] = audit
         return Assignment(audit.work, worker, attempt)

@@ -413,8 +413,8 @@ class RemotePool:
         """Move persistent stragglers to another node. Ignores open-ended work such as trials, whose durations vary."""
         if self._launcher is None or work.late is Late.KEEP or work.counts in (Counts.TRANSFER, *CONTROL):
             return
-        self._stragglers.answered(worker, work.kind, took_s)
-        for slow in self._stragglers.found(self._now_s()):
+        self._stragglers.record(worker, work.kind, took_s)
+        for slow in self._stragglers.find_stragglers(self._now_s()):
             self._launcher.avoid_node(slow)
 
     def _remove_peer(

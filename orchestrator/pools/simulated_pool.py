@@ -120,7 +120,7 @@ class VirtualPool:
         self._numbers: dict[str, int] = {}
         self._delivered: deque[EventBatch] = deque(maxlen=REDELIVERY_WINDOW)
         self._deliveries = 0
-        self._again: deque[EventBatch] = deque()
+        self._redelivery: deque[EventBatch] = deque()
         for number in range(aggregators):
             self._push(0.0, Joined(f"{AGGREGATOR}-{number}", role=AGGREGATOR))
         for number in range(workers):
@@ -175,7 +175,7 @@ class VirtualPool:
         return max(self._now_s, start_s + done * seconds / steps), Reply(assignment._replace(work=part), start_s)
 
     def wait(self, deadline_s: float | None) -> EventBatch:
-        batch = self._again.popleft() if self._again else self._take_batch(deadline_s)
+        batch = self._redelivery.popleft() if self._redelivery else self._take_batch(deadline_s)
         self._delivered.append(batch)
         self._deliveries += 1
         return batch
@@ -202,11 +202,11 @@ class VirtualPool:
             self._start_over(outstanding, present, now_s)
             return
         while self._deliveries > batches_handled:
-            self._again.appendleft(self._delivered.pop())
+            self._redelivery.appendleft(self._delivered.pop())
             self._deliveries -= 1
         redelivered = {
             (event.work_id, event.attempt)
-            for batch in self._again
+            for batch in self._redelivery
             for event in batch.events
             if isinstance(event, Result)
         }
@@ -285,4 +285,4 @@ class VirtualPool:
         )
         failures: list[Event] = [self._make_failure(assignment, lost) for assignment in outstanding]
         failures.extend(Left(worker, Cause.PREEMPTED) for worker in present)
-        self._again.append(EventBatch(now_s, tuple(failures)))
+        self._redelivery.append(EventBatch(now_s, tuple(failures)))

@@ -18,18 +18,18 @@ class StragglerDetector:
     """Compares each worker's fastest result. Cost: under 1 µs per result."""
 
     def __init__(self) -> None:
-        self._looked_s = 0.0
+        self._checked_s = 0.0
         self._quickest_s: defaultdict[str, dict[str, float]] = defaultdict(dict)  # by kind of work, and by worker
         self._answers = Counter[tuple[str, str]]()
 
-    def answered(self, worker: str, kind: str, duration_s: float) -> None:
+    def record(self, worker: str, kind: str, duration_s: float) -> None:
         quickest_s = self._quickest_s[kind]
         quickest_s[worker] = min(duration_s, quickest_s.get(worker, duration_s))
         self._answers[kind, worker] += 1
 
-    def found(self, now_s: float) -> Set[str]:
+    def find_stragglers(self, now_s: float) -> Set[str]:
         """Return the stragglers since the last check. Empty except once per `CHECK_INTERVAL_S`."""
-        if now_s < self._looked_s + CHECK_INTERVAL_S:
+        if now_s < self._checked_s + CHECK_INTERVAL_S:
             return frozenset()
         slow = set[str]()
         for kind, quickest_s in self._quickest_s.items():
@@ -40,7 +40,7 @@ class StragglerDetector:
             }
             usual_s = median_low(known.values()) if known else 0.0
             slow |= {worker for worker, duration_s in known.items() if duration_s > SLOWDOWN_THRESHOLD * usual_s}
-        self._looked_s = now_s
+        self._checked_s = now_s
         self._quickest_s.clear()
         self._answers.clear()
         return slow

@@ -36,7 +36,7 @@ class View:
         self._lock, self._ended, self._broken = Lock(), Event(), False
         self._thread = Thread(target=self._run, name="live view", daemon=True)
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Add one event batch."""
         if self._broken:
             return

@@ -16,7 +16,7 @@ def find_changed_splits(core: Core, local: LocalTask) -> list[str]:
     Cost: loads the splits that the run's last workers read.
     """
     changed = []
-    for metric, by_worker in sorted(core.state.troubles.likenesses.items()):
+    for metric, by_worker in sorted(core.state.failure_tracker.fingerprints.items()):
         split = metric.removeprefix(FINGERPRINT)
         now = local.fingerprint_split(Split(split)).get(metric) if by_worker else None
         if now is not None and not any(

@@ -58,7 +58,7 @@ def replay_actions(
 def replay_batch(core: Core, batch: EventBatch, code: CodeVersion) -> Actions:
     """Pass one event batch, written by `code`, to the core and return its actions. Raises as `replay_actions`."""
     if batch.decisions not in ("", core.state.decisions):
-        raise DecidesOtherwise(core.state.wakes, str(code), str(get_code_version()))
+        raise DecidesOtherwise(core.state.batches_handled, str(code), str(get_code_version()))
     try:
         return core.handle(batch)
     except RunFailed:
@@ -66,16 +66,16 @@ def replay_batch(core: Core, batch: EventBatch, code: CodeVersion) -> Actions:
     except Exception as error:
         if code.decides == get_code_version().decides:
             raise  # same code, so this is a bug
-        raise DecidesOtherwise(core.state.wakes, str(code), str(get_code_version())) from error
+        raise DecidesOtherwise(core.state.batches_handled, str(code), str(get_code_version())) from error
 
 
 def register_checksums(records: Iterable[Record], values: Values) -> Iterator[Record]:
     """Yield the records unchanged, registering the checksums of stored values with `values`."""
     for record in records:
         if isinstance(record, Started):
-            values.vouch(record.given)
+            values.register_checksums(record.given)
         elif isinstance(record, Kept):
-            values.vouch(record.checksums)
+            values.register_checksums(record.checksums)
         yield record
 
 
@@ -104,7 +104,7 @@ def restore(
         lineage.record_results(batch.events)
         lineage.record_work(assignment.work for assignment in actions.submit)
         for observer in observers:
-            observer.seen(batch, actions)
+            observer.observe(batch, actions)
     return lineage
 
 
@@ -148,7 +148,7 @@ def _load(core: Core, point: RestorePoint, state: Json) -> None:
     except Exception as error:
         if point.code is None or point.code.decides == get_code_version().decides:
             raise
-        raise DecidesOtherwise(point.wakes, str(point.code), str(get_code_version())) from error
+        raise DecidesOtherwise(point.batches, str(point.code), str(get_code_version())) from error
 
 
 DECISIONS_DIFFER = "replaying the run's journal gave different decisions than the run recorded"
@@ -188,10 +188,10 @@ class ReplayCheck:
                     return
                 continue
             self.on_record(record)
-            if isinstance(record, Snapshot) and not 0 <= self.core.state.wakes - record.wakes <= record.lag:
+            if isinstance(record, Snapshot) and not 0 <= self.core.state.batches_handled - record.batches <= record.lag:
                 self.differing.append(
-                    f"snapshot {record.file} was taken at journal entry {record.wakes}, but the replay found it at "
-                    f"entry {self.core.state.wakes}"
+                    f"snapshot {record.file} was taken at journal entry {record.batches}, but the replay found it at "
+                    f"entry {self.core.state.batches_handled}"
                 )
             elif isinstance(record, Ended | Resumed):
                 self.ended = record if isinstance(record, Ended) else None
@@ -200,7 +200,7 @@ class ReplayCheck:
 
     def _check_batch(self, batch: EventBatch) -> None:
         if batch.decisions not in ("", self.core.state.decisions):
-            self.differing.append(f"journal entry {self.core.state.wakes}: {DECISIONS_DIFFER}")
+            self.differing.append(f"journal entry {self.core.state.batches_handled}: {DECISIONS_DIFFER}")
             return
         try:
             actions = self.core.handle(batch)
@@ -210,7 +210,8 @@ class ReplayCheck:
             return
         except Exception as error:  # the strategy got a result for work that this code would not have requested
             self.differing.append(
-                f"journal entry {self.core.state.wakes}: this Ripieno version cannot process the entry ({error!r})"
+                f"journal entry {self.core.state.batches_handled}: "
+                f"this Ripieno version cannot process the entry ({error!r})"
             )
             return
         self.batches += 1
@@ -221,4 +222,4 @@ class ReplayCheck:
 
     def _show(self, batch: EventBatch, actions: Actions) -> None:
         for observer in self.observers:
-            observer.seen(batch, actions)
+            observer.observe(batch, actions)

@@ -26,8 +26,8 @@ T = TypeVar("T", bound=Observer)
 class JournalFollower(Generic[T]):
     """Replays a run's event batches through a core and passes the resulting actions to `observer`.
 
-    When a failed run is resumed, the batch that caused the failure is discarded (see `replay.lasting`). The journal is
-    then read again from the start, with a new `observer`.
+    When a failed run is resumed, the batch that caused the failure is discarded (see `drop_retried_failures`). The
+    journal is then read again from the start, with a new `observer`.
 
     A journal of the first release cannot be replayed, so `observer` sees only its events and training losses.
 
@@ -41,7 +41,7 @@ class JournalFollower(Generic[T]):
 
     def __init__(self, run: RecordedRun, observe: Callable[[], T]) -> None:
         self._run, self._observe = run, observe
-        self._replays = not run.journal.is_of_first_release()
+        self._replays = not run.journal.is_first_release()
         self._discarded = set[int]()  # journal positions of discarded event batches
         self._begin()
 
@@ -89,7 +89,7 @@ class JournalFollower(Generic[T]):
     def _consume_batch(self, batch: EventBatch) -> None:
         with suppress(RunFailed):  # the run failed here too; a resume discards this batch
             actions = replay_batch(self._core, batch, self._code) if self._replays else _read_losses(batch)
-            self.observer.seen(batch, actions)
+            self.observer.observe(batch, actions)
 
 
 def _read_losses(batch: EventBatch) -> Actions:

@@ -56,7 +56,7 @@ def sync_tracking(folder: Path) -> TrackingReport:
 
 def _send_missing(run: RecordedRun) -> TrackingReport:
     files, journal, started, spec = run
-    replayable = not journal.is_of_first_release() and _replays_identically(spec, journal.records())
+    replayable = not journal.is_first_release() and _replays_identically(spec, journal.records())
     tracker = Tracker.catch_up(started, files.path, get_destination(spec, files, started), WRITER_TIMEOUT_S)
     if replayable:
         ReplayCheck(build_core(spec), [tracker]).run(journal.records())

@@ -108,7 +108,7 @@ class Lineage:
             if work is None:
                 values.get(ref)  # raises ValueMissing with the reason
                 continue
-            if work.lasting:
+            if work.irreplaceable:
                 raise ValueMissing(ref, "the result was computed from data that is not available here")
             needed[work.id] = work
             for input_ref in work.inputs.values():

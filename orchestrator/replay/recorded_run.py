@@ -64,7 +64,7 @@ def read_run(folder: Path) -> RecordedRun:
     except ValueError as error:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"this version cannot read the run's spec: {reason}") from None
-    if journal.is_of_first_release():  # that release recorded its whole sys.path and no working directory
+    if journal.is_first_release():  # that release recorded its whole sys.path and no working directory
         user_paths = tuple(path for path in started.paths if not LIBRARIES.search(path))
         started = started._replace(folder=str(Path.cwd()), paths=user_paths)
     start_folder, *paths = (str(files.path / path) for path in (started.folder, *started.paths))
@@ -98,7 +98,7 @@ def read_replayable(folder: Path) -> RecordedRun:
         OtherRelease: The first release wrote it. See also `read_run`.
     """
     run = read_run(folder)
-    if run.journal.is_of_first_release():
+    if run.journal.is_first_release():
         raise OtherRelease(
             run.files.run,
             "the run was written by release 06598dc, which this release cannot replay. Use release 06598dc for this "

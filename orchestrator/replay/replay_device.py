@@ -43,7 +43,7 @@ class DeviceLog:
         self._sites = spec.section.has_real_sites  # whose results are stored, not recomputed
         self._unlabeled = GPU if spec.behavior < 2 and spec.started_on_gpus else "cpu"
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in () if self._sites else batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self.names.add(event.labels.get(DEVICE, self._unlabeled))

@@ -29,8 +29,8 @@ def analyze_run(folder: Path) -> RunAdvice:
     run, spent, summary = read_replayable(folder), TimeBreakdown(), Summary()
     try:
         for batch, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
-            spent.seen(batch, actions)
-            summary.seen(batch, actions)
+            spent.observe(batch, actions)
+            summary.observe(batch, actions)
     except RunFailed:
         pass
     uses_s = {**spent.seconds(), TimeCategory.RECORD: _measure_artifacts_s(run.files)}

@@ -43,7 +43,7 @@ class CallbackRunner:
             self._guard(path, partial(self._load, path))
         self._callbacks += instances
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for row in actions.rows if self._callbacks else ():
             self._step = row.step
             if any(name.startswith(EVALUATED) for name in row.metrics):

@@ -41,7 +41,7 @@ class CheckpointFiles:
         self._storage = Storage(self._location)
         self._written: dict[str, Model | None] | None = None  # by name; None for a file from an earlier engine
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         if not actions.rows and self._written is not None:
             return  # checkpoints change only together with step or evaluation metrics
         current = self._run.verb.checkpoints(self._strategy)

@@ -124,7 +124,7 @@ class Engine:
 
     def finish_gracefully(self) -> bool:
         """After a stop, cancel the work that has a grace period and await it. Returns and raises as `run`."""
-        flights = self.core.state.placement.flights
+        flights = self.core.state.placement.attempts
         if graceful := {work_id for work_id, flight in flights.items() if GRACE in flight.work.params}:
             self.pool.cancel(sorted(graceful))
             self.run(lambda: graceful.isdisjoint(flights))
@@ -157,7 +157,7 @@ class Engine:
 
         written = self.background(write_values)
         self._pending = _PendingSnapshot(
-            self.core.state.wakes, self.journal.position, state, needed, kept_before, written
+            self.core.state.batches_handled, self.journal.position, state, needed, kept_before, written
         )
 
     def _advance_snapshot(self, *, wait: bool = False) -> None:
@@ -247,7 +247,7 @@ class Engine:
 
     def _show(self, batch: EventBatch, actions: Actions) -> None:
         for observer in self.observers:
-            observer.seen(batch, actions)
+            observer.observe(batch, actions)
 
     def _manage_values(self, batch: EventBatch, actions: Actions) -> None:
         """Release unreferenced values and advance snapshots. A value whose result is in transit is kept."""
@@ -269,7 +269,7 @@ class Engine:
 def list_cancelled_work(core: Core) -> list[int]:
     """Return the IDs of outstanding work that was cancelled or asked for partial results."""
     state = core.state
-    out = [flight.work for flight in state.placement.flights.values() if flight.work.counts is Counts.QUORUM]
+    out = [flight.work for flight in state.placement.attempts.values() if flight.work.counts is Counts.QUORUM]
     late = [work.id for work in out if work.late is Late.INTERRUPT and state.find_awaiting_round(work) is None]
     rung = [id_ for round_ in state.rounds.values() if round_.rung and not round_.met for id_ in round_.pending]
     return sorted([*late, *rung])
@@ -278,8 +278,8 @@ def list_cancelled_work(core: Core) -> list[int]:
 def reconcile(core: Core, pool: Pool) -> None:
     """After a resume, tell the pool about outstanding work and present workers, and repeat cancellations."""
     state = core.state
-    out = [Assignment(flight.work, flight.worker, flight.number) for flight in state.placement.flights.values()]
-    pool.reconcile(out, list(state.placement.workers), state.wakes, state.now_s)
+    out = [Assignment(flight.work, flight.worker, flight.number) for flight in state.placement.attempts.values()]
+    pool.reconcile(out, list(state.placement.workers), state.batches_handled, state.now_s)
     pool.cancel(list_cancelled_work(core))
 
 

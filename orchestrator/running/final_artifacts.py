@@ -34,7 +34,7 @@ TRUNCATED_NOTE = "the earliest rounds, because `keep_journal: since_snapshot` de
 def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:
     """Write the model, if the run has one, and an example input. Raises RunFailed if the task's code prevents it."""
     if (model := strategy.model) is None:
-        ending.final_metrics = strategy.figures
+        ending.final_metrics = strategy.final_metrics
         return
     weights = run.values.get(model.weights)
     try:
@@ -48,7 +48,7 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
     except Exception as error:  # from importing the task, if there is no worker
         description = "".join(traceback.format_exception(error))
         raise RunFailed(f"the model cannot be saved: {type(error).__name__}: {error}", traceback=description) from error
-    ending.weights_sha256, ending.final_metrics = fingerprint(weights, iter_tensor_pieces), strategy.figures
+    ending.weights_sha256, ending.final_metrics = fingerprint(weights, iter_tensor_pieces), strategy.final_metrics
     record_privacy(run.spec, strategy, run.files, ending.weights_sha256)
     if run.spec.predict is not None:  # MLflow already has the model, and the training data may be elsewhere
         return
@@ -92,7 +92,7 @@ def write_timing_results(run: OpenRun, ending: RunEnd, summary: Summary) -> None
 def finish_failed_run(run: OpenRun, core: Core | None, failed: RunFailed, writer: ModelWriter) -> RunEnd:
     """Build the end state of a failed run. Save the model if only its final evaluation failed."""
     ending = RunEnd("failed", str(failed))
-    if core is not None and core.strategy.model is not None and core.strategy.figures is not None:
+    if core is not None and core.strategy.model is not None and core.strategy.final_metrics is not None:
         with ending.tolerate_failure("the model"):
             write_model(run, ending, core.strategy, writer)
             ending.reason += f"\n{MODEL_SAVED_NOTE}"

@@ -63,7 +63,7 @@ class _Heartbeat:
         if self._stopped:
             callback()
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         if actions.rows or actions.closed:
             self._metrics_s = batch.now_s
 

@@ -58,7 +58,7 @@ def launch_run(
     require_experiment(spec)
     engine = _Launcher(prestart, watch, callbacks)
     if spec.then:
-        return run_chain(spec, do=engine.do, name=name, fork_server=prestart.fork_server)
+        return run_chain(spec, do=engine.run_stage, name=name, fork_server=prestart.fork_server)
     return engine.start(spec, name)
 
 
@@ -71,7 +71,7 @@ def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_
     Raises:
         NoPlace: The cluster cannot hold the run. See also `lifecycle.resume`.
     """
-    if run.journal.is_of_first_release():
+    if run.journal.is_first_release():
         return _continue_first_release(run, prestart, watch)
     ensure_hash_seed(run.started.hash_seed)
     folder, before = run.files.path, load_outcome(run.files.path)
@@ -81,7 +81,7 @@ def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_
     require_capacity(run.spec, prestart)
     engine = _Launcher(prestart, watch)
     if run.spec.then:
-        return resume_chain(folder, run.spec.resources, do=engine.do, fork_server=prestart.fork_server)
+        return resume_chain(folder, run.spec.resources, do=engine.run_stage, fork_server=prestart.fork_server)
     return engine.resume(run.spec, folder)
 
 
@@ -107,17 +107,17 @@ def _continue_first_release(run: RecordedRun, prestart: Prestart, watch: RunWrap
 class _Launcher:
     """Starts and resumes single runs under a `RunWrapper`."""
 
-    ahead: Prestart
+    prestart: Prestart
     watch: RunWrapper
     callbacks: Sequence[Callback] = ()
 
-    def do(self, spec: Spec, run: str, parent: str) -> Outcome:
+    def run_stage(self, spec: Spec, run: str, parent: str) -> Outcome:
         """Start or resume one stage of a chain; implements `StageRunner`."""
         files = RunFolder(Path(spec.state).resolve() / run)
         return self.resume(spec, files.path) if has_started(files) else self.start(spec, run, parent)
 
     def start(self, spec: Spec, name: str | None, parent: str = "") -> Outcome:
-        return self._run_observed(spec, partial(lifecycle.start, spec, name=name, parent=parent, gpu=self.ahead.gpu))
+        return self._run_observed(spec, partial(lifecycle.start, spec, name=name, parent=parent, gpu=self.prestart.gpu))
 
     def resume(self, spec: Spec, folder: Path) -> Outcome:
         return self._run_observed(spec, partial(lifecycle.resume, folder, spec.resources))
@@ -127,11 +127,11 @@ class _Launcher:
             with send_heartbeats(spec, stop) as (scaling, heartbeat, stop_signal):
                 describe = partial(describe_command_members, stopped=stop_signal) if spec.command else None
                 return execute(
-                    open_pool=make_ray_pool_opener(self.ahead, scaling, stop_signal, describe),
+                    open_pool=make_ray_pool_opener(self.prestart, scaling, stop_signal, describe),
                     observers=[*observers, *heartbeat],
                     stop=stop_signal,
                     callbacks=self.callbacks,
-                    fork_server=self.ahead.fork_server,
+                    fork_server=self.prestart.fork_server,
                 )
 
         return self.watch(spec, go)

@@ -119,7 +119,7 @@ def _read_value(run: RecordedRun, ref: Ref) -> Tensors:
     storage = Storage(locate_part("values", run.spec.storage, run.files))
     values = PersistedValues(storage)
     names = (name.removesuffix(".safetensors").rpartition(".") for name in storage.names())
-    values.vouch({Ref(stored): checksum for stored, _, checksum in names})
+    values.register_checksums({Ref(stored): checksum for stored, _, checksum in names})
     return decode(values.read(ref))
 
 

@@ -238,7 +238,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 write_results(run, ending, core.strategy, writer)
                 end_journal(run.journal, _build_end_record(run, ending, core))
                 # a later run may continue from these
-                run.values.retain({*core.strategy.held()} if run.spec.train else ())
+                run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
         except RunFailed as failed:
             executor.patience_s = AFTER_FAILURE_S
             ending = finish_failed_run(run, core, failed, writer)

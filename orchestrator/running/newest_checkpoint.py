@@ -105,7 +105,7 @@ def _list_files(run: RecordedRun) -> Iterator[_Candidate]:
 
 
 def _list_snapshots(run: RecordedRun) -> Iterator[_Candidate]:
-    if not run.files.snapshots.is_dir() or run.journal.is_of_first_release():
+    if not run.files.snapshots.is_dir() or run.journal.is_first_release():
         return
     for point in Snapshots(run.files.snapshots).points(run.journal):
         core = build_core(run.spec)
@@ -114,7 +114,7 @@ def _list_snapshots(run: RecordedRun) -> Iterator[_Candidate]:
             continue
         state, read = core.strategy.state, partial(_read_value, run, point)
         load = partial(read, model.weights)
-        step, description = point.wakes, "the best model in its newest snapshot"
+        step, description = point.batches, "the best model in its newest snapshot"
         if run.spec.federate is not None:
             step, description = state.versions.number, f"the snapshot of round {state.versions.number:,}"
         elif run.spec.train is not None:
@@ -134,7 +134,7 @@ def _count_unstored_steps(state: Any) -> int:
 def _read_value(run: RecordedRun, point: RestorePoint, ref: Ref) -> Tensors:
     stores = (PersistedValues(Storage(locate_part(part, run.spec.storage, run.files))) for part in ("values", "kept"))
     values = MemoryValues(*stores)
-    values.vouch({**run.started.given, **point.checksums})
+    values.register_checksums({**run.started.given, **point.checksums})
     return values.get(ref)
 
 

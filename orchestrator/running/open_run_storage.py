@@ -70,7 +70,7 @@ class OpenRun:
     def _copy_model(self, path: Path) -> Tensors:
         """Copy a model file or a folder of shards into shared memory, one tensor at a time. Raises SourceInvalid."""
         source = open_source(str(path), path)
-        copy = self.values.room({name: header.like() for name, header in source.headers.items()})
+        copy = self.values.allocate({name: header.like() for name, header in source.headers.items()})
         for name, tensor in copy.items():
             pieces = zip(iter_pieces(view_bytes(tensor)), iter_pieces(view_bytes(source.tensor(name))), strict=True)
             for target, piece in pieces:

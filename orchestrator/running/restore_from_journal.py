@@ -58,7 +58,7 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
         try:
             return _restore_from(run, points[number:], tracker)
         except ValueMissing as missing:
-            _log.warning("snapshot_passed_over", wakes=point.wakes, reason=str(missing))
+            _log.warning("snapshot_passed_over", wakes=point.batches, reason=str(missing))
     return _restore_from(run, points[-1:], tracker)
 
 
@@ -67,7 +67,7 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
     point, core = points[0], build_core(run.spec)
     if tracker:
         _backfill_tracker(run, points, tracker)
-    run.values.vouch({**run.started.given, **point.checksums})
+    run.values.register_checksums({**run.started.given, **point.checksums})
     try:
         records = register_checksums(run.journal.records(point.since), run.values)
         lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
@@ -120,7 +120,7 @@ def _backfill_tracker(run: OpenRun, points: Sequence[RestorePoint], tracker: Tra
     try:
         restore(build_core(run.spec), records, since, run.started.code, [tracker])
     except JournalDamaged:
-        tracker.lacks(TRUNCATED_NOTE)
+        tracker.note_missing(TRUNCATED_NOTE)
 
 
 def log_device_change(run: OpenRun, core: Core, device: str) -> None:

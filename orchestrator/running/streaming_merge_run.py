@@ -62,4 +62,4 @@ class MergeProgress:
             self._reported_s = now_s
             done = share * self._goal.total
             for observer in self._observer:
-                observer.seen(EventBatch(now_s, ()), Actions(rows=[Row(round(done), {self._goal.metric: done})]))
+                observer.observe(EventBatch(now_s, ()), Actions(rows=[Row(round(done), {self._goal.metric: done})]))

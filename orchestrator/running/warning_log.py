@@ -18,7 +18,7 @@ class WarningLog:
         self._verb, self._strategy = verb, strategy
         self._logged = set(verb.warnings(strategy))
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for warning in self._verb.warnings(self._strategy):
             if warning not in self._logged:
                 self._logged.add(warning)

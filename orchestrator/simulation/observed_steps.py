@@ -45,7 +45,7 @@ class StepRecorder:
     _counted: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics, by work id
 
     def observe(self, actions: Actions) -> None:
-        for completed in actions.told:
+        for completed in actions.completed:
             if completed.result.failure is not None:
                 continue
             match completed.work.kind:

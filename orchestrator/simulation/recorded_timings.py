@@ -80,7 +80,7 @@ def read_recorded_run(folder: Path, spec: Spec) -> RecordedRun:
 
 def record_entry(found: RecordedRun, batch: EventBatch, actions: Actions) -> None:
     """Record one journal entry."""
-    found.timings.seen(batch, actions)
+    found.timings.observe(batch, actions)
     found.watch.observe(actions)
 
 

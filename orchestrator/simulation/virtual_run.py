@@ -106,7 +106,7 @@ def run_virtually(
 def _record_actions(simulated: VirtualRun, batch: EventBatch, actions: Actions, learner: Learner) -> None:
     simulated.now_s = batch.now_s
     simulated.answered += sum(isinstance(event, Result) and _is_gradient_result(event) for event in batch.events)
-    for completed in actions.told:
+    for completed in actions.completed:
         if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
             simulated.useful += 1
             simulated.useful_s += completed.result.received_s - completed.dispatched_s

@@ -31,5 +31,5 @@ class WorkRequest(NamedTuple):
         """Return the work item. `model` has the arguments of `Task.model`, which every operation receives."""
         params = {"model": model, **self.params}
         return Work(
-            id_, round_, self.kind, self.inputs, params, self.place, self.counts, self.late, lasting=irreplaceable
+            id_, round_, self.kind, self.inputs, params, self.place, self.counts, self.late, irreplaceable=irreplaceable
         )

@@ -33,7 +33,7 @@ def read_end_record(files: RunFolder) -> Ended | None:
 
 def hash_journal_end(files: RunFolder, ended: Ended | None) -> str:
     """Return a hash that identifies this run's journal and end record. Raises JournalDamaged."""
-    journal_id = JournalReader(files.journal, files.run).birth()
+    journal_id = JournalReader(files.journal, files.run).read_journal_id()
     return sha256(journal_id + (encode(ended) if ended else b"")).hexdigest()
 
 
@@ -59,7 +59,7 @@ def verify_model_file(files: RunFolder, file: Path) -> None:
         raise ModelFileChanged(
             files.run, str(file), "cannot be verified, because the run's journal does not record the end of the run"
         )
-    unrecorded = JournalReader(files.journal, files.run).is_of_first_release()
+    unrecorded = JournalReader(files.journal, files.run).is_first_release()
     if not unrecorded and not _has_digest(file, ended.models.get(name, "")):
         raise ModelFileChanged(files.run, str(file), "is not the file that the run saved: its SHA-256 differs")
 

@@ -53,7 +53,7 @@ def load_outcome_at(folder: Path, ended: Ended | None) -> Outcome | None:
     files = RunFolder(folder)
     try:
         content = json.loads(read_file(files.outcome))
-        if SEAL not in content and JournalReader(files.journal, files.run).is_of_first_release():
+        if SEAL not in content and JournalReader(files.journal, files.run).is_first_release():
             return _read_unsealed(content, folder, ended)
         seal = content.pop(SEAL)
         metrics = {name: float(metric) for name, metric in content["metrics"].items()}

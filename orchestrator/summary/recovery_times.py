@@ -42,7 +42,7 @@ class Failovers:
     def observe_record(self, record: Record) -> None:
         """Process a journal record other than an event batch; those go to `observe`."""
         if isinstance(record, Snapshot):
-            self._stopped = record.wakes == self._batches
+            self._stopped = record.batches == self._batches
         elif isinstance(record, Ended):
             self._stopped = True
         elif isinstance(record, Started):

@@ -70,7 +70,7 @@ class ResultClassifier:
         answers = [
             answer for event in batch.events if type(event) is Result and (answer := self._classify(event)) is not None
         ]
-        for completed in actions.told:
+        for completed in actions.completed:
             work = completed.work
             if work.counts is Counts.QUORUM and work.late is not Late.KEEP and completed.result.failure is None:
                 self._late |= self._by_round.pop(work.round, set())

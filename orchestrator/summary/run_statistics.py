@@ -32,7 +32,7 @@ class Throughput:
     _flops: Mapping[str, float] = field(default_factory=dict)  # see `trainers.training.flops`
     _peaks: dict[str, float] = field(default_factory=dict)  # peak FLOP/s by worker
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in batch.events:
             if isinstance(event, Result) and event.work_id < 0 and "rehearsed" in event.metrics:
                 self._flops = event.metrics
@@ -137,10 +137,10 @@ class Summary:
             tuple(failovers.engine_s),
         )
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.elapsed_s = batch.now_s
-        self.timings.seen(batch, actions)
-        self.speed.seen(batch, actions)
+        self.timings.observe(batch, actions)
+        self.speed.observe(batch, actions)
         for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self._workers.setdefault(event.worker, _Worker(batch.now_s))
@@ -148,7 +148,7 @@ class Summary:
         for answer in answers:
             self._count(answer)
         self.failovers.observe(batch, actions, answers)
-        for completed in actions.told:
+        for completed in actions.completed:
             if completed.result.failure is None and completed.result.worker in self._workers:
                 self.useful += completed.work.counts is Counts.QUORUM
                 self.useful_s += completed.result.computed_s

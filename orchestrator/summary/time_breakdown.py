@@ -58,7 +58,7 @@ class TimeBreakdown:
     _paused: bool = False
     _classifier: ResultClassifier = field(default_factory=ResultClassifier)
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
         if self.started_s is not None:
             passed_s = batch.now_s - self._now_s
@@ -73,7 +73,7 @@ class TimeBreakdown:
                 self._connected.add(event.worker)
             elif isinstance(event, Left):
                 self._connected.discard(event.worker)
-        for completed in actions.told:
+        for completed in actions.completed:
             if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
                 self._uses_s[TimeCategory.OTHERS] += max(0.0, batch.now_s - completed.result.received_s)
                 self._idle_since_s, self._blocked_s = batch.now_s, 0.0

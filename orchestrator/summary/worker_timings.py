@@ -45,14 +45,14 @@ class Timings:
     _outstanding: dict[int, tuple[Assignment, float]] = field(default_factory=dict)
     _now_s: float = 0.0
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self._now_s = batch.now_s
         for event in batch.events:
             if isinstance(event, Result) and event.work_id in self._outstanding:
                 self._record_result(*self._outstanding.pop(event.work_id), event)
         for assignment in actions.submit:
             self._outstanding[assignment.work.id] = (assignment, batch.now_s)
-        for work, result, dispatched_s in actions.told:
+        for work, result, dispatched_s in actions.completed:
             if work.kind in GRADIENTS and result.failure is None:
                 self._counted.setdefault(work.round, []).append(
                     (result.worker, _compute_transfer_s(result, dispatched_s))

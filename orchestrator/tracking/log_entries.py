@@ -118,7 +118,7 @@ class EntrySampler:
         for event in batch.events:
             if type(event) is Result:
                 self._results += 1
-        for completed in actions.told:
+        for completed in actions.completed:
             if completed.work.counts is not Counts.QUORUM:
                 self._results -= 1  # delivered on arrival, so it was counted in this batch
             elif completed.result.failure is None:

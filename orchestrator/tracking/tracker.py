@@ -51,7 +51,7 @@ class TrackingReport:
 
 
 class Tracker:
-    """An engine observer that logs to MLflow. `seen` never blocks and never raises.
+    """An engine observer that logs to MLflow. `observe` never blocks and never raises.
 
     A writer process creates or continues the MLflow run, and retries until MLflow responds. Entries that the writer
     cannot accept in time are dropped; `sync_tracking` sends them later from the journal.
@@ -64,16 +64,16 @@ class Tracker:
 
     def __init__(self, hello: Hello, run: str, patience_s: float, fork_server: ForkServer | None = None) -> None:
         self._hello, self._run, self._patience_s = hello, run, patience_s
-        self._gleaner = EntrySampler()
+        self._sampler = EntrySampler()
         self._entries: list[Entry] = []
         self._handed_over_s = time.monotonic()
         self._lost = 0  # dropped entries
-        self._trouble = ""
+        self._error = ""
         self._link: WriterConnection | None = None
         try:
             self._link = WriterConnection(hello.folder / LOG, fork_server)
         except (OSError, ForkServerUnavailable) as error:
-            self._trouble = f"the process that logs to MLflow could not be started ({error})"
+            self._error = f"the process that logs to MLflow could not be started ({error})"
         self._offer(hello)
 
     @classmethod
@@ -82,8 +82,8 @@ class Tracker:
     ) -> Tracker:
         """Start or continue logging a run. Returns within milliseconds, even if MLflow is down.
 
-        `folder` is the run's existing folder. After a resume, pass all event batches since `load_recorded_s` to `seen`
-        again; MLflow ignores duplicates.
+        `folder` is the run's existing folder. After a resume, pass all event batches since `load_recorded_s` to
+        `observe` again; MLflow ignores duplicates.
         """
         return cls(_make_hello(started, folder, destination, catching_up=False), started.run, 0.0, fork_server)
 
@@ -91,7 +91,7 @@ class Tracker:
     def catch_up(cls, started: Started, folder: Path, destination: Destination, patience_s: float) -> Tracker:
         """Create a tracker that is fed a whole journal and sends everything that MLflow lacks.
 
-        Each call of `seen` may wait up to `patience_s` for a busy writer.
+        Each call of `observe` may wait up to `patience_s` for a busy writer.
         """
         return cls(_make_hello(started, folder, destination, catching_up=True), started.run, patience_s)
 
@@ -100,13 +100,13 @@ class Tracker:
         """The run time up to which MLflow is known to have the metrics."""
         return load_recorded_s(self._hello.folder, self._hello.uri)
 
-    def lacks(self, item: str) -> None:
+    def note_missing(self, item: str) -> None:
         """Add an item that cannot be logged to the report."""
-        self._trouble = item
+        self._error = item
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Record an event batch, and pass entries to the writer about once per second."""
-        entry = self._gleaner.sample_entry(batch, actions)
+        entry = self._sampler.sample_entry(batch, actions)
         if entry is not None:
             self._entries.append(entry)
         if self._entries and (
@@ -156,24 +156,24 @@ class Tracker:
         try:
             save_final(self._hello.folder, final)
         except Exception as error:  # a tracking failure must not fail the run
-            self._trouble = f"the run's final results could not be saved for MLflow ({error!r})"
+            self._error = f"the run's final results could not be saved for MLflow ({error!r})"
 
     def _offer(self, message: Message) -> bool:
         try:
             return self._link is not None and self._link.offer(message, self._patience_s)
         except Exception as error:  # a tracking failure must not fail the run
-            self._trouble = f"some metrics could not be sent ({error!r})"
+            self._error = f"some metrics could not be sent ({error!r})"
             return False
 
     def _send_goodbye(self, goodbye: Goodbye) -> Message | None:
         try:
             return None if self._link is None else self._link.send_final(goodbye, goodbye.timeout_s + goodbye.export_s)
         except Exception as error:  # a tracking failure must not fail the run
-            self._trouble = f"the run's final results could not be sent to MLflow ({error!r})"
+            self._error = f"the run's final results could not be sent to MLflow ({error!r})"
             return None
 
     def _list_missing(self, answer: Message | None) -> list[str]:
-        missing = [self._trouble] if self._trouble else []
+        missing = [self._error] if self._error else []
         if self._lost:
             missing.append(f"{self._lost} metric entries dropped because MLflow logging could not keep up")
         if isinstance(answer, Report):

@@ -99,8 +99,8 @@ class Writer:
         self._zero_ms = 0  # Unix time at which the run's clock was 0
         self._stored: dict[str, set[tuple[int, int]]] = {}
         self._latest: dict[str, Point] = {}
-        self._trouble = ""  # the last error, which is logged once
-        self._over = False  # the deadline has passed
+        self._last_error = ""  # the last error, which is logged once
+        self._timed_out = False  # the deadline has passed
         self._remarks: list[str] = []
         self._exported: str | None = None  # the result of an early model export
         self._missing: dict[str, list[str]] = {}  # missing items by reason
@@ -222,7 +222,7 @@ class Writer:
         """Log a batch of the first pending points and return it. The batch size halves after a failure."""
         batch = list(islice(pending, self._batch))
         try:
-            if new := [point for point in batch if not self._has(run, point)]:
+            if new := [point for point in batch if not self._is_logged(run, point)]:
                 run.log(new)
         except Exception:
             self._batch = max(SMALLEST_BATCH, self._batch // 2)
@@ -230,7 +230,7 @@ class Writer:
         self._batch = min(BATCH, 2 * self._batch)
         return batch
 
-    def _has(self, run: MlflowRun, point: Point) -> bool:
+    def _is_logged(self, run: MlflowRun, point: Point) -> bool:
         """Return whether MLflow already has this point. Queried only when catching up."""
         if not self._catching_up:
             return False
@@ -248,8 +248,8 @@ class Writer:
     def _try(self, description: str, attempt: Callable[[], str | None]) -> bool:
         """Retry an upload and return whether it succeeded. On failure or after the deadline, record it as missing."""
         try:
-            if self._over:
-                raise GaveUp(self._trouble)
+            if self._timed_out:
+                raise GaveUp(self._last_error)
             remark = self._retry_with_backoff(attempt)
         except GaveUp as error:
             self._missing.setdefault(str(error), []).append(description)
@@ -266,13 +266,13 @@ class Writer:
             except Exception as error:
                 adapt_timeout(error)
                 reason = _summarize_error(error)
-                if reason != self._trouble:
+                if reason != self._last_error:
                     _log.warning("attempt_failed", exc_info=True)
-                self._trouble = reason
+                self._last_error = reason
                 if self._is_permanent_error(error):
                     raise GaveUp(reason) from error
                 if not self._inbox.pause(pause_s):
-                    self._over = True
+                    self._timed_out = True
                     raise GaveUp(reason) from error
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 

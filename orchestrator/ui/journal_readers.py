@@ -35,8 +35,8 @@ class RunObserver:
         self.history, self.sites = History(), site_tracker
         self._progress, self._read_s = progress, time.monotonic()
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
-        self.history.seen(batch, actions)
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        self.history.observe(batch, actions)
         self.sites.observe(batch)
         self._progress.add(batch, actions)
         self._read_s = time.monotonic()
@@ -82,7 +82,7 @@ class Followers:
 
     def get(self, folder: Path) -> SharedFollower:
         """Return the follower of a run. Raises JournalDamaged if its journal cannot be read."""
-        run = folder, JournalReader(RunFolder(folder).journal).birth()  # a new run may reuse the name
+        run = folder, JournalReader(RunFolder(folder).journal).read_journal_id()  # a new run may reuse the name
         with self._lock:
             followed = self._followed.pop(run, None) or SharedFollower(folder)
             self._followed[run] = followed

@@ -29,7 +29,7 @@ from ripieno.trainers.distributed import RANKS, TRAINER
 def iter_unfinished_work(core: Core) -> Iterator[Work]:
     """Yield work that is in flight, queued, or answered but not yet delivered to the strategy."""
     placement = core.state.placement
-    waiting = (attempt.work for attempt in chain(placement.flights.values(), *placement.queues.values()))
+    waiting = (attempt.work for attempt in chain(placement.attempts.values(), *placement.queues.values()))
     answered = (make_reproducible(completed.work, completed.result) for completed in _iter_undelivered(core))
     return map(core.add_common_inputs, chain(waiting, answered))
 
@@ -62,8 +62,10 @@ def find_root_refs(core: Core) -> set[Ref]:
 
 def _find_referenced(core: Core) -> set[Ref]:
     inputs = (work.inputs.values() for work in iter_unfinished_work(core))
-    undelivered = (completed.result.outputs.values() for completed in _iter_undelivered(core) if completed.work.lasting)
-    return set(core.strategy.held()).union(core.common_inputs.values(), *inputs, *undelivered)
+    undelivered = (
+        completed.result.outputs.values() for completed in _iter_undelivered(core) if completed.work.irreplaceable
+    )
+    return set(core.strategy.list_live_refs()).union(core.common_inputs.values(), *inputs, *undelivered)
 
 
 def find_live_refs(core: Core) -> set[Ref]:
@@ -74,7 +76,10 @@ def find_live_refs(core: Core) -> set[Ref]:
 def find_irreplaceable_refs(core: Core, batch: EventBatch) -> list[Ref]:
     """Return the outputs in an unhandled event batch that cannot be recomputed."""
     return [
-        ref for work, result in _iter_current_results(core, batch) if work.lasting for ref in result.outputs.values()
+        ref
+        for work, result in _iter_current_results(core, batch)
+        if work.irreplaceable
+        for ref in result.outputs.values()
     ]
 
 
@@ -116,7 +121,7 @@ def find_stateful_results(core: Core, batch: EventBatch) -> list[tuple[Result, R
 
 def _iter_current_results(core: Core, batch: EventBatch) -> Iterator[tuple[Work, Result]]:
     """Yield the results of current attempts, skipping duplicates and superseded attempts."""
-    running = core.state.placement.flights
+    running = core.state.placement.attempts
     answered = ((event, running.get(event.work_id)) for event in batch.events if isinstance(event, Result))
     return ((attempt.work, result) for result, attempt in answered if attempt and attempt.number == result.attempt)
 

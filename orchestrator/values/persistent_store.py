@@ -52,7 +52,7 @@ class PersistedValues:
     """The persisted values of one run. Each is written once, by one engine at a time.
 
     A file is named `<ref>.<checksum>.safetensors`. It is trusted only if this object wrote it or its checksum was
-    registered with `vouch`, because an intact file may belong to another run or value. A value larger than
+    registered with `register_checksums`, because an intact file may belong to another run or value. A value larger than
     `SHARD_BYTES` is split into shards, `<name>.00001-of-0000N`, and is valid once all of them exist.
 
     Several threads may write different values while one other thread reads or calls `retain`.
@@ -60,21 +60,21 @@ class PersistedValues:
 
     def __init__(self, files: Files) -> None:
         self._files = files
-        self._there: dict[str, list[str]] = {}  # the files of each complete value, in order
+        self._files_by_ref: dict[str, list[str]] = {}  # the files of each complete value, in order
         self._broken: list[str] = []  # shards of incomplete writes
         found = defaultdict[tuple[str, int], list[str]](list)
         for match in filter(None, map(_FILE.fullmatch, sorted(files.names()))):
             found[match["value"], int(match["count"] or 1)].append(match[0])
         for (name, count), shards in found.items():
-            if len(shards) == count and name not in self._there:
-                self._there[name] = shards
+            if len(shards) == count and name not in self._files_by_ref:
+                self._files_by_ref[name] = shards
             else:
                 self._broken += shards
         self._sharding = Lock()  # guards _broken
         self._checksums: dict[Ref, str] = {}  # written or registered checksums
         self._damaged: set[str] = set()  # references whose read has failed
 
-    def vouch(self, checksums: Mapping[Ref, str]) -> None:
+    def register_checksums(self, checksums: Mapping[Ref, str]) -> None:
         """Register checksums from the run's journal. Those without a file are ignored."""
         self._checksums.update(checksums)
 
@@ -83,20 +83,20 @@ class PersistedValues:
         return self._checksums[ref] if ref in self else None
 
     def __contains__(self, ref: object) -> bool:
-        return self.written(ref) and ref not in self._damaged
+        return self.has_file(ref) and ref not in self._damaged
 
-    def written(self, ref: object) -> bool:
+    def has_file(self, ref: object) -> bool:
         """Return whether a file exists for the value, even a corrupt one."""
         checksum = self._checksums.get(Ref(ref)) if isinstance(ref, str) else None
-        return checksum is not None and f"{ref}.{checksum}{_SUFFIX}" in self._there
+        return checksum is not None and f"{ref}.{checksum}{_SUFFIX}" in self._files_by_ref
 
     def write(self, ref: Ref, data: memoryview) -> None:
         """Store a value. Raises OSError. Cost on a local disk, with syncs: 5 ms for 4 MB, 0.13 s for 40 MB."""
         checksum = _compute_checksum([data])
-        if self.written(ref) and self._checksums[ref] != checksum:
+        if self.has_file(ref) and self._checksums[ref] != checksum:
             self._remove(_format_name(ref, self._checksums[ref]))
         name = _format_name(ref, checksum)
-        self._there[name] = self._write_files(name, data)
+        self._files_by_ref[name] = self._write_files(name, data)
         self._checksums[ref] = checksum
         self._damaged.discard(ref)
 
@@ -105,12 +105,12 @@ class PersistedValues:
 
         Raises ValueMissing if the value is absent or corrupt, and treats it as absent from then on.
         """
-        if not self.written(ref):
+        if not self.has_file(ref):
             raise ValueMissing(
                 ref, "the data is not in memory, and was either deleted from storage or never saved there"
             )
         try:
-            data = self._read_files(self._there[_format_name(ref, self._checksums[ref])], allocate)
+            data = self._read_files(self._files_by_ref[_format_name(ref, self._checksums[ref])], allocate)
         except FileNotFoundError as error:
             self._damaged.add(ref)
             raise ValueMissing(ref, f"its persisted copy was deleted ({error})") from None
@@ -127,7 +127,7 @@ class PersistedValues:
     def retain(self, keep: Collection[Ref]) -> None:
         """Delete all other values, including value files that the run does not know."""
         kept = {_format_name(ref, self._checksums[ref]) for ref in keep if ref in self._checksums}
-        for name in set(self._there) - kept:
+        for name in set(self._files_by_ref) - kept:
             self._remove(name)
         with self._sharding:
             while self._broken:
@@ -156,7 +156,7 @@ class PersistedValues:
         return buffer.toreadonly()
 
     def _remove(self, name: str) -> None:
-        for file in self._there.pop(name, ()):
+        for file in self._files_by_ref.pop(name, ()):
             self._files.remove(file)
 
 

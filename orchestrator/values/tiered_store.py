@@ -77,7 +77,7 @@ class TieredValues:
         except OtherBytes:
             raise ValueConflict(ref) from None
 
-    def room(self, like: Tensors) -> Tensors:
+    def allocate(self, like: Tensors) -> Tensors:
         """Allocate tensors for a future value; see `Values`. Raises the carrier's error if memory is full."""
         start, _ = make_safetensors_header(like)
         draft = self._carrier.draft(len(start) + sum(tensor.nbytes for tensor in like.values()))
@@ -111,10 +111,10 @@ class TieredValues:
         found = ((ref, self._kept.checksum(ref) or self._persisted.checksum(ref)) for ref in refs)
         return {ref: checksum for ref, checksum in found if checksum is not None}
 
-    def vouch(self, checksums: Mapping[Ref, str]) -> None:
+    def register_checksums(self, checksums: Mapping[Ref, str]) -> None:
         """Register the checksums of values stored by an earlier engine. Other files in storage are not trusted."""
-        self._persisted.vouch(checksums)
-        self._kept.vouch(checksums)
+        self._persisted.register_checksums(checksums)
+        self._kept.register_checksums(checksums)
 
     def release(self, refs: Collection[Ref]) -> None:
         """Free values from memory. Persisted copies remain."""
@@ -147,6 +147,6 @@ class TieredValues:
             drafts.append(self._carrier.draft(size_bytes))
             return drafts[0].buffer
 
-        (self._kept if self._kept.written(ref) else self._persisted).read(ref, allocate)
+        (self._kept if self._kept.has_file(ref) else self._persisted).read(ref, allocate)
         self._carrier.publish(ref, drafts[0])
         return self._load_bytes(ref)

@@ -103,7 +103,7 @@ class GangValues(SharedValues):
         """Return a value. All ranks must call this."""
         return self._ranks.broadcast_tensors(super().get(ref) if self._ranks.is_on_first_host else {})
 
-    def room(self, like: Tensors) -> Tensors:
+    def allocate(self, like: Tensors) -> Tensors:
         """Allocate an output shaped like rank 0's `like`. All ranks must call this."""
         if self._ranks.rank:
             temporary, forms = self._ranks.broadcast_object(None)

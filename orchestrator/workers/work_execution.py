@@ -56,7 +56,7 @@ def make_executor(values: Values, context: Context, run: RunOperation = run_kind
 
     SharedMemoryFull propagates, because it is not the work item's fault and would hit the next one too.
     """
-    context, previous = replace(context, room=values.room), SingleItemCache[Previous]()
+    context, previous = replace(context, room=values.allocate), SingleItemCache[Previous]()
 
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         try:

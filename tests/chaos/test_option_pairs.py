@@ -90,7 +90,7 @@ class Trace:
     def __init__(self) -> None:
         self.rows: list[Any] = []
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.rows += [(batch.now_s, repr(row)) for row in actions.rows]
 
 

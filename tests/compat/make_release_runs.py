@@ -83,7 +83,7 @@ class Counter:
     def notify(self, callback: Callable[[], None]) -> None:
         pass
 
-    def seen(self, wake: object, actions: object) -> None:
+    def observe(self, wake: object, actions: object) -> None:
         self.wakes += 1
         if self.wakes == self.copy_at:
             shutil.copytree(RUNS / self.run, KILLED / self.run)

@@ -49,18 +49,18 @@ class Ranked:
         self._policy = policy
 
     @staticmethod
-    def seen(state: State) -> State:
+    def observe(state: State) -> State:
         jobs = [structs.replace(job, priority=int(job.id) % 3, keeps=int(job.id) % 5 == 0) for job in state.jobs]
         return structs.replace(state, jobs=jobs)
 
     def place(self, state: State) -> Mapping[str, Gpus]:
-        return self._policy.place(self.seen(state))
+        return self._policy.place(self.observe(state))
 
 
 @given(st.integers(0, 10**6))
 def test_fifo_preempts_only_lower_priorities(seed: int) -> None:
     for state, placed in simulate_cluster(Ranked(Fifo()), seed, shared=False):
-        jobs = sorted(Ranked.seen(state).jobs, key=lambda job: -job.priority)
+        jobs = sorted(Ranked.observe(state).jobs, key=lambda job: -job.priority)
         started = [job for job in jobs if job.id in placed and not job.held]
         for job in jobs:
             if job.held and job.id not in placed:
@@ -78,7 +78,7 @@ def test_fifo_preempts_only_lower_priorities(seed: int) -> None:
 @given(st.integers(0, 10**6))
 def test_no_job_waits_for_lower_priorities_and_protected_jobs_keep_their_gpus(name: str, seed: int) -> None:
     for state, placed in simulate_cluster(Ranked(POLICIES[name]()), seed, shared=False, max_nodes=1):
-        jobs = Ranked.seen(state).jobs
+        jobs = Ranked.observe(state).jobs
         given_up = state.gpus - sum(sum(held.values()) for held in placed.values())
         for priority in range(3):  # lowest first; given_up counts the GPUs of lower priorities
             here = [job for job in jobs if job.priority == priority]

@@ -84,18 +84,18 @@ class ValuesContract:
     def test_a_value_computed_in_preallocated_memory_behaves_like_any_other(self, values: TieredValues) -> None:
         for ref, scale in ((A, 1), (B, 10_000)):
             wanted = {"large": torch.arange(3.0 * scale), **tensors()}
-            buffers = values.room(wanted)
+            buffers = values.allocate(wanted)
             for name, tensor in wanted.items():
                 buffers[name].copy_(tensor)
             values.put(ref, buffers)
             del buffers
             assert same(values.get(ref), wanted)
             values.put(ref, wanted)
-            again = values.room(wanted)
+            again = values.allocate(wanted)
             for name, tensor in wanted.items():
                 again[name].copy_(tensor)
             values.put(ref, again)
-            other = values.room(wanted)
+            other = values.allocate(wanted)
             for tensor in other.values():
                 tensor.zero_()
             with pytest.raises(ValueConflict):
@@ -223,7 +223,7 @@ class TestPersisted:
         first.persist([A])
         second = MemoryValues(PersistedValues(files))
         assert A not in second, "nobody has vouched for it"
-        second.vouch(first.checksums([A]))
+        second.register_checksums(first.checksums([A]))
         assert same(second.get(A), tensors(1))
         with pytest.raises(ValueConflict):
             second.put(A, tensors(2))

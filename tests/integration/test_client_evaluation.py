@@ -65,8 +65,8 @@ def run_federation(change, **federate):
         core, make_deterministic_pool(3, make_executor(MemoryValues(), Context(Digits(), 0), run))
     ):
         rows += [row for row in actions.rows if "clients_evaluated" in row.metrics]
-        results += actions.told
-    return core.strategy.figures, rows, results
+        results += actions.completed
+    return core.strategy.final_metrics, rows, results
 
 
 def test_held_out_samples_are_not_trained_on():

@@ -58,7 +58,7 @@ class Watcher:
     def __init__(self, on_reduce=lambda round_: None):
         self.on_reduce, self.works, self.results, self.left = on_reduce, {}, [], []
 
-    def seen(self, batch, actions):
+    def observe(self, batch, actions):
         self.results += [event for event in batch.events if isinstance(event, Result)]
         self.left += [event.worker for event in batch.events if isinstance(event, Left)]
         self.works |= {item.work.id: item.work for item in actions.submit}
@@ -76,7 +76,7 @@ class Watcher:
 
 
 class StopAfterRounds(StopAfter):
-    def seen(self, batch, actions):
+    def observe(self, batch, actions):
         self.left -= len(actions.closed)
 
 

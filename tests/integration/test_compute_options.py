@@ -66,7 +66,7 @@ def test_a_resumed_run_draws_the_same_transforms(tmp_path):
 
 def test_with_a_straggler_nearly_every_batch_was_announced_and_none_is_lost(tmp_path):
     class Observer:
-        def seen(self, events, actions):
+        def observe(self, events, actions):
             for assignment in actions.submit:
                 if (work := assignment.work).kind == "gradient":
                     block = [work.params["epoch"], work.params["block"]]

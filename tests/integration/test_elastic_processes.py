@@ -35,10 +35,10 @@ class ObservedRun:
     def open_pool(self, started: Started, spec: Spec, values: SharedFolder) -> Pool:
         return open_remote_pool(started, spec, values, self.processes)
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.went += [event for event in batch.events if isinstance(event, Left)]
         self.used.update(
-            completed.result.worker for completed in actions.told if completed.work.counts is Counts.QUORUM
+            completed.result.worker for completed in actions.completed if completed.work.counts is Counts.QUORUM
         )
         if self.paced is not None and len(self.used) == 3:
             os.kill(self.processes.pids()["worker-0"], signal.SIGKILL)

@@ -63,7 +63,7 @@ class ActionScript:
         self.used: set[str] = set()  # workers whose gradients were used since then
         self.went: list[Left] = []
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in batch.events:
             if isinstance(event, Joined):
                 self.present.add(event.worker)
@@ -72,7 +72,7 @@ class ActionScript:
                 self.went.append(event)
         self.rounds += len(actions.closed)
         self.used.update(
-            completed.result.worker for completed in actions.told if completed.work.counts is Counts.QUORUM
+            completed.result.worker for completed in actions.completed if completed.work.counts is Counts.QUORUM
         )
         if self.acts and self.acts[0][0](self):
             _, act = self.acts.pop(0)

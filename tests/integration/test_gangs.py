@@ -31,7 +31,7 @@ class Departures:
     def __init__(self) -> None:
         self.causes: list[Cause] = []
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.causes += [event.cause for event in batch.events if isinstance(event, Left)]
 
 
@@ -150,8 +150,8 @@ class Steps:
     def __init__(self) -> None:
         self.of: dict[str, list[float]] = {}
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
-        for completed in actions.told:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        for completed in actions.completed:
             if completed.work.kind == "local_steps" and completed.result.failure is None:
                 self.of.setdefault(completed.result.worker, []).append(completed.result.metrics["steps"])
 

@@ -33,7 +33,7 @@ class Watcher:
         self.workers, self.loads, self.shards_in_memory, self.killed = set(), [], [], False
         self.exports, self.computed_during_export = set(), False
 
-    def seen(self, batch, actions):
+    def observe(self, batch, actions):
         self.workers |= {event.worker for event in batch.events if isinstance(event, Result)}
         self.loads += [sorted(item.work.inputs) for item in actions.submit if item.work.kind == "load"]
         if not self.killed:
@@ -73,7 +73,7 @@ class FirstWeights:
     def __init__(self, state):
         self.state, self.file, self.evicted = state, None, False
 
-    def seen(self, batch, actions):
+    def observe(self, batch, actions):
         for work in (item.work for item in actions.submit if item.work.kind == "load"):
             (folder,) = self.state.glob("r-*")
             self.file = get_shared_memory_path(folder) / work.inputs["weights"]

@@ -92,10 +92,10 @@ def test_finished_parts_leave_memory_and_are_not_computed_again(state):
     spec, counts, parts = predict_spec(state, split="train", part_size=20), [], []
 
     class Watcher(StopAfter):
-        def seen(self, batch, actions):
+        def observe(self, batch, actions):
             super().seen(batch, actions)
             counts.append(len([*get_shared_memory_path(state / "cut").glob("*.rows*")]))
-            parts.extend(one.work.params["start"] for one in actions.told if one.work.kind == "predict_rows")
+            parts.extend(one.work.params["start"] for one in actions.completed if one.work.kind == "predict_rows")
 
     stop = Watcher(12)
     assert start(spec, open_pool=open_inline_pool, name="cut", stop=stop, observers=[stop]).outcome == "interrupted"

@@ -48,7 +48,7 @@ class MemberKiller:
         self.came: list[str] = []
         self.went: list[str] = []
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.came += [event.worker for event in batch.events if isinstance(event, Joined)]
         self.went += [event.worker for event in batch.events if isinstance(event, Left)]
         self.rounds += len(actions.closed)
@@ -252,7 +252,7 @@ class SlowDisk:
 
         monkeypatch.setattr(Storage, "write", write_late)
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.rounds += len(actions.closed) * self.writing.is_set()
         if self.rounds >= STEPS:
             self.free.set()

@@ -62,7 +62,7 @@ def make_spec(state, task=HOOKED, **keys):
 
 
 class Rows(list):
-    def seen(self, events, actions):
+    def observe(self, events, actions):
         self.extend(actions.rows)
 
     def get(self, name):

@@ -55,8 +55,8 @@ class Recorder:
     def __init__(self):
         self.results = []
 
-    def seen(self, events, actions):
-        self.results += [one for one in actions.told if one.result.failure is None]
+    def observe(self, events, actions):
+        self.results += [one for one in actions.completed if one.result.failure is None]
 
     def list_params(self, kind):
         return [one.work.params for one in self.results if one.work.kind == kind]

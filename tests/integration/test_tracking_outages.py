@@ -162,7 +162,7 @@ def test_unsendable_data_does_not_raise(folder: Path) -> None:
     tracker = Tracker.start(started(), folder, Destination("http://127.0.0.1:1", "experiment"))
     row = Row(1, {"loss": object()})  # type: ignore[dict-item]
     for _ in range(HAND_OVER_ENTRIES):
-        tracker.seen(EventBatch(0.0, ()), Actions((), (), rows=[row]))
+        tracker.observe(EventBatch(0.0, ()), Actions((), (), rows=[row]))
     report = tracker.finish(FinalRecord("done", {"loss": object()}), timeout_s=10.0)  # type: ignore[dict-item]
     assert not report.complete
     assert "could not be sent" in report.message

@@ -97,7 +97,7 @@ class Simulation:
 
     def run(self, through_snapshots=False):
         while not self.core.finished:
-            assert self.core.state.wakes < 20_000
+            assert self.core.state.batches_handled < 20_000
             batch = self.pool.wait(self.core.deadline_s)
             batch = batch._replace(events=tuple(map(self._label, batch.events)))
             for event in batch.events:

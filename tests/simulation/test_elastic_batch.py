@@ -69,7 +69,7 @@ def test_larger_batches_count_by_their_gain() -> None:
     )
     assert epochs[-1] >= 20 - 1 / 24
     assert sum(run.of("samples")) > 20 * 240
-    assert run.strategy.state.batches.had == {8: len(gains)}
+    assert run.strategy.state.batches.steps_by_size == {8: len(gains)}
 
 
 def test_single_gradient_steps_give_no_estimate_of_the_gain() -> None:

@@ -75,7 +75,7 @@ def test_weights_equal_plain_averaging_up_to_the_quantization_step() -> None:
     (plainly, _), (securely, works) = simulate(plain), simulate(secure)
     difference = parameters(plain, plainly) - parameters(secure, securely)
     assert 0 < float(difference.abs().max()) < 1e-6
-    assert secure.figures == pytest.approx(plain.figures, rel=1e-4)
+    assert secure.final_metrics == pytest.approx(plain.final_metrics, rel=1e-4)
     assert [work.kind for work in works].count("secure_update") == SITES * ROUNDS
 
 
@@ -83,7 +83,7 @@ def test_no_uploaded_value_reveals_a_sites_weights() -> None:
     """These values are everything that the server has, in memory or kept for a resume."""
     values, works = simulate(SecureFederation(SETTINGS))
     sent = [work for work in works if work.kind == "secure_update"]
-    assert all(work.lasting for work in works if work.place.worker)
+    assert all(work.irreplaceable for work in works if work.place.worker)
     for work in sent:
         (numbers,) = values.get(Ref(f"{work.id}.masked")).values()
         assert numbers.dtype == torch.int64
@@ -96,8 +96,8 @@ def test_secure_aggregation_continues_while_sites_join_and_leave(seed: int) -> N
     faults = Faults(crash=0.03, back_s=1.5, duplicate=0.1, slow=0.1)
     values, _ = simulate(strategy, faults)
     assert parameters(strategy, values).isfinite().all()
-    assert strategy.figures is not None
-    assert strategy.figures["test_accuracy"] > 0.15
+    assert strategy.final_metrics is not None
+    assert strategy.final_metrics["test_accuracy"] > 0.15
 
 
 def test_a_round_restarts_when_no_site_answers_a_protocol_step() -> None:

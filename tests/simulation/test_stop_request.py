@@ -19,7 +19,7 @@ def run(folder, case, faults, stop_at):
         return core.handle(batch._replace(stop="test") if next(numbers) == stop_at else batch)
 
     for _ in run_event_loop(core, world.pool, handle):
-        assert core.state.wakes < 20_000
+        assert core.state.batches_handled < 20_000
     return core
 
 
@@ -28,9 +28,9 @@ def run(folder, case, faults, stop_at):
 )
 @pytest.mark.parametrize("case", [name for name, case in CASES.items() if hasattr(case.strategy(), "stop")])
 def test_a_stopped_run_ends_early_with_a_model(tmp_path, case, faults):
-    whole = run(tmp_path, case, faults, -1).state.wakes
+    whole = run(tmp_path, case, faults, -1).state.batches_handled
     stopped = [run(tmp_path, case, faults, stop_at) for stop_at in (0, whole // 7, whole // 3, whole // 2 + 1)]
     for core in stopped:
         assert core.state.stopped_by == "test"
-        assert core.strategy.figures is not None
-    assert stopped[0].state.wakes < whole
+        assert core.strategy.final_metrics is not None
+    assert stopped[0].state.batches_handled < whole

@@ -79,5 +79,5 @@ class StopAfter:
     def notify(self, callback: object) -> None:
         pass
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.left -= 1

@@ -57,16 +57,16 @@ def require_members(state: State) -> None:
     assert Counter(placement.connected) == Counter(roles.values())
     assert all(roles[worker] == role for role, ready in placement.ready.items() for worker in ready)
     assert placement.closed.keys() <= placement.ready[WORKER]
-    assert not placement.closed or state.short
+    assert not placement.closed or state.below_minimum
     assert placement.absent.isdisjoint(placement.ready[WORKER])
     assert state.history.round_trips.keys() == placement.ready[WORKER]
-    assert all(round_.asked <= placement.ready[WORKER] for round_ in state.rounds.values())
+    assert all(round_.requested <= placement.ready[WORKER] for round_ in state.rounds.values())
 
 
 def require_slots(state: State) -> None:
     """Assert that each open worker's free slots and work items add up to its slots, and that no other has any."""
     placement = state.placement
-    flights = [flight for flight in placement.flights.values() if flight.work.counts not in CONTROL]
+    flights = [flight for flight in placement.attempts.values() if flight.work.counts not in CONTROL]
     out = [flight.worker for flight in flights if flight.work.kind != PREPARE]
     free = {worker: slots for by_role in placement.free.values() for worker, slots in by_role.items()}
     opened = [worker for ready in placement.ready.values() for worker in ready if worker not in placement.closed]
@@ -77,7 +77,7 @@ def require_slots(state: State) -> None:
 def require_rounds(state: State) -> None:
     """Assert that each awaited work item is assigned or queued exactly once, and that no counted one is."""
     queued = [attempt.work for queue in state.placement.queues.values() for attempt in queue]
-    works = [*(flight.work for flight in state.placement.flights.values()), *queued]
+    works = [*(flight.work for flight in state.placement.attempts.values()), *queued]
     ids = [work.id for work in works]
     counted = [completed.work.id for round_ in state.rounds.values() for completed in round_.counted]
     assert max(Counter([*ids, *counted]).values(), default=1) == 1

@@ -62,12 +62,12 @@ class PinnedRounds:
         return None
 
     @property
-    def figures(self) -> None:
+    def final_metrics(self) -> None:
         return None
 
     @property
     def signals(self) -> Mapping[str, float]:
         return {}
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         return ()

@@ -238,7 +238,7 @@ class DecisionRecorder:
         self.decided: list[DecisionRecord] = []
         self.rows: list[Row] = []
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.decided.extend(actions.decided)
         self.rows.extend(actions.rows)
 
@@ -251,8 +251,8 @@ class SnapshotSchedule:
     last: int = 0
 
     def __call__(self, batch: EventBatch) -> bool:
-        due = self.core.state.wakes - self.last >= SNAPSHOT_EVERY
-        self.last = self.core.state.wakes if due else self.last
+        due = self.core.state.batches_handled - self.last >= SNAPSHOT_EVERY
+        self.last = self.core.state.batches_handled if due else self.last
         return due
 
 
@@ -271,7 +271,7 @@ def create_engine(scenario: Scenario, injector: CrashInjector, observers: Sequen
             point = next(iter(snapshots.points(journal)))
             assert scenario.values is not None
             assert scenario.pool is not None
-            scenario.values.vouch(point.checksums)
+            scenario.values.register_checksums(point.checksums)
             lineage = restore(
                 core, register_checksums(journal.records(point.since), scenario.values), point, get_code_version()
             )

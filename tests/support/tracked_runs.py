@@ -85,7 +85,7 @@ def plain_rounds(first: int, last: int) -> History:
 def track(tracker: Tracker, history: History) -> None:
     """Pass the whole history to the tracker, as the engine does."""
     for batch, actions in history:
-        tracker.seen(batch, actions)
+        tracker.observe(batch, actions)
 
 
 def expected_points(history: History) -> Iterator[Point]:

@@ -178,7 +178,7 @@ class RunawayCheck:
     def __init__(self) -> None:
         self.left = MAX_EVENT_BATCHES
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.left -= 1
         assert self.left, f"not done after {MAX_EVENT_BATCHES:,} wakes"
 
@@ -189,7 +189,7 @@ class SecondEngine:
     def __init__(self, journal: Path) -> None:
         self.journal, self.refusals = journal, 0
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         if actions.closed:
             with pytest.raises(JournalHeld):
                 FileJournal(self.journal, RUN)

@@ -60,7 +60,7 @@ def test_in_time_results_are_those_delivered_to_the_strategy(history: list[tuple
     for batch, actions in history:
         for one in attendance.answers(batch, actions):
             verdicts[one.verdict] += one.counts is Counts.QUORUM
-        results += sum(t.work.counts is Counts.QUORUM and t.result.failure is None for t in actions.told)
+        results += sum(t.work.counts is Counts.QUORUM and t.result.failure is None for t in actions.completed)
     assert 0 <= verdicts[Verdict.IN_TIME] - results <= 4  # a round that never closed may have some
 
 
@@ -68,7 +68,7 @@ def test_in_time_results_are_those_delivered_to_the_strategy(history: list[tuple
 def test_worker_statistics_add_up_to_those_of_the_run(history: list[tuple[EventBatch, Actions]]) -> None:
     summary = Summary()
     for batch, actions in history:
-        summary.seen(batch, actions)
+        summary.observe(batch, actions)
     workers = summary.workers
     assert sum(worker.answered for worker in workers) == summary.done >= summary.useful
     assert [worker.late_share for worker in workers] == sorted((w.late_share for w in workers), reverse=True)
@@ -93,7 +93,9 @@ def test_results_that_arrive_or_are_interrupted_after_the_quorum_are_late(cause:
     first, second = (Work(number, 1, "gradient", {}, {}, late=Late.INTERRUPT) for number in range(2))
     attendance.answers(EventBatch(0.0, ()), given_out(first, second))
     result = answer(first, 1.0)
-    (one,) = attendance.answers(EventBatch(1.0, (result,)), Actions((), [1], told=[WorkResult(first, result, 0.0)]))
+    (one,) = attendance.answers(
+        EventBatch(1.0, (result,)), Actions((), [1], completed=[WorkResult(first, result, 0.0)])
+    )
     assert (one.verdict, one.round_trip_s) == (Verdict.IN_TIME, 1.0)
     assert list(attendance.overdue()) == ["worker-1"]
     (other,) = attendance.answers(EventBatch(5.0, (answer(second, 5.0, cause),)), NOTHING)
@@ -106,7 +108,7 @@ def test_kept_results_are_never_late() -> None:
     first, second = (Work(number, 1, "gradient", {}, {}, late=Late.KEEP) for number in range(2))
     attendance.answers(EventBatch(0.0, ()), given_out(first, second))
     result = answer(first, 1.0)
-    attendance.answers(EventBatch(1.0, (result,)), Actions((), (), told=[WorkResult(first, result, 0.0)]))
+    attendance.answers(EventBatch(1.0, (result,)), Actions((), (), completed=[WorkResult(first, result, 0.0)]))
     (other,) = attendance.answers(EventBatch(5.0, (answer(second, 5.0),)), NOTHING)
     assert other.verdict is Verdict.IN_TIME
 
@@ -114,10 +116,10 @@ def test_kept_results_are_never_late() -> None:
 def test_failures_retries_and_repeats_are_counted_by_cause() -> None:
     summary = Summary()
     work = Work(0, 1, "gradient", {}, {})
-    summary.seen(EventBatch(0.0, (Joined("worker-0"),)), given_out(work))
-    summary.seen(EventBatch(1.0, (answer(work, 1.0, Cause.TIMEOUT),)), given_out(work, attempt=2))
-    summary.seen(EventBatch(2.0, (answer(work, 2.0, attempt=1),)), NOTHING)  # the first attempt after all
-    summary.seen(EventBatch(3.0, (answer(work, 3.0, Cause.NON_FINITE, attempt=2),)), NOTHING)
+    summary.observe(EventBatch(0.0, (Joined("worker-0"),)), given_out(work))
+    summary.observe(EventBatch(1.0, (answer(work, 1.0, Cause.TIMEOUT),)), given_out(work, attempt=2))
+    summary.observe(EventBatch(2.0, (answer(work, 2.0, attempt=1),)), NOTHING)  # the first attempt after all
+    summary.observe(EventBatch(3.0, (answer(work, 3.0, Cause.NON_FINITE, attempt=2),)), NOTHING)
     faults = summary.faults
     assert faults.failures == {"timeout": 1, "non-finite": 1}
     assert (faults.retried, faults.repeats, faults.rejected) == (1, 1, 1)
@@ -127,7 +129,7 @@ def answered(number: int, at_s: float, closed: ClosedRound | None = None) -> tup
     work = Work(number, number, "gradient", {}, {})
     result = Result(number, 1, "worker-0", {}, {}, 1.0, at_s)
     return EventBatch(at_s, (result,)), Actions(
-        (), (), told=[WorkResult(work, result, 0.0)], closed=[closed] if closed else ()
+        (), (), completed=[WorkResult(work, result, 0.0)], closed=[closed] if closed else ()
     )
 
 

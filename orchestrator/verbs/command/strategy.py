@@ -139,12 +139,12 @@ class GangRestarts:
         return self.state.exit_code == 0
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         return None
 
     @property
     def signals(self) -> Mapping[str, float]:
         return {}
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         return ()

@@ -135,7 +135,7 @@ class Compression:
         return Model(self.chosen.file, self.settings.model) if self.state.samples else None
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         return self.chosen.metrics if self._has_chosen else None
 
     @property
@@ -146,7 +146,7 @@ class Compression:
     def chosen(self) -> Entry:
         return self.state.entries[self.state.chosen]
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         refs = set() if self.state.samples else {START}
         for entry in self.state.entries:
             refs.update((entry.file, entry.weights), entry.evaluation.refs() if entry.evaluation else ())

@@ -47,7 +47,8 @@ class State(Struct):
 class Prediction:
     """The `predict` strategy. All parts belong to one round, so use the `first` quorum.
 
-    Each part is stored permanently before its result is journaled. It is not `held`, so it leaves memory at once.
+    Each part is stored permanently before its result is journaled. It is not `list_live_refs`, so it leaves memory at
+    once.
 
     Args:
         source: The parameters that select the data and the columns; see the "predict_rows" operation.
@@ -108,14 +109,14 @@ class Prediction:
         return Model(self.state.weights, self._model) if self.state.weights else None
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         return {} if self.finished else None
 
     @property
     def signals(self) -> Mapping[str, float]:
         return {}
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         return (self.state.weights or START,)
 
     @property

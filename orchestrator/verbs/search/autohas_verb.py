@@ -152,11 +152,11 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
 
     search, plan = get_search_section(finished.spec), autohas.settings.final.plan
     rows = build_trial_rows(autohas.table, search.keep, plan)
-    kept = write_trials(finished, autohas.table, rows, autohas.finale.chosen)
+    kept = write_trials(finished, autohas.table, rows, autohas.final_selection.chosen)
     write_policy(finished.history(), finished.files.results)
-    ranking = autohas.finale.confirmation.ranking()
+    ranking = autohas.final_selection.confirmation.ranking()
     best = ranking[0]
-    runs = len(rows) // len(autohas.finale.confirmation.configs)
+    runs = len(rows) // len(autohas.final_selection.confirmation.configs)
     tags, compared = {"ripieno.chosen": json.dumps(best.config)}, []
     if len(ranking) >= MIN_COMPARED:
         tau = compute_rank_agreement([ranked.candidate for ranked in ranking])
@@ -176,7 +176,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
                 "samples",
             )
         )
-    costs = autohas.table.trials[autohas.finale.chosen].others
+    costs = autohas.table.trials[autohas.final_selection.chosen].others
     goal = "limit" if autohas.settings.costs.limit else "target"
     target_rows = [
         ("", f"{name} {format_objective(costs[name])}, {goal} {format_objective(target)}")

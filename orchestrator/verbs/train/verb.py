@@ -274,11 +274,11 @@ def _write_results(finished: FinishedRun) -> Results:
 
 def _summarize_steps(train: Train, strategy: SyncTraining) -> Pairs:
     batches = strategy.state.batches
-    if not batches.had:
+    if not batches.steps_by_size:
         return []
     counts = [
         f"{steps:,} with a batch size of {gradients * train.batch_size:,}"
-        for gradients, steps in sorted(batches.had.items())
+        for gradients, steps in sorted(batches.steps_by_size.items())
     ]
     return [
         (

@@ -17,7 +17,7 @@ TRAIN = {"workers": 1, "quorum": "full", "batch_size": 65, "epochs": 1, "optimiz
 
 
 class Rows(list):
-    def seen(self, events, actions):
+    def observe(self, events, actions):
         self.extend(actions.rows)
 
     def get(self, name):

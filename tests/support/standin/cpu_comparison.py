@@ -43,9 +43,9 @@ def run_in_process(task: Task, verb: str, section: Mapping[str, Any], device: to
 
     core = build_core(spec, ready=True)
     for _, actions in run_event_loop(core, make_deterministic_pool(spec.section.max_worker_count, execute)):
-        for failure in filter(None, (one.result.failure for one in actions.told)):
+        for failure in filter(None, (one.result.failure for one in actions.completed)):
             raise AssertionError(f"{failure.message}\n{failure.traceback}")
-    return Trained(values.get(core.strategy.model.weights), core.strategy.figures, kinds, passes)
+    return Trained(values.get(core.strategy.model.weights), core.strategy.final_metrics, kinds, passes)
 
 
 def compare_with_cpu(make_task: Callable[[], Task], verb: str, section: Mapping[str, Any]) -> set[str]:

@@ -21,8 +21,8 @@ def seen(spec: Spec, latency: Latency) -> tuple[dict[TimeCategory, float], list[
     """Simulate a run and return its time breakdown, its advice and its duration."""
     spent, summary = TimeBreakdown(), Summary()
     for batch, actions in simulate_run(spec, latency):
-        spent.seen(batch, actions)
-        summary.seen(batch, actions)
+        spent.observe(batch, actions)
+        summary.observe(batch, actions)
     uses_s = spent.seconds()
     return dict(uses_s), list(suggest_speedups(spec, spent, uses_s, summary.workers)), summary.elapsed_s
 

@@ -313,8 +313,8 @@ def test_an_engine_follows_orders_despite_controller_failures(
     with send_heartbeats(spec, NeverStop()) as (scaling, observers, stop):
         scaling(started("a"), spec, has.append)
         for observer in observers:
-            observer.seen(EventBatch(5.0, ()), Actions(rows=[Row(1, {"loss": 0.5})]))
-            observer.seen(EventBatch(9.0, ()), Actions())
+            observer.observe(EventBatch(5.0, ()), Actions(rows=[Row(1, {"loss": 0.5})]))
+            observer.observe(EventBatch(9.0, ()), Actions())
         for workers in (4, 2):
             controlled.beats.order("a", workers)
             wait_until(lambda: controlled.beats.get_confirmed_workers("a") is not None)

@@ -59,7 +59,7 @@ class Script:
     def signals(self) -> Mapping[str, float]:
         return {}
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         return ()
 
 
@@ -338,7 +338,7 @@ def test_a_busy_ineligible_worker_does_not_count_as_present() -> None:
 
 
 def test_only_outputs_of_outstanding_lasting_work_in_a_batch_are_lasting() -> None:
-    stage = Stage(Script(gradient(0)._replace(lasting=True), gradient(1), gradient(2)), WaitFor(9))
+    stage = Stage(Script(gradient(0)._replace(irreplaceable=True), gradient(1), gradient(2)), WaitFor(9))
     repeated = answer(0, "a", attempt=2)
     wake = EventBatch(1.0, (answer(0, "a"), answer(1, "b"), repeated, answer(7, "a")))
     assert find_irreplaceable_refs(stage.core, wake) == ["0.gradient"]

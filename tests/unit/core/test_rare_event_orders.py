@@ -56,7 +56,7 @@ def test_work_queued_for_the_aggregator_outlives_its_rounds_quorum() -> None:
     for counts in (Counts.ASIDE, Counts.REQUIRED):
         works = [gradient(0, "a"), gradient(1, "b"), beside(2, counts), beside(3, counts)]
         stage = Stage(Script(*works), WaitFor(1), workers="ab")
-        assert ids(stage.wake(answer(0, "a")).told) == [0]
+        assert ids(stage.wake(answer(0, "a")).completed) == [0]
         assert given(stage.wake(answer(2, "agg"))) == [(3, "agg", 1)]
 
 
@@ -108,7 +108,7 @@ def test_a_finished_run_does_not_fail_for_lack_of_workers() -> None:
     stage = Stage(Script(beside(0, Counts.ASIDE)), WaitFor(1), workers="a", min_workers=2)
     stage.now_s = 11.0
     stage.strategy.finished = True
-    assert ids(stage.wake(answer(0, "agg")).told) == [0]
+    assert ids(stage.wake(answer(0, "agg")).completed) == [0]
 
 
 def test_attempts_are_counted_by_cause_regardless_of_message() -> None:
@@ -158,7 +158,7 @@ def test_an_endless_round_closes_and_reopens_with_each_request() -> None:
         stage.strategy.to_ask = [gradient(number + 3, late=Late.KEEP)]
         actions = stage.wake(answer(number, "abc"[number % 3]))
         assert given(actions) == [(number + 3, "abc"[number % 3], 1)]
-        assert ids(actions.told) == [number]
+        assert ids(actions.completed) == [number]
         assert len(actions.closed) == (number in (0, 3))  # 1 and 2 were late; 3 to 5 are one round
 
 
@@ -225,7 +225,7 @@ class Whim:
     signals: Mapping[str, float] = {}
     model = None
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         return ()
 
 

@@ -23,7 +23,7 @@ def test_work_is_retried_per_its_rule_and_then_dropped_or_the_run_fails(cause: C
     for counts, last in ((Counts.QUORUM, None), (Counts.REQUIRED, f"any 0 failed permanently: {cause}: no")):
         attempt = Attempt(work(counts), worker="a")
         while isinstance(again := decide_retry(attempt, failure), Attempt):
-            assert again.worker == ("a" if RETRY_RULES[cause].elsewhere else "")
+            assert again.worker == ("a" if RETRY_RULES[cause].other_worker else "")
             attempt = again._replace(worker="a")
         assert attempt.number == RETRY_RULES[cause].attempts
         assert again == last

@@ -53,7 +53,7 @@ def test_a_worker_that_joins_and_leaves_in_one_batch_gets_no_work() -> None:
     stage = Preparing(Script(gradient(0, "b")), WaitFor(1))
     actions = stage.at(0.0, Joined("a"), Joined("b"), Left("a", Cause.PREEMPTED), Joined("a"))
     assert [(item.work.id, item.worker) for item in actions.submit] == [(-2, "b"), (-3, "a")]
-    assert list(stage.core.state.placement.flights) == [-2, -3]
+    assert list(stage.core.state.placement.attempts) == [-2, -3]
 
 
 def test_work_starts_when_all_expected_workers_are_ready_and_warm_up_is_not_timed() -> None:

@@ -50,7 +50,7 @@ def test_a_failed_checkpoint_write_does_not_stop_the_run(tmp_path: Path) -> None
     class Blocks:
         """Puts a file where the folder of checkpoints would be."""
 
-        def seen(self, batch: Any, actions: Any) -> None:
+        def observe(self, batch: Any, actions: Any) -> None:
             folder = tmp_path / "state" / "r" / "checkpoints"
             if not folder.exists():
                 folder.touch()

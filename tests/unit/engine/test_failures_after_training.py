@@ -134,7 +134,7 @@ class ResultsBlocker:
     def __init__(self, state: Path) -> None:
         self.state = state
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         for folder in self.state.iterdir():
             (folder / "results").write_text("")
 

@@ -32,7 +32,7 @@ class Killer:
     def __init__(self, batches: int) -> None:
         self.left = batches
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.left -= 1
         if not self.left:
             os.kill(os.getpid(), signal.SIGKILL)

@@ -24,7 +24,7 @@ from tests.support.digits_runs import digits_spec, open_inline_pool
 class Rates(list[float]):
     """The learning rates of a run's steps."""
 
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.extend(row.metrics["learning_rate"] for row in actions.rows if "loss" in row.metrics)
 
 

@@ -54,7 +54,7 @@ def test_every_searcher_without_weights_finds_the_best_of_its_trials(method):
         assert [point["epochs"] for point in row["points"]] == list(range(1, int(row["epochs"]) + 1))
         assert (row["status"], row["metric.size"]) == ("done" if row["epochs"] == 9 else "stopped", row["config.y"])
     best = min((row for row in rows if row["status"] == "done"), key=lambda row: row["value"])
-    assert (best["rank"], core.strategy.figures) == (1, {"best_loss": best["value"]})
+    assert (best["rank"], core.strategy.final_metrics) == (1, {"best_loss": best["value"]})
     stops = method in ("asha", "hyperband", "median", "successive_halving")
     assert any(row["status"] == "stopped" for row in rows) == stops
 
@@ -101,7 +101,9 @@ def test_several_objectives_give_the_pareto_front():
 def test_a_bare_number_is_the_metric(given, best):
     section = {key: value for key, value in describe("bare").items() if key != "metric"}
     core, rows = run({**section, **given})
-    assert core.strategy.figures == {f"best_{given.get('metric', 'value')}": best(row["config.x"] for row in rows)}
+    assert core.strategy.final_metrics == {
+        f"best_{given.get('metric', 'value')}": best(row["config.x"] for row in rows)
+    }
 
 
 @pytest.mark.parametrize(

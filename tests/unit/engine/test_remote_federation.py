@@ -38,7 +38,7 @@ class FarPool(InlinePool):
 
 
 class Uploads(list[Work]):
-    def seen(self, batch: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.extend(one.work for one in actions.submit if one.work.kind.endswith("_update"))
 
 

@@ -178,7 +178,7 @@ def test_the_best_trials_are_nested_runs_with_settings_curves_and_models(done: O
     core, values, local = build_core(spec), MemoryValues(), LocalTask(spec)
     comparison = ReplayCheck(core)
     comparison.run(journal.records())
-    comparison.lineage.rebuild(set(core.strategy.held()), values, local.execute(values))
+    comparison.lineage.rebuild(set(core.strategy.list_live_refs()), values, local.execute(values))
     save_model = ModelWriter(DirectExecutor(spec, (), values)).save_model
     results = get_verb(spec).results(FinishedRun(files, spec, core.strategy, values, save_model, lambda: ()))
     assert [child.model.weights.name[:2] for child in results.children if child.model] == ["01", "02", "03"]

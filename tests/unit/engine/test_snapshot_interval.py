@@ -28,7 +28,7 @@ def test_the_next_snapshot_is_due_after_the_last_one_ended(
 def test_replicas_count_the_same_interval_from_their_last_shard(
     interval_s: float | None, took_s: float, expected_s: float
 ) -> None:
-    snapshot = Snapshot(out={1: 0}, started_s=100.0 - took_s)
+    snapshot = Snapshot(in_flight={1: 0}, started_s=100.0 - took_s)
     exchange = Exchange(next_snapshot=snapshot, log=[LoggedStep([])], now_s=100.0)
     work, result = Work(1, 0, EXPORT, {}, {}), Result(1, 1, "worker-0", {"shard": Ref("1.shard")}, {}, 0.0, 100.0)
     take_shard(exchange, snapshot, WorkResult(work, result, snapshot.started_s), interval_s)

@@ -47,7 +47,7 @@ def test_time_saved_is_unknown_if_late_gradients_are_interrupted() -> None:
 def timings_of(spec: Spec, latency: Latency) -> Timings:
     timings = Timings()
     for batch, actions in simulate_run(spec, latency):
-        timings.seen(batch, actions)
+        timings.observe(batch, actions)
     return timings
 
 

@@ -95,7 +95,7 @@ def record_history() -> tuple[History, float]:
     """Return the history of a run on the virtual clock, and the time at which its first round opened."""
     history, opened_s = History(), []
     for batch, actions in record_event_batches(make_spec(quorum="full")):
-        history.seen(batch, actions)
+        history.observe(batch, actions)
         opened_s += [closed.opened_s for closed in actions.closed]
     return history, opened_s[0]
 

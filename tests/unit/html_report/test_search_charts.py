@@ -71,6 +71,6 @@ def test_the_policys_uncertainty_per_decision_is_plotted() -> None:
     assert list(chart_entropy(history)) == []
     for update, entropy in enumerate((0.69, 0.1)):
         metrics = {"update": float(update), "confidence": 0.5, "entropy/model.width": entropy}
-        history.seen(EventBatch(float(update), ()), Actions(rows=[Row(update, metrics)]))
+        history.observe(EventBatch(float(update), ()), Actions(rows=[Row(update, metrics)]))
     (chart,) = chart_entropy(history)
     assert [(trace["name"], trace["y"]) for trace in convert_chart(chart)["data"]] == [("model.width", [0.69, 0.1])]

@@ -63,7 +63,7 @@ def test_another_machine_resumes_from_the_last_backup(tmp_path: Path, storage: S
     assert second.copy.restore() == ()
     assert second.wakes() == names(20)  # copied at every fifth
     point, *_ = second.snapshots.points(FileJournal(second.segments, RUN))
-    assert (point.wakes, point.state) == (20, {"seen": 20})
+    assert (point.batches, point.state) == (20, {"seen": 20})
 
 
 def test_a_journal_resumed_elsewhere_is_backed_up_too(tmp_path: Path, storage: Storage) -> None:
@@ -92,7 +92,7 @@ def test_truncated_segments_are_deleted_from_the_backup(tmp_path: Path, storage:
     second = Machine(tmp_path / "second", storage)
     assert second.copy.restore() == ()
     point, *_ = second.snapshots.points(FileJournal(second.segments, RUN))
-    assert point.wakes == 60
+    assert point.batches == 60
     assert len(storage.names()) < 20
 
 

@@ -61,8 +61,8 @@ def test_the_newest_snapshot_is_first_with_the_position_after_its_record(run: Ru
     run.go(2)
     run.ten_wakes()
     newest, before, beginning = run.points()
-    assert newest == RestorePoint(since=1 + 20 + 2, wakes=20, state=state(20), code=get_code_version())
-    assert before == RestorePoint(since=1 + 10 + 1, wakes=10, state=state(10), code=get_code_version())
+    assert newest == RestorePoint(since=1 + 20 + 2, batches=20, state=state(20), code=get_code_version())
+    assert before == RestorePoint(since=1 + 10 + 1, batches=10, state=state(10), code=get_code_version())
     assert beginning == RestorePoint(0, 0, None)
     assert next(run.journal.records(newest.since)) == EventBatch(21.0, ())
 
@@ -79,7 +79,7 @@ def test_an_unfinished_snapshot_is_ignored(run: Run) -> None:
     run.ten_wakes()
     run.snapshots.save(run.wakes, state(run.wakes))  # and the engine dies before it appends the record
     with capture_logs() as logs:
-        assert [point.wakes for point in run.points()] == [10, 0]
+        assert [point.batches for point in run.points()] == [10, 0]
     assert logs == []
 
 
@@ -88,7 +88,7 @@ def test_a_bad_one_is_reported_and_passed_over(run: Run, damage: Any) -> None:
     run.go(2)
     run.file(20).write_bytes(damage(run.file(20).read_bytes()))
     with capture_logs() as logs:
-        assert [point.wakes for point in run.points()] == [10, 0]
+        assert [point.batches for point in run.points()] == [10, 0]
     assert logs[0]["event"] == "snapshot_passed_over"
     assert logs[0]["file"] == str(run.file(20))
     assert logs[0]["log_level"] == "warning"
@@ -108,7 +108,7 @@ def test_snapshots_missing_from_the_journal_are_replaced_by_new_ones(tmp_path: P
     Run(tmp_path, MemoryJournal()).go(5)
     run = Run(tmp_path, MemoryJournal())  # as after a restore that found only the journal's beginning
     run.go(2)
-    assert [point.wakes for point in run.points()] == [20, 10, 0]
+    assert [point.batches for point in run.points()] == [20, 10, 0]
     assert sorted(tmp_path.iterdir()) == [run.file(10), run.file(20)]
     run.go(2)
     assert sorted(tmp_path.iterdir()) == [run.file(20), run.file(30), run.file(40)]
@@ -120,7 +120,7 @@ def test_records_needed_by_kept_snapshots_are_not_truncated(tmp_path: Path) -> N
         run.go(1)
         run.journal.forget(run.snapshots.needed_since())
         for point in run.points()[:-1]:
-            assert next(iter(run.journal.records(point.since)), None) in (None, EventBatch(point.wakes + 1.0, ()))
+            assert next(iter(run.journal.records(point.since)), None) in (None, EventBatch(point.batches + 1.0, ()))
     for wakes in (60, 50, 40):
         run.file(wakes).write_bytes(b"")
     (beginning,) = run.points()

@@ -107,9 +107,9 @@ def test_a_failed_work_item_does_not_make_its_rounds_others_late() -> None:
     works = [Work(number, 1, "gradient", {}, {}) for number in range(2)]
     tracker.add(EventBatch(0.0, ()), Actions([Assignment(work, f"worker-{work.id}", 1) for work in works], ()))
     refused = Result(0, 1, "worker-0", {}, {}, 1.0, 1.0, Failure(Cause.NON_FINITE, "loss is NaN"))
-    tracker.add(EventBatch(1.0, (refused,)), Actions((), (), told=[WorkResult(works[0], refused, 0.0)]))
+    tracker.add(EventBatch(1.0, (refused,)), Actions((), (), completed=[WorkResult(works[0], refused, 0.0)]))
     answered = Result(1, 1, "worker-1", {}, {}, 2.0, 2.0)
-    tracker.add(EventBatch(2.0, (answered,)), Actions((), (), told=[WorkResult(works[1], answered, 0.0)]))
+    tracker.add(EventBatch(2.0, (answered,)), Actions((), (), completed=[WorkResult(works[1], answered, 0.0)]))
     frame = tracker.frame()
     assert [line.late for line in frame.lines] == [0, 0]
     assert (frame.arrived, frame.unused) == (1, 0.5)
@@ -194,7 +194,7 @@ def test_work_that_is_a_round_of_its_own_is_not_late_because_another_was_quicker
     tracker.add(EventBatch(0.0, ()), Actions(given, ()))
     for work in reversed(works):
         result = Result(work.id, 1, f"worker-{work.id}", {}, {}, 1.0, 1.0)
-        tracker.add(EventBatch(1.0, (result,)), Actions((), (), told=[WorkResult(work, result, 0.0)]))
+        tracker.add(EventBatch(1.0, (result,)), Actions((), (), completed=[WorkResult(work, result, 0.0)]))
     assert tracker.frame().unused == 0.0
 
 
@@ -222,6 +222,6 @@ def test_progress_and_summary_use_one_clock() -> None:
     for batch, actions in record_event_batches(make_spec()):
         batch = batch._replace(now_s=batch.now_s + 7.0)  # workers took a while to start
         tracker.add(batch, actions)
-        summary.seen(batch, actions)
+        summary.observe(batch, actions)
         assert tracker.frame().elapsed_s == summary.elapsed_s
     assert tracker.frame(summary.elapsed_s + 60).elapsed_s == summary.elapsed_s, "saving the results does not count"

@@ -86,7 +86,7 @@ def test_every_row_reaches_the_view_once_and_in_order() -> None:
         0.001,
     ) as view:
         for batch, actions in recorded:
-            view.seen(batch, actions)
+            view.observe(batch, actions)
     assert rows == [row for _, actions in recorded for row in actions.rows]
 
 
@@ -95,14 +95,14 @@ def test_a_failing_view_is_disabled_and_the_run_continues() -> None:
     out.close()
     with open_plain_view(out, Goal("epoch", 1.0, "epochs")) as view:
         for batch, actions in record_event_batches(make_spec(quorum="full")):
-            view.seen(batch, actions)
+            view.observe(batch, actions)
 
 
 def test_a_view_survives_inconsistent_event_batches() -> None:
     drawn: list[Frame] = []
     with View(Goal("epoch", 1.0, "epochs"), lambda frame, updates: drawn.append(frame), 10.0) as view:
-        view.seen(EventBatch(0.0, ("no event",)), Actions((), ()))  # type: ignore[arg-type]
-        view.seen(EventBatch(0.0, ()), Actions((), ()))
+        view.observe(EventBatch(0.0, ("no event",)), Actions((), ()))  # type: ignore[arg-type]
+        view.observe(EventBatch(0.0, ()), Actions((), ()))
 
 
 BLOCK = """

@@ -68,7 +68,7 @@ def play(
     while not core.finished:
         actions = core.handle(pool.wait(core.deadline_s))
         asked.extend(assignment.work for assignment in actions.submit)
-        told.extend(actions.told)
+        told.extend(actions.completed)
         rows.extend(actions.rows)
         pool.submit(actions.submit)
     return History(asked, told, rows, values)

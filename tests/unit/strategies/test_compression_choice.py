@@ -39,4 +39,4 @@ def test_the_choice_does_not_depend_on_arrival_order_faults_or_snapshots(seed):
         strategy.state = from_json(to_json(strategy.state), Compression(strategy.settings).state)
     assert strategy.state.chosen == 3
     assert [number for number, entry in enumerate(strategy.state.entries) if "test" in entry.splits] == [0, 3]
-    assert set(strategy.held()) == {strategy.source.weights, strategy.chosen.weights, strategy.chosen.file}
+    assert set(strategy.list_live_refs()) == {strategy.source.weights, strategy.chosen.weights, strategy.chosen.file}

@@ -125,7 +125,7 @@ def _note(history: History, batch: EventBatch, actions: Actions, out: dict[int, 
         if assignment.work.kind == "local_update":
             out[assignment.work.id] = str(assignment.work.params["client"])
     history.most_out = max(history.most_out, len(out))
-    history.told.extend(told.work.id for told in actions.told if told.result.failure is None)
+    history.told.extend(told.work.id for told in actions.completed if told.result.failure is None)
     history.rows.extend(actions.rows)
     history.decided.extend(actions.decided)
 
@@ -304,7 +304,7 @@ def test_real_sites_are_pinned_and_their_updates_last() -> None:
     for work in history.works.values():
         if work.kind == "local_update":
             assert work.place.worker == work.params["client"]
-            assert work.lasting
+            assert work.irreplaceable
             assert work.params["simulated"] is None
         else:
             assert work.place.role == "aggregator"
@@ -395,7 +395,7 @@ def test_a_model_that_was_given_is_held_until_it_was_taken_over(
     strategy: type[Federation | BufferedFederation],
 ) -> None:
     given_ = strategy(replace(federate.settings("fedlaw"), started=True))
-    assert set(given_.held()) == {"given.start"}
+    assert set(given_.list_live_refs()) == {"given.start"}
     works = given_.ask(WorkerAvailability({}, []))
     assert works[0].inputs == {"given": "given.start"}
 

@@ -59,7 +59,7 @@ class MergeDriver:
             missing = {ref for ref in work.inputs.values() if not ref.startswith("given")} - self.values.keys()
             assert not missing
             self.rows.extend(self.merging.tell([self.answer(work)]))
-            held = set(self.merging.held()) | {ref for other in waiting for ref in other.inputs.values()}
+            held = set(self.merging.list_live_refs()) | {ref for other in waiting for ref in other.inputs.values()}
             self.values = {ref: value for ref, value in self.values.items() if ref in held}
         return self
 
@@ -133,10 +133,12 @@ def test_a_candidate_fitted_to_validation_data_is_scored_by_cross_validation(cro
     merging = MergeDriver(strategy("ensemble", "uniform"), kinds={**KINDS, "ensemble": ensemble}).to_end().merging
     assert merging.chosen is not None
     assert merging.chosen.recipe == recipe
-    assert merging.figures is not None
-    assert merging.figures["validation_loss"] == merging.chosen.metrics["validation"]["loss"]  # of its own weights
+    assert merging.final_metrics is not None
+    assert (
+        merging.final_metrics["validation_loss"] == merging.chosen.metrics["validation"]["loss"]
+    )  # of its own weights
     assert merging.chosen.value("loss") == (
-        cross_fitted if recipe == "ensemble" else merging.figures["validation_loss"]
+        cross_fitted if recipe == "ensemble" else merging.final_metrics["validation_loss"]
     )
 
 
@@ -263,7 +265,7 @@ def test_given_sources_are_held_until_loaded_and_keep_their_own_arguments() -> N
             mode="min",
         )
     )
-    assert set(merging.held()) == {"given.source.0", "given.source.1", "given.base"}
+    assert set(merging.list_live_refs()) == {"given.source.0", "given.source.1", "given.base"}
     play = MergeDriver(merging).to_end()
     assert {work.kind: work.counts for work in play.works}["evaluate"] is Counts.ASIDE
     taken_in = [(dict(work.inputs), work.params["model"]) for work in play.works if work.kind == "init"]

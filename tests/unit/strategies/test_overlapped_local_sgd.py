@@ -51,7 +51,7 @@ class Run:
         pool = VirtualPool(
             spec.section.max_worker_count, execute, latency=latency, faults=faults, slots=spec.section.slots
         )
-        self.told = [completed for _, actions in run_event_loop(core, pool) for completed in actions.told]
+        self.told = [completed for _, actions in run_event_loop(core, pool) for completed in actions.completed]
         assert core.strategy.model is not None
         self.weights, self.took_s = self.values.get(core.strategy.model.weights)[PARAMETERS], core.state.now_s
 

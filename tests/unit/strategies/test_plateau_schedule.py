@@ -41,6 +41,6 @@ def test_the_learning_rates_are_torchs_bit_for_bit(
     for metric in metrics:
         torchs.step(metric)
         plateau.observe(metric, rule)
-        lowered = rule.lowered(settings, plateau.lowered)
+        lowered = rule.reduce(settings, plateau.lowered)
         assert [lowered["lr"], lowered["groups"][0]["lr"]] == [group["lr"] for group in live.param_groups]
         assert lowered["groups"][1] == {"match": "*.bias"}

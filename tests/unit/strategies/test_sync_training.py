@@ -96,10 +96,10 @@ def test_the_loss_scale_falls_until_nothing_overflows_and_no_data_are_lost() -> 
 def test_the_scale_is_the_smallest_that_was_used_and_many_good_steps_double_it() -> None:
     scale = LossScale()
     first = scale.scale
-    scale.stepped(first / 4)
+    scale.record_step(first / 4)
     assert scale.scale == first / 4
     for _ in range(GROWTH_INTERVAL):
-        scale.stepped(scale.scale)
+        scale.record_step(scale.scale)
     assert scale.scale == first / 2
 
 
@@ -287,7 +287,7 @@ def test_a_plateau_lowers_the_learning_rate_of_the_next_steps() -> None:
     plateau, expected = Plateau(), []
     for row in run.rows:
         if "learning_rate" in row.metrics:
-            expected.append(PLATEAU.lowered({"lr": 0.2}, plateau.lowered)["lr"])
+            expected.append(PLATEAU.reduce({"lr": 0.2}, plateau.lowered)["lr"])
         elif "validation_loss" in row.metrics:
             plateau.observe(row.metrics["validation_loss"], PLATEAU)
     assert run.of("learning_rate") == expected

@@ -89,9 +89,9 @@ class Run:
             if core.finished:
                 return self
             actions = core.handle(pool.wait(core.deadline_s))
-            self.told.extend(actions.told)
+            self.told.extend(actions.completed)
             self.rows.extend(actions.rows)
-            self.most_held = max(self.most_held, len(set(self.trials.held())))
+            self.most_held = max(self.most_held, len(set(self.trials.list_live_refs())))
             pool.submit(actions.submit)
         raise AssertionError("it does not end")
 

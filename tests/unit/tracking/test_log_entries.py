@@ -33,7 +33,7 @@ def make_result(work_id: int, counts: Counts = Counts.QUORUM) -> WorkResult:
 def summary_of(history: History) -> Summary:
     summary = Summary()
     for batch, actions in history:
-        summary.seen(batch, actions)
+        summary.observe(batch, actions)
     return summary
 
 
@@ -80,11 +80,11 @@ def test_late_and_failed_results_are_wasted() -> None:
     assert (first.results, first.useful) == (0, 0)
     assert gleaner.sample_entry(EventBatch(1.0, (result(0), result(1), failed)), Actions((), ())) is None
     assert (
-        gleaner.sample_entry(EventBatch(1.5, (result(4),)), Actions((), (), told=[make_result(4, Counts.ASIDE)]))
+        gleaner.sample_entry(EventBatch(1.5, (result(4),)), Actions((), (), completed=[make_result(4, Counts.ASIDE)]))
         is None
     )
     actions = Actions(
-        (), (), told=[make_result(0), make_result(1)], rows=[Row(1, {"loss": 2.0})], closed=[closed_round(1, 0.5, 2.0)]
+        (), (), completed=[make_result(0), make_result(1)], rows=[Row(1, {"loss": 2.0})], closed=[closed_round(1, 0.5, 2.0)]
     )
     entry = gleaner.sample_entry(EventBatch(2.0, (result(2),)), actions)
     assert entry is not None
@@ -92,7 +92,7 @@ def test_late_and_failed_results_are_wasted() -> None:
 
 
 def test_a_batch_without_metrics_gives_no_entry() -> None:
-    assert EntrySampler().sample_entry(EventBatch(1.0, (result(0),)), Actions((), (), told=[make_result(0)])) is None
+    assert EntrySampler().sample_entry(EventBatch(1.0, (result(0),)), Actions((), (), completed=[make_result(0)])) is None
 
 
 @given(histories)
@@ -100,7 +100,7 @@ def test_spans_cover_all_results_up_to_the_last(history: History) -> None:
     gleaner, summary, counted = EntrySampler(), Summary(), None
     trips = late = failures = 0
     for batch, actions in history:
-        summary.seen(batch, actions)
+        summary.observe(batch, actions)
         entry = gleaner.sample_entry(batch, actions)
         if entry is not None and entry.span is not None:
             trips += sum(len(worker.round_trips_s) for worker in entry.span.workers)

@@ -36,7 +36,7 @@ def observe_live() -> History:
     """Return the history as a live observer recorded it."""
     history = History()
     for batch, actions in record_event_batches(SPEC):
-        history.seen(batch, actions)
+        history.observe(batch, actions)
     return history
 
 

@@ -43,7 +43,7 @@ def test_a_file_without_a_matching_checksum_counts_as_missing() -> None:
     assert Ref("a") not in later
     with pytest.raises(ValueMissing, match="never saved"):
         later.read(Ref("a"))
-    later.vouch({Ref("a"): ours[Ref("a")]})
+    later.register_checksums({Ref("a"): ours[Ref("a")]})
     assert [name in later for name in ("a", "b")] == [True, False]
     assert bytes(later.read(Ref("a"))) == b"ours"
 
@@ -56,11 +56,11 @@ def test_another_runs_value_of_the_same_name_is_not_taken_for_ours() -> None:
     (our_file,), (their_file,) = files, theirs_in
     for foreign in ({their_file: b"theirs"}, {our_file: b"theirs"}):
         later = PersistedValues(MemoryFiles(foreign))
-        later.vouch(ours)
+        later.register_checksums(ours)
         with pytest.raises(ValueMissing):
             later.read(Ref("a"))
     both = PersistedValues(MemoryFiles({**theirs_in, **files}))
-    both.vouch(ours)
+    both.register_checksums(ours)
     assert bytes(both.read(Ref("a"))) == b"ours"
     assert theirs != ours
 
@@ -71,7 +71,7 @@ def test_one_value_copied_over_another_is_noticed() -> None:
     named = {name.partition(".")[0]: name for name in files}
     copied = MemoryFiles({named["a"]: b"first", named["b"]: b"first", named["a"].replace("a.", "b.", 1): b"first"})
     later = PersistedValues(copied)
-    later.vouch(ours)
+    later.register_checksums(ours)
     with pytest.raises(ValueMissing, match="fails its checksum"):
         later.read(Ref("b"))
     assert bytes(later.read(Ref("a"))) == b"first"
@@ -95,7 +95,7 @@ def test_a_large_value_is_stored_in_shards(monkeypatch: pytest.MonkeyPatch, size
     assert max(map(len, files.values())) == 4
     monkeypatch.undo()  # how it was cut is read from the files' names
     store = PersistedValues(files)
-    store.vouch(checksums)
+    store.register_checksums(checksums)
     store.retain(checksums)
     assert bytes(store.read(Ref("weights"))) == data
     store.retain(())
@@ -109,7 +109,7 @@ def test_a_value_with_a_missing_shard_counts_as_missing_and_is_deleted(monkeypat
     for name in [name for name in files if name.endswith("00002-of-00003")]:
         del files[name]
     store = PersistedValues(files)
-    store.vouch(checksums)
+    store.register_checksums(checksums)
     assert not any(ref in store for ref in checksums)
     store.write(Ref("rewritten"), memoryview(b"0123456789"))
     store.retain(checksums)

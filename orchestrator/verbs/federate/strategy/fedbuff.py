@@ -108,7 +108,7 @@ class BufferedFederation(FederatedStrategy):
     def signals(self) -> Mapping[str, float]:
         return {}
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         state = self.state
         refs = {*state.versions.refs(self.settings), state.server}
         refs.update(state.residuals.values())

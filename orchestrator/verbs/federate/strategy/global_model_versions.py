@@ -226,7 +226,7 @@ class FederatedStrategy:
         return self.state.versions.model(self.settings.model)
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         return self.state.versions.final_metrics
 
     @property

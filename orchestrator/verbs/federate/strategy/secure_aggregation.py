@@ -126,7 +126,7 @@ class SecureFederation(FederatedStrategy):
             return False
         return worker in state.requested or len(state.requested) < self.settings.rounds.sampled
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         state = self.state
         refs = {
             *state.versions.refs(self.settings),

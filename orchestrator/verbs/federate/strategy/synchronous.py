@@ -131,7 +131,7 @@ class Federation(FederatedStrategy):
     def signals(self) -> Mapping[str, float]:
         return self.state.signals
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         state = self.state
         refs = {*state.versions.refs(self.settings), state.server, state.step_state}
         refs.update(*(by_client.values() for by_client in (state.memory, state.personal, state.residuals)))

@@ -141,7 +141,7 @@ class Merging:
         return None if chosen is None else Model(chosen.weights, chosen.arguments)
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         chosen = self.chosen
         return None if chosen is None or self.state.phase not in (Phase.TEST, Phase.DONE) else chosen.split_metrics
 
@@ -175,7 +175,7 @@ class Merging:
         """The outputs of `MergeDiagnostics`; empty before the test phase."""
         return self.state.diagnostics.outputs
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         state = self.state
         refs = {*state.diagnostics.list_live_refs(), *state.sources.list_live_refs(self.settings)}
         for entry in (*self.sources, *state.candidates):

@@ -28,6 +28,7 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy, PolicySettings, PolicyState, Sample
@@ -118,30 +119,30 @@ class FinishedCandidate(Struct):
     unscored: bool = False
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The state of `Autohas`, apart from its policy."""
 
     phase: Phase = Phase.INIT
-    asked: bool = False  # this phase's work has been requested
+    requested: bool = False  # this phase's work has been requested
     next_id: int = 0
     round: int = 0  # rounds done: updates and warm-up
     updates: int = 0
     attempts: int = 0  # times that all candidates of this update failed
     samples: dict[str, int] = {}  # by split
     shared: Ref = NONE
-    drawn: list[Cell] = []  # architectures to train the shared weights on
-    out: dict[int, RunningCandidate] = {}  # work id -> running candidate, including late ones
+    sampled: list[Cell] = []  # architectures to train the shared weights on
+    in_flight: dict[int, RunningCandidate] = {}  # work id -> running candidate, including late ones
     waiting: list[int] = []  # ids of work that can still count in this round
     late: list[FinishedCandidate] = []
-    judged: bool = False  # some candidate has reported the metric
-    least: float = 0.0  # lowest reward so far, given to diverged candidates
-    lacks: str = ""  # error message of the latest candidate without the metric
+    has_metric: bool = False  # some candidate has reported the metric
+    lowest_reward: float = 0.0  # lowest reward so far, given to diverged candidates
+    metric_error: str = ""  # error message of the latest candidate without the metric
     cost_steps: float = 0.0
     now_s: float = 0.0  # arrival time of the latest result
-    finale: FinalSelection = msgspec.field(default_factory=FinalSelection)
+    final_selection: FinalSelection = msgspec.field(default_factory=FinalSelection)
     stopping: bool = False  # the run was asked to end early
     widenings: int = 0  # times that the number of validation samples was doubled
-    within: list[Cell] = []  # scored configurations within the cost limits
+    feasible: list[Cell] = []  # scored configurations within the cost limits
 
 
 class Autohas(PolicySearch):
@@ -162,12 +163,12 @@ class Autohas(PolicySearch):
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self._state
         if state.phase is Phase.FINAL:
-            works = state.finale.ask(state.next_id, state.round + 1, self.settings.final)
+            works = state.final_selection.ask(state.next_id, state.round + 1, self.settings.final)
             state.next_id += len(works)
             return works
-        if state.asked:
+        if state.requested:
             return ()
-        state.asked = True
+        state.requested = True
         if state.phase is Phase.INIT:
             params: Mapping[str, Json] = {"model": self._model((0,) * len(self.settings.decisions))}
             return [self._work("init", {}, params, self.settings.model_role, Counts.REQUIRED)]
@@ -183,7 +184,7 @@ class Autohas(PolicySearch):
             elif completed.work.kind == "share":
                 self._handle_shared_weights(completed)
             elif self._state.phase is Phase.FINAL:
-                finals = self._state.finale.tell(completed, self.settings.final)
+                finals = self._state.final_selection.tell(completed, self.settings.final)
                 rows.extend(row._replace(step=row.step + self._state.updates) for row in finals)
             else:
                 self._handle_init(completed)
@@ -220,11 +221,11 @@ class Autohas(PolicySearch):
         return self._state.cost_steps
 
     @property
-    def finale(self) -> FinalSelection:
-        return self._state.finale
+    def final_selection(self) -> FinalSelection:
+        return self._state.final_selection
 
-    def held(self) -> Iterable[Ref]:
-        return {self._state.shared, *self._state.finale.list_live_refs()} - {NONE}
+    def list_live_refs(self) -> Iterable[Ref]:
+        return {self._state.shared, *self._state.final_selection.list_live_refs()} - {NONE}
 
     @property
     def state(self) -> tuple[State, PolicyState]:
@@ -284,7 +285,7 @@ class Autohas(PolicySearch):
                 **({"group": self._group(cell)} if settings.group_by else {}),
             }
             works.append(self._work("candidate", inputs, params, WORKER, Counts.QUORUM))
-            state.out[works[-1].id] = RunningCandidate(cell, self.policy.log_probability(cell))
+            state.in_flight[works[-1].id] = RunningCandidate(cell, self.policy.log_probability(cell))
         state.waiting = [work.id for work in works]
         return works
 
@@ -299,8 +300,8 @@ class Autohas(PolicySearch):
             "epoch": state.round,
             "block": settings.steps,
             "steps": settings.share_steps,
-            "models": [self._model(cell) for cell in state.drawn],
-            **({"groups": [self._group(cell) for cell in state.drawn]} if settings.group_by else {}),
+            "models": [self._model(cell) for cell in state.sampled],
+            **({"groups": [self._group(cell) for cell in state.sampled]} if settings.group_by else {}),
             "first_models": []
             if inputs
             else list_covering_architectures(settings.decisions, settings.final.plan.training),
@@ -319,20 +320,20 @@ class Autohas(PolicySearch):
     def _next_round(self) -> None:
         """Start a round: train the shared weights during warm-up, else try candidates once the weights exist."""
         state, settings = self._state, self.settings
-        state.drawn, state.attempts = [], 0
+        state.sampled, state.attempts = [], 0
         if settings.weights == "young" and state.updates % settings.renew == 0:
             state.shared = NONE
         if settings.weights == "fresh":
             self._enter(Phase.CANDIDATES)
         elif state.round < settings.warm_up:
             draws = self._make_rng("warm-up")
-            state.drawn = [self.policy.draw(draws) for _ in range(settings.candidates)]
+            state.sampled = [self.policy.draw(draws) for _ in range(settings.candidates)]
             self._enter(Phase.LEARN)
         else:
             self._enter(Phase.CANDIDATES if state.shared else Phase.MAKE)
 
     def _enter(self, phase: Phase) -> None:
-        self._state.phase, self._state.asked = phase, False
+        self._state.phase, self._state.requested = phase, False
 
     def _handle_shared_weights(self, completed: WorkResult) -> None:
         state = self._state
@@ -347,7 +348,7 @@ class Autohas(PolicySearch):
     def _handle_candidate(self, completed: WorkResult) -> Iterable[FinishedCandidate]:
         """Yield the candidate if it counts for this update; save a late one for the next."""
         state = self._state
-        running = state.out.pop(completed.work.id)
+        running = state.in_flight.pop(completed.work.id)
         if state.phase is Phase.FINAL:
             return
         if completed.result.failure is not None:
@@ -361,7 +362,7 @@ class Autohas(PolicySearch):
         unscored = self.settings.widen and partial and (missing or "undefined" in metrics)
         reward = None if unscored else self._compute_reward(metrics)
         if reward is not None:
-            self.settings.costs.remember(state.within, running.cell, metrics, self.policy, self.settings.final.top)
+            self.settings.costs.remember(state.feasible, running.cell, metrics, self.policy, self.settings.final.top)
         finished = FinishedCandidate(completed.work.id, running.cell, running.log_probability, reward, unscored)
         if completed.work.id in state.waiting:
             yield finished
@@ -372,9 +373,9 @@ class Autohas(PolicySearch):
         if metrics["diverged"]:
             return None
         plan = self.settings.final.plan
-        self._state.judged |= (value := plan.read_metric(metrics)) is not None
+        self._state.has_metric |= (value := plan.read_metric(metrics)) is not None
         if value is None:
-            self._state.lacks = plan.without(metrics)
+            self._state.metric_error = plan.without(metrics)
             return None
         return compute_reward(metrics, plan, self.settings.costs)
 
@@ -390,26 +391,28 @@ class Autohas(PolicySearch):
         if state.attempts >= ATTEMPTS:
             reason = f"all candidates of update {state.updates + 1} failed {ATTEMPTS} times"
             raise RunFailed(f"{reason}: {failure.cause}: {failure.message}", traceback=failure.traceback)
-        state.asked = False
+        state.requested = False
 
     def _widen_validation(self) -> None:
         """Repeat an update whose validation samples gave no reward, for example because they lack a rare class."""
         state = self._state
         state.waiting, state.widenings, state.round = [], state.widenings + 1, state.round + 1
         if not self.settings.late:
-            state.out.clear()  # late results are never reported
+            state.in_flight.clear()  # late results are never reported
         self._enter(Phase.CANDIDATES)
 
     def _handle_quorum(self, counted: Sequence[FinishedCandidate]) -> Row:
         state, settings = self._state, self.settings
-        if state.lacks and not state.judged:
-            raise RunFailed(state.lacks)
+        if state.metric_error and not state.has_metric:
+            raise RunFailed(state.metric_error)
         late, state.late, state.waiting = state.late, [], []
         if not settings.late:
-            state.out.clear()  # late results are never reported
+            state.in_flight.clear()  # late results are never reported
         candidates = sorted([*counted, *late], key=lambda each: each.work_id)  # independent of arrival order
-        state.least = min([state.least, *(each.reward for each in candidates if each.reward is not None)])
-        rewards = [state.least if each.reward is None else each.reward for each in candidates]
+        state.lowest_reward = min(
+            [state.lowest_reward, *(each.reward for each in candidates if each.reward is not None)]
+        )
+        rewards = [state.lowest_reward if each.reward is None else each.reward for each in candidates]
         samples = zip(candidates, rewards, strict=True)
         self.policy.update([Sample(each.cell, reward, each.log_probability) for each, reward in samples])
         state.updates += 1
@@ -433,14 +436,14 @@ class Autohas(PolicySearch):
             state.round += 1  # skip training weights that would be discarded
             self._next_round()
         else:
-            state.drawn = [each.cell for each in sorted(counted, key=lambda each: each.work_id)]
+            state.sampled = [each.cell for each in sorted(counted, key=lambda each: each.work_id)]
             self._enter(Phase.LEARN)
         return row
 
     def _confirm(self) -> None:
         state, settings = self._state, self.settings
-        finalists = settings.costs.list_finalists(state.within, self.policy, settings.final.top)
+        finalists = settings.costs.list_finalists(state.feasible, self.policy, settings.final.top)
         cells = finalists if settings.weights == "kept" else add_conservative_candidate(settings.decisions, finalists)
         configs = [build_config(settings.decisions, cell) for cell in cells]
         state.shared, state.late, state.phase = NONE, [], Phase.FINAL
-        state.finale = FinalSelection.start(configs, state.samples, settings.final, state.now_s)
+        state.final_selection = FinalSelection.start(configs, state.samples, settings.final, state.now_s)

@@ -196,7 +196,7 @@ class ObjectiveTrials:
         return None
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         return self._get_best_metric() if self.finished else None
 
     @property
@@ -208,7 +208,7 @@ class ObjectiveTrials:
         """The trials so far. Do not modify them."""
         return self._state
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         return self.settings.inputs.values()
 
     @property

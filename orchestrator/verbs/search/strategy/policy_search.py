@@ -29,22 +29,22 @@ class PolicySearch(ABC):
 
     @property
     @abstractmethod
-    def finale(self) -> FinalSelection:
+    def final_selection(self) -> FinalSelection:
         """The final selection. It has no configurations until the policy updates end."""
 
     @property
     def finished(self) -> bool:
-        return self.finale.done
+        return self.final_selection.done
 
     @property
     def model(self) -> Model | None:
-        return self.finale.model
+        return self.final_selection.model
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
-        return self.finale.final_metrics
+    def final_metrics(self) -> Mapping[str, float] | None:
+        return self.final_selection.final_metrics
 
     @property
     def table(self) -> TrialTable:
         """The trials of the final retraining."""
-        return self.finale.table
+        return self.final_selection.table

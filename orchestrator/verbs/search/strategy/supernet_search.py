@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Counts, Json, Ref, Row, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, PolicySettings, PolicyState, Sample
@@ -80,7 +81,7 @@ class Rewards(Struct):
     pending: list[tuple[Cell, float | None, float]] = []  # cell, reward, log probability
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The state of `SupernetSearch`, apart from the training and the policies."""
 
     plan: Plan | None = None
@@ -90,12 +91,12 @@ class State(Struct):
     architecture: Rewards = msgspec.field(default_factory=Rewards)
     tuning: Rewards = msgspec.field(default_factory=Rewards)
     widenings: int = 0
-    within: list[Cell] = []  # scored architectures within the cost limits
+    feasible: list[Cell] = []  # scored architectures within the cost limits
     rows: int = 0
     cost_steps: float = 0.0
     now_s: float = 0.0
     first_final_id: int | None = None
-    finale: FinalSelection = msgspec.field(default_factory=FinalSelection)
+    final_selection: FinalSelection = msgspec.field(default_factory=FinalSelection)
 
 
 class SupernetSearch(PolicySearch):
@@ -123,7 +124,7 @@ class SupernetSearch(PolicySearch):
         state, training = self._state, self._training.state
         if state.first_final_id is None:
             return self._training.ask(idle)
-        works = state.finale.ask(training.next_id, training.step + 2, self.final_settings)
+        works = state.final_selection.ask(training.next_id, training.step + 2, self.final_settings)
         training.next_id += len(works)
         return works
 
@@ -132,7 +133,7 @@ class SupernetSearch(PolicySearch):
         state.now_s = max(state.now_s, *(completed.result.received_s for completed in results))
         if state.first_final_id is not None:
             for completed in (one for one in results if one.work.id >= state.first_final_id):
-                finals = state.finale.tell(completed, self.final_settings)
+                finals = state.final_selection.tell(completed, self.final_settings)
                 rows += [row._replace(step=row.step + state.rows) for row in finals]
             return rows
         for completed in sorted(results, key=lambda one: one.work.id):
@@ -159,8 +160,8 @@ class SupernetSearch(PolicySearch):
         return self._training.signals
 
     @property
-    def finale(self) -> FinalSelection:
-        return self._state.finale
+    def final_selection(self) -> FinalSelection:
+        return self._state.final_selection
 
     @property
     def updates(self) -> int:
@@ -186,8 +187,12 @@ class SupernetSearch(PolicySearch):
     def final_settings(self) -> FinalSelectionSettings:
         return replace(self.settings.final, top=self._plan.top, seeds=self._plan.seeds)
 
-    def held(self) -> Iterable[Ref]:
-        return self._training.held() if self._state.first_final_id is None else set(self._state.finale.list_live_refs())
+    def list_live_refs(self) -> Iterable[Ref]:
+        return (
+            self._training.list_live_refs()
+            if self._state.first_final_id is None
+            else set(self._state.final_selection.list_live_refs())
+        )
 
     @property
     def state(self) -> tuple[State, TrainingState, PolicyState, PolicyState]:
@@ -309,7 +314,7 @@ class SupernetSearch(PolicySearch):
             (cell, log_probability), is_tuning = params["drawn"], "optimizer" in scoring
             reward = compute_reward(metrics, settings.final.plan, ModelCosts() if is_tuning else settings.costs)
             if reward is not None and not is_tuning:
-                settings.costs.remember(state.within, tuple(cell), metrics, self.policy, settings.final.top)
+                settings.costs.remember(state.feasible, tuple(cell), metrics, self.policy, settings.final.top)
             (state.tuning if is_tuning else state.architecture).pending.append((tuple(cell), reward, log_probability))
 
     def _update(self, policy: Policy, rewards: Rewards) -> Sequence[Row]:
@@ -355,10 +360,10 @@ class SupernetSearch(PolicySearch):
 
     def _confirm(self) -> None:
         state, training, final = self._state, self._training.state, self.final_settings
-        cells = self.settings.costs.list_finalists(state.within, self.policy, final.top)
+        cells = self.settings.costs.list_finalists(state.feasible, self.policy, final.top)
         configs = [{**build_config(self.settings.architecture, cell), **self._average_tuning()} for cell in cells]
         state.first_final_id = training.next_id
-        state.finale = FinalSelection.start(configs, training.samples, final, state.now_s)
+        state.final_selection = FinalSelection.start(configs, training.samples, final, state.now_s)
 
 
 def make_architecture_policy(decisions: Sequence[Category], settings: PolicySettings) -> Policy:

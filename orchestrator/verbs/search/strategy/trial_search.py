@@ -206,7 +206,7 @@ class Trials:
         return Model(chosen.weights, self.settings.plan.training.build_model_arguments(chosen.config))
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         return None if self._state.final is None else self._state.final.metrics
 
     @property
@@ -240,7 +240,7 @@ class Trials:
         """The retrained trials, in the order of `confirmation`."""
         return self._state.candidates
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         state = self._state
         refs = {*state.chains.list_live_refs(), *state.table.list_live_refs(), *state.confirmation.list_live_refs()}
         if state.phase is not Phase.TEST:

@@ -77,7 +77,7 @@ class CollectiveTraining(ReplicaGradients):
             return super().ask(idle)
         self._membership.drop_absent(idle)
         requests = [
-            self._request_control(JOIN, worker, Counts.BACKGROUND, self._of_gangs)
+            self._request_control(JOIN, worker, Counts.BACKGROUND, self._gang_params)
             for worker in self._membership.invite(idle)
         ]
         requests += self._abort() if state.exchange.batch else self._next_batch()
@@ -95,19 +95,22 @@ class CollectiveTraining(ReplicaGradients):
         for completed in results:
             work, result, _ = completed
             exchange.now_s = max(exchange.now_s, result.received_s)
-            if exchange.batch is not None and work.id in exchange.batch.out:
+            if exchange.batch is not None and work.id in exchange.batch.in_flight:
                 rows += self._take_answer(exchange.batch, completed)
-            elif exchange.next_snapshot is not None and work.id in exchange.next_snapshot.out:
+            elif exchange.next_snapshot is not None and work.id in exchange.next_snapshot.in_flight:
                 step_log.take_shard(exchange, exchange.next_snapshot, completed, self.collective.snapshot_s)
-                self.state.published |= exchange.alone
+                self.state.weights_changed |= exchange.alone
             elif work.kind == JOIN and self._active:
                 self._membership.take_join(completed)
             elif work.counts not in CONTROL:
                 others.append(step_log.add_resident_outputs(completed))
         return [*rows, *super().tell(others)]
 
-    def held(self) -> Iterable[Ref]:
-        return {*super().held(), *(filter(None, self._exchange.refs()) if self.state.phase in TRAINING else ())}
+    def list_live_refs(self) -> Iterable[Ref]:
+        return {
+            *super().list_live_refs(),
+            *(filter(None, self._exchange.refs()) if self.state.phase in TRAINING else ()),
+        }
 
     # -- batches ----------------------------------------------------------------------------------------------------
 
@@ -136,7 +139,7 @@ class CollectiveTraining(ReplicaGradients):
         if requests := membership.request_transfer():
             return self._verify() or self._start("transfer", requests)
         if exchange.distributing:
-            exchange.distributing, state.published = False, True
+            exchange.distributing, state.weights_changed = False, True
             return self._next_batch()
         if exchange.applied < len(exchange.log):
             step = exchange.log[exchange.applied]
@@ -184,17 +187,17 @@ class CollectiveTraining(ReplicaGradients):
         if batch is None or not batch.failed or batch.aborted or batch.kind not in BLOCKING:
             return []
         batch.aborted = True
-        return [self._request_control("abort", worker, Counts.BACKGROUND) for worker in batch.out.values()]
+        return [self._request_control("abort", worker, Counts.BACKGROUND) for worker in batch.in_flight.values()]
 
     def _take_answer(self, batch: Batch, completed: WorkResult) -> Sequence[Row]:
         exchange, (work, result, _) = self._exchange, completed
-        del batch.out[work.id]
+        del batch.in_flight[work.id]
         if result.failure is not None:
             self._take_failure(batch, completed, result.failure)
         else:
             batch.answers.append(Answer(work.id, result.worker, dict(result.metrics)))
             self._take_success(completed)
-        if batch.out or not self._active:
+        if batch.in_flight or not self._active:
             return ()
         exchange.batch = None
         answers = sorted(batch.answers, key=lambda answer: answer.work_id)
@@ -224,8 +227,8 @@ class CollectiveTraining(ReplicaGradients):
             exchange.gradient_bytes = result.metrics.get("gradient_bytes", 0.0)
         if work.kind == "load" or (work.kind == "transfer" and "from" in work.params):
             exchange.members.holders[result.worker] = None
-            state.asked.pop(result.worker, None)
-            state.published = True
+            state.requested.pop(result.worker, None)
+            state.weights_changed = True
         elif work.kind == EXPORT:
             for part, ref in result.outputs.items():
                 if part.startswith("kept."):
@@ -339,7 +342,7 @@ class CollectiveTraining(ReplicaGradients):
             0,
         )
         exchange.unverified = bool(first.metrics.pop("unverified", False))
-        exchange.asked.clear()
+        exchange.requested.clear()
         for contribution in step.contributions:
             contribution.worker = ""
         earlier, step.checksum = step.checksum, first.metrics["checksum"]
@@ -349,7 +352,7 @@ class CollectiveTraining(ReplicaGradients):
                     "repeating earlier training steps gave different weights than the first time, so training is not "
                     "deterministic"
                 )
-            state.published = True
+            state.weights_changed = True
             return ()
         outputs = dict.fromkeys(("weights", "optimizer", "mean"), exchange.weights)
         if step.params and {"ema", "lawa"} & step.params.keys():
@@ -401,7 +404,7 @@ class CollectiveTraining(ReplicaGradients):
         """Load the snapshot on one member, which passes it to the others, and replay the log from its start."""
         exchange = self._exchange
         step_log.rewind(exchange)
-        params = {"optimizer": self.settings.stepped_by} if exchange.alone else {}
+        params = {"optimizer": self.settings.step_optimizer} if exchange.alone else {}
         return self._start("load", {next(iter(exchange.members.hosts)): params}, exchange.snapshot.inputs)
 
     def _take_snapshot(self) -> list[Work]:
@@ -411,5 +414,5 @@ class CollectiveTraining(ReplicaGradients):
         snapshot, requests = step_log.begin_snapshot(self._exchange, has_frozen)
         for rank, (worker, params, inputs) in enumerate(requests):
             asked.append(self._request_control(EXPORT, worker, Counts.BACKGROUND, params, inputs))
-            snapshot.out[asked[-1].id] = rank
+            snapshot.in_flight[asked[-1].id] = rank
         return asked

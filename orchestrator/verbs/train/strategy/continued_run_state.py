@@ -40,13 +40,17 @@ class CarriedState(NamedTuple):
 def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSettings) -> CarriedState:
     """Select the parts of a finished run's state that have the same meaning under the new settings."""
     carried = numbers, values, warnings = CarriedState({}, {}, [])
-    numbers |= {"epoch": state.passed / state.blocks.per_epoch, "step": state.step, "evaluations": state.evaluations}
+    numbers |= {
+        "epoch": state.progress_blocks / state.blocks.per_epoch,
+        "step": state.step,
+        "evaluations": state.evaluations,
+    }
     numbers |= _flatten("scale", state.scale) | {"worth": state.batches.worth}
     if before.batch_size == now.batch_size:
         numbers |= {"per_epoch": state.blocks.per_epoch, "used": state.blocks.used, "surplus": state.batches.surplus}
         numbers |= {f"unused.{first}": end for first, end in state.blocks.left} | _flatten("noise", state.batches.noise)
         if before.workers == now.workers:
-            numbers |= {f"knee.{k}": knee for k, knee in state.knees.items()}
+            numbers |= {f"knee.{k}": knee for k, knee in state.range_test_rates.items()}
     if now.compression is not None:
         values |= {f"residual.{worker}": ref for worker, ref in state.residuals.items()}
     if (before.ema is None, before.lawa is None) == (now.ema is None, now.lawa is None):
@@ -126,7 +130,7 @@ def restore_state(
 
     state.scale = _restore("scale", state.scale, numbers)
     state.batches.noise = _restore("noise", state.batches.noise, numbers)
-    state.knees = {int(k): knee for k, knee in _select("knee", numbers).items()}
+    state.range_test_rates = {int(k): knee for k, knee in _select("knee", numbers).items()}
     state.residuals = _select("residual", values)
     state.average = values.get("average", NONE)
     state.kept = [ref for _, ref in sorted((int(number), ref) for number, ref in _select("kept", values).items())]
@@ -146,7 +150,7 @@ def _count_intervals(state: State, every: Interval) -> int:
     """Return how often this interval has elapsed."""
     if "rounds" in every:
         return int(state.step // every["rounds"])
-    return int(state.passed / state.blocks.per_epoch / every["epochs"] * (1 + CLOSE))
+    return int(state.progress_blocks / state.blocks.per_epoch / every["epochs"] * (1 + CLOSE))
 
 
 def _flatten(prefix: str, part: Struct) -> dict[str, float]:

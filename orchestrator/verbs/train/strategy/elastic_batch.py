@@ -7,6 +7,7 @@ from math import ceil
 
 from msgspec import Struct, field
 
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.quorum.gradient_noise import estimate_gradient_norm2, estimate_variance
 from ripieno.orchestrator.quorum.step_statistics import Step
 from ripieno.orchestrator.verbs.train.strategy.settings import GlobalBatch
@@ -53,27 +54,27 @@ class NoiseScale(Struct):
         return (self.variance / baseline + norm2) / noise if noise > 0 else 1.0
 
 
-class BatchProgress(Struct):
+class BatchProgress(Struct, rename=STORED_NAMES):
     """Progress in equivalent steps: each step counts as `gain` steps at the base batch size, or 1 for a fixed batch.
 
     Attributes:
         worth: Equivalent steps so far.
         surplus: Blocks of data used beyond those equivalent steps.
-        had: Number of steps by gradients per step, for an elastic batch.
-        shared_by: Number of workers among which the latest step was divided.
+        steps_by_size: Number of steps by gradients per step, for an elastic batch.
+        num_workers: Number of workers among which the latest step was divided.
     """
 
     noise: NoiseScale = field(default_factory=NoiseScale)
     worth: float = 0.0
     surplus: float = 0.0
-    had: dict[int, int] = {}
-    shared_by: int = 1
+    steps_by_size: dict[int, int] = {}
+    num_workers: int = 1
 
     def gain(self, shared: GlobalBatch | None, gradients: int) -> float:
         """Return the number of base steps that one step of `gradients` gradients is worth."""
         return self.noise.gain(gradients, baseline=shared.gradients) if shared is not None and shared.elastic else 1.0
 
-    def stepped(
+    def record_step(
         self, shared: GlobalBatch | None, gradients: int, sum_norm2: float, norm2: float
     ) -> Mapping[str, float]:
         """Record a step and return metrics to log. For the norms, see `NoiseScale.observe`."""
@@ -82,16 +83,16 @@ class BatchProgress(Struct):
         if shared is None:
             return {}
         if not shared.elastic:
-            return {"doubled_speed": self.doubled_speed(shared)}
+            return {"doubled_speed": self.estimate_doubling_speedup(shared)}
         self.surplus += gradients - gain * shared.gradients
-        self.had[gradients] = self.had.get(gradients, 0) + 1
+        self.steps_by_size[gradients] = self.steps_by_size.get(gradients, 0) + 1
         self.noise.observe(gradients, sum_norm2, norm2)
-        return {"gain": gain} | ({"doubled_speed": self.doubled_speed(shared)} if self.noise.seen else {})
+        return {"gain": gain} | ({"doubled_speed": self.estimate_doubling_speedup(shared)} if self.noise.seen else {})
 
-    def doubled_speed(self, shared: GlobalBatch) -> float:
+    def estimate_doubling_speedup(self, shared: GlobalBatch) -> float:
         """Return the speedup from twice as many workers, ignoring communication."""
         speeds = []
-        for workers in (self.shared_by, 2 * self.shared_by):
-            gradients = shared.among(workers)
+        for workers in (self.num_workers, 2 * self.num_workers):
+            gradients = shared.round_up(workers)
             speeds.append(self.gain(shared, gradients) / ceil(gradients / workers))
         return speeds[1] / speeds[0]

@@ -41,7 +41,7 @@ class Evaluations:
         state, settings = self._state, self._settings
         if self.training_ends:
             if settings.best is not None and not self.stopped_early and not self._is_evaluated:
-                state.phase, state.asked_aside = Phase.CHOICE, True
+                state.phase, state.phase_requested = Phase.CHOICE, True
                 self._evaluate(all_at_once=True)  # the last version may be the best
                 return ()
             return self._end()
@@ -51,7 +51,7 @@ class Evaluations:
                 waits = settings.learning_rate.plateau is not None
                 self._evaluate(all_at_once=waits or settings.on_workers)  # one part would hold up all GPUs
                 if waits:
-                    state.phase, state.asked_aside = Phase.JUDGEMENT, True
+                    state.phase, state.phase_requested = Phase.JUDGEMENT, True
         return ()
 
     @property
@@ -79,7 +79,7 @@ class Evaluations:
         if state.evaluation is None or state.evaluation.weights != weights:
             samples = state.samples["validation"]
             state.evaluation = Evaluation("validation", state.step, weights, samples) if samples else None
-            state.evaluating_epoch = state.passed / state.blocks.per_epoch
+            state.evaluating_epoch = state.progress_blocks / state.blocks.per_epoch
         if state.evaluation is not None:
             state.evaluation.all_at_once = all_at_once
 
@@ -128,7 +128,7 @@ class Evaluations:
         """Fix the final model and start computing its missing metrics."""
         state, model = self._state, self.model
         assert model is not None
-        state.phase, state.asked_aside = Phase.TEST, True
+        state.phase, state.phase_requested = Phase.TEST, True
         state.final = FinalEvaluation.start(
             model.weights,
             state.samples,

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Ref, make_resident_ref
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 
 
 class Answer(Struct):
@@ -18,12 +19,12 @@ class Answer(Struct):
     metrics: dict[str, float]
 
 
-class Batch(Struct):
+class Batch(Struct, rename=STORED_NAMES):
     """Work items of one kind that were dispatched together. The next batch waits until all of them have ended."""
 
     kind: str
     started_s: float
-    out: dict[int, str] = {}  # work id -> worker
+    in_flight: dict[int, str] = {}  # work id -> worker
     answers: list[Answer] = []
     failed: bool = False
     aborted: bool = False  # the remaining members were told to stop
@@ -84,19 +85,19 @@ class Inner(Struct):
     worker: str = ""
 
 
-class Snapshot(Struct):
+class Snapshot(Struct, rename=STORED_NAMES):
     """The values from which a replica can be loaded. While it is being taken, `steps` is the number of log entries it
     replaces.
     """
 
     inputs: dict[str, Ref] = {}
     inner: dict[str, Ref] = {}  # by owner
-    out: dict[int, int] = {}  # work id -> number of its shard
+    in_flight: dict[int, int] = {}  # work id -> number of its shard
     steps: int = 0
     started_s: float = 0.0
 
 
-class Exchange(Struct):
+class Exchange(Struct, rename=STORED_NAMES):
     """The current replica is `snapshot` plus the first `applied` steps of `log`."""
 
     path: str = ""  # "collective", "central" after a fallback, or "" while `auto` has had no reason to switch
@@ -114,7 +115,7 @@ class Exchange(Struct):
     distributing: bool = False  # the replica was loaded, and not all members have it yet
     unverified: bool = False  # the checksums after the latest step have not been compared
     reduced: bool = False  # all members hold the mean of the next step
-    asked: dict[int, str] = {}  # work id -> worker that holds or is computing that gradient of the current replica
+    requested: dict[int, str] = {}  # work id -> worker that holds or is computing that gradient of the current replica
     lost: list[Contribution] = []  # gradients of the open fixed-batch round whose workers were lost
     failures: int = 0  # failed batches since the last step, not counting lost workers
     now_s: float = 0.0

@@ -25,8 +25,9 @@ class OverlappedTraining(SyncTraining):
     w is the newest weights advanced by the outer optimizer's momentum alone. Δ is the worker's last pseudo-gradient,
     used as an estimate of the average.
 
-    `State.phase` describes the exchange, which in Phase.GRADIENTS waits for the round `State.ahead`. The next round
-    starts when both have finished, so a round takes as long as the slower one, and staleness is at most one round.
+    `State.phase` describes the exchange, which in Phase.GRADIENTS waits for the round `State.next_round`. The next
+    round starts when both have finished, so a round takes as long as the slower one, and staleness is at most one
+    round.
 
     Invariant: the blocks of a pseudo-gradient that is lost with its worker are handed out again.
     Exact: the bits depend on each worker's number of steps, not on transfer times. One worker with an outer learning
@@ -41,25 +42,27 @@ class OverlappedTraining(SyncTraining):
         return super().tell([completed for completed in results if completed.work.counts is not Counts.TRANSFER])
 
     def may_ask(self, worker: str) -> bool:
-        return self._stepping and self._wanted
+        return self._stepping and self._needs_blocks
 
     @property
     def _stepping(self) -> bool:
-        return self.state.ahead.open and self.state.phase not in OVER
+        return self.state.next_round.open and self.state.phase not in OVER
 
     def _request_gradients(self, idle: WorkerAvailability) -> list[Work]:
         state = self.state
-        requests = self._start_exchange() if state.phase is Phase.GRADIENTS and not state.ahead.open else []
+        requests = self._start_exchange() if state.phase is Phase.GRADIENTS and not state.next_round.open else []
         if not self._stepping:
             return requests
-        if state.ahead.delivered != state.given:
-            state.ahead.delivered = state.given
-            requests += [self._work(work_items.request_receive(state.given, worker)) for worker in state.asked]
+        if state.next_round.delivered != state.worker_weights:
+            state.next_round.delivered = state.worker_weights
+            requests += [
+                self._work(work_items.request_receive(state.worker_weights, worker)) for worker in state.requested
+            ]
         return requests + [self._steps(worker, NONE) for worker in self._iter_unasked(idle)]
 
     def _start_exchange(self) -> list[Work]:
         """Send the last round's pseudo-gradients and, if data remains, queue the next local steps on their workers."""
-        state, deltas, requests = self.state, self.state.ahead.ways, list[Work]()
+        state, deltas, requests = self.state, self.state.next_round.deltas, list[Work]()
         blocks = state.blocks.use({delta.work_id: delta.steps for delta in deltas})
         for delta in deltas:
             requests.append(
@@ -68,32 +71,32 @@ class OverlappedTraining(SyncTraining):
             state.sending[requests[-1].id] = PendingSend(delta, blocks[delta.work_id])
         state.phase = Phase.SENDING if deltas else Phase.GRADIENTS
         if state.blocks.all_used(below=state.last_block(self.settings.epochs)):
-            state.ahead.ways = []
+            state.next_round.deltas = []
             return requests
-        state.ahead = NextRound(state.ahead.round + 1, open=True, delivered=state.given)
-        state.asked, state.published = {}, True
+        state.next_round = NextRound(state.next_round.round + 1, open=True, delivered=state.worker_weights)
+        state.requested, state.weights_changed = {}, True
         return requests + [self._steps(delta.worker, delta.ref) for delta in deltas if self._claim_worker(delta.worker)]
 
     def _steps(self, worker: str, own_delta: Ref) -> Work:
         return self._work(work_items.defer_send(self._request_next_blocks(worker), own_delta))._replace(
-            round=self.state.ahead.round
+            round=self.state.next_round.round
         )
 
     def _handle_quorum(self, counted: Sequence[WorkResult]) -> None:
-        self.state.ahead.open, self.state.ahead.ways = False, self._collect_gradients(counted)
+        self.state.next_round.open, self.state.next_round.deltas = False, self._collect_gradients(counted)
 
     def _handle_send(self, completed: WorkResult) -> None:
         state = self.state
         sent = state.sending.pop(completed.work.id)
         if "gradient" in completed.result.outputs:
-            state.gradients.append(replace(sent.way, ref=completed.result.outputs["gradient"]))
+            state.gradients.append(replace(sent.delta, ref=completed.result.outputs["gradient"]))
             self._record_compression(completed)
         else:
             state.blocks.mark_unused(sent.blocks)
             self._blame(sent.blocks[0].first, completed)
         if not state.sending:
             state.gradients.sort(key=lambda gradient: gradient.work_id)
-            state.phase, state.asked_aside = Phase.AGGREGATE if state.gradients else Phase.GRADIENTS, False
+            state.phase, state.phase_requested = Phase.AGGREGATE if state.gradients else Phase.GRADIENTS, False
 
     def _publish(self) -> None:
         """Wait for the running round, without restarting its workers."""

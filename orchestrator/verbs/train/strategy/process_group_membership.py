@@ -75,7 +75,7 @@ class Membership:
             return
         members.connected = False
         exchange.gradient_s.pop(worker, None)
-        exchange.asked = {work_id: holder for work_id, holder in exchange.asked.items() if holder != worker}
+        exchange.requested = {work_id: holder for work_id, holder in exchange.requested.items() if holder != worker}
         exchange.inner = {owner: inner for owner, inner in exchange.inner.items() if inner.worker != worker}
         for step in exchange.log[exchange.applied :][:1]:
             for contribution in step.contributions:

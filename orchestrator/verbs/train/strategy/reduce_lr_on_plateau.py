@@ -33,12 +33,12 @@ class OnPlateau:
     cooldown: int
     min_lr: float
 
-    def better(self, value: float, best: float) -> bool:
+    def is_better(self, value: float, best: float) -> bool:
         if self.mode == "min":
             return value < best * (1 - self.threshold)
         return value > best * (1 + self.threshold)
 
-    def lowered(self, optimizer: Mapping[str, Any], times: int) -> Mapping[str, Any]:
+    def reduce(self, optimizer: Mapping[str, Any], times: int) -> Mapping[str, Any]:
         """Return the optimizer settings with every learning rate reduced `times` times."""
         if not times:
             return optimizer
@@ -74,7 +74,7 @@ class Plateau(Struct):
 
     def observe(self, value: float, rule: OnPlateau) -> None:
         """Record the newest version's metric. NaN is no improvement."""
-        if rule.better(value, self.best) if self.best is not None else value == value:
+        if rule.is_better(value, self.best) if self.best is not None else value == value:
             self.best, self.waited = value, 0
         else:
             self.waited += 1

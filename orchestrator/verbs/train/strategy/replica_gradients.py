@@ -54,10 +54,10 @@ class ReplicaGradients(SyncTraining):
         return self.state.exchange.path == "collective"
 
     @property
-    def _of_gangs(self) -> Mapping[str, Json]:
+    def _gang_params(self) -> Mapping[str, Json]:
         """The parameters from which a gang's processes decide whether each can step its own shard."""
         trainer = self.settings.trainer
-        return {} if trainer is None else {"gang": trainer, "optimizer": self.settings.stepped_by}
+        return {} if trainer is None else {"gang": trainer, "optimizer": self.settings.step_optimizer}
 
     def may_ask(self, worker: str) -> bool:
         return super().may_ask(worker) and (not self._active or self._membership.holds_replica(worker))
@@ -123,11 +123,11 @@ class ReplicaGradients(SyncTraining):
             return super()._request_global_batch(shared, free)
         if state.blocks.in_flight or not self._may_compute or not (holders := self._membership.list_holders()):
             return []
-        state.batches.shared_by = len(holders)
+        state.batches.num_workers = len(holders)
         usual_s = min(exchange.gradient_s.values(), default=1.0)
         each_s = {worker: max(exchange.gradient_s.get(worker, usual_s), 1e-6) for worker in holders}
         counts, chosen = dict.fromkeys(holders, 0), list[str]()
-        for _ in range(shared.among(len(holders))):
+        for _ in range(shared.round_up(len(holders))):
             chosen.append(min(holders, key=lambda worker: (counts[worker] + 1) * each_s[worker]))
             counts[chosen[-1]] += 1
         for worker in holders:
@@ -157,8 +157,8 @@ class ReplicaGradients(SyncTraining):
         if inner is not None and inner.worker in ("", request.place.worker):
             inputs["inner"] = inner.ref
         resident_inner = {"inner": inputs["inner"]} if is_resident(inputs.get("inner", "")) else {}
-        self._exchange.asked[self.state.next_id] = request.place.worker
-        params = {**request.params, RESIDENT: {**options, **resident_inner, **self._of_gangs}}
+        self._exchange.requested[self.state.next_id] = request.place.worker
+        params = {**request.params, RESIDENT: {**options, **resident_inner, **self._gang_params}}
         return self._work(request._replace(inputs=inputs, params=params))
 
     @property
@@ -192,7 +192,7 @@ class ReplicaGradients(SyncTraining):
             contributions.append(step_log.make_contribution(completed))
             self._locate(contributions[-1], completed)
         exchange.log.append(LoggedStep(sorted(contributions, key=lambda contribution: contribution.id)))
-        state.phase, state.asked_aside, exchange.quorum_met_s = Phase.AGGREGATE, True, exchange.now_s
+        state.phase, state.phase_requested, exchange.quorum_met_s = Phase.AGGREGATE, True, exchange.now_s
 
     def _locate(self, contribution: Contribution, completed: WorkResult) -> None:
         """Record which worker holds a gradient, unless that worker has been dropped."""
@@ -201,7 +201,7 @@ class ReplicaGradients(SyncTraining):
         contribution.weight = result.metrics.get("weight", contribution.samples)
         contribution.computed_s = result.computed_s
         exchange.longest_s = max(exchange.longest_s, result.received_s - dispatched_s)
-        if work.id in exchange.asked:
+        if work.id in exchange.requested:
             contribution.worker, contribution.work_id = result.worker, work.id
             exchange.gradient_s[result.worker] = result.computed_s
 

@@ -50,20 +50,20 @@ class GlobalBatch:
     """A global batch of `gradients` >= 1 mini-batches, divided among however many workers are present.
 
     Attributes:
-        most: Upper limit, >= gradients. The batch grows up to it where that costs no time, and the learning rate grows
-            with the gain.
+        max_gradients: Upper limit, >= gradients. The batch grows up to it where that costs no time, and the learning
+            rate grows with the gain.
     """
 
     gradients: int
-    most: int
+    max_gradients: int
 
     @property
     def elastic(self) -> bool:
-        return self.most > self.gradients
+        return self.max_gradients > self.gradients
 
-    def among(self, workers: int) -> int:
-        """Return the smallest number of gradients that keeps all workers equally busy, up to `most`."""
-        return min(self.most, ceil(self.gradients / workers) * workers)
+    def round_up(self, workers: int) -> int:
+        """Return the smallest number of gradients that keeps all workers equally busy, up to `max_gradients`."""
+        return min(self.max_gradients, ceil(self.gradients / workers) * workers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +179,6 @@ class SyncTrainingSettings:
     single_worker: bool = False
 
     @property
-    def stepped_by(self) -> Mapping[str, Any]:
+    def step_optimizer(self) -> Mapping[str, Any]:
         """The optimizer that is applied to the aggregated results."""
         return self.local.outer if self.local else self.optimizer

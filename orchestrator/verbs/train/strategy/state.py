@@ -8,6 +8,7 @@ from enum import StrEnum
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Ref
+from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
 from ripieno.orchestrator.strategies.evaluation import Evaluation
 from ripieno.orchestrator.strategies.final_metrics import FinalEvaluation
@@ -32,7 +33,7 @@ class LossScale(Struct):
     scale: float = INITIAL_SCALE
     steps: int = 0  # since it changed
 
-    def stepped(self, used: float) -> None:
+    def record_step(self, used: float) -> None:
         """Record a step. `used` is the smallest scale that any of its gradients needed to avoid overflow."""
         if used < self.scale:
             self.scale, self.steps = used, 0
@@ -85,33 +86,33 @@ class EvaluatedVersion(Struct):
     metrics: dict[str, float] = {}
 
 
-class PendingSend(Struct):
+class PendingSend(Struct, rename=STORED_NAMES):
     """A pseudo-gradient in transfer, and the blocks of its steps."""
 
-    way: Gradient
+    delta: Gradient
     blocks: list[Span]
 
 
-class NextRound(Struct):
+class NextRound(Struct, rename=STORED_NAMES):
     """With overlap, the round that the workers are computing: one ahead of the round being exchanged."""
 
     round: int = 0
     open: bool = False  # its quorum is not met yet
-    ways: list[Gradient] = []  # its counted pseudo-gradients, still on their workers
+    deltas: list[Gradient] = []  # its counted pseudo-gradients, still on their workers
     delivered: Ref = NONE  # the newest weights that its workers were sent
 
 
-class State(Struct):
+class State(Struct, rename=STORED_NAMES):
     """The state of `SyncTraining`."""
 
     phase: Phase = Phase.INIT
-    published: bool = False  # new weights since the last ask: look at all idle workers, not only the fresh ones
+    weights_changed: bool = False  # new weights since the last ask: look at all idle workers, not only the fresh ones
     step: int = 0  # finished steps
     next_id: int = 0
-    asked_aside: bool = False  # this phase's one-off work (init, range tests, aggregate) has been requested
+    phase_requested: bool = False  # this phase's one-off work (init, range tests, aggregate) has been requested
     weights: Ref = NONE
     optimizer: Ref = NONE
-    coasted: Ref = NONE  # with overlap: the weights after one more outer step with a zero gradient
+    extrapolated: Ref = NONE  # with overlap: the weights after one more outer step with a zero gradient
     previous_weights: Ref = NONE
     previous_mean: Ref = NONE
     average: Ref = NONE  # the EMA or LAWA weights, as of the last step or interval
@@ -122,15 +123,15 @@ class State(Struct):
     traffic: Traffic = field(default_factory=Traffic)
     samples: dict[str, int] = {}  # by split
     blocks: Blocks = field(default_factory=lambda: Blocks(1))
-    asked: dict[str, None] = {}  # workers asked for a gradient of the newest weights
+    requested: dict[str, None] = {}  # workers asked for a gradient of the newest weights
     gradients: list[Gradient] = []  # counted, in order of work id
     in_time: dict[str, None] = {}  # workers that the last quorum counted
-    ahead: NextRound = field(default_factory=NextRound)
+    next_round: NextRound = field(default_factory=NextRound)
     sending: dict[int, PendingSend] = {}  # by the id of the SEND work item
     failures: dict[int, list[str]] = {}  # block -> the worker of each failure on it
     suspects: dict[str, None] = {}  # workers that have not succeeded since their last failure
     losses: dict[int, int] = {}  # block -> number of workers lost while computing it
-    knees: dict[int, float] = {}  # k -> learning rate that a range test found
+    range_test_rates: dict[int, float] = {}  # k -> learning rate that a range test found
     exponent: float = 0.0  # p of the learning rate's rule
     lr_ratio: float = 0.0  # effective over nominal learning rate, as last measured
     scale: LossScale = field(default_factory=LossScale)
@@ -156,12 +157,12 @@ class State(Struct):
         return self.average or self.weights
 
     @property
-    def given(self) -> Ref:
+    def worker_weights(self) -> Ref:
         """The weights sent to workers."""
-        return self.coasted or self.weights
+        return self.extrapolated or self.weights
 
     @property
-    def passed(self) -> float:
+    def progress_blocks(self) -> float:
         """Training progress in blocks, discounted for an elastic batch."""
         return self.blocks.used - self.batches.surplus
 
@@ -173,21 +174,21 @@ class State(Struct):
         """Return True if a periodic action, done `times` times so far, is due after `step`."""
         if "rounds" in every:
             return step >= (times + 1) * every["rounds"]
-        return self.passed >= self.blocks.count_in_epochs((times + 1) * every["epochs"])
+        return self.progress_blocks >= self.blocks.count_in_epochs((times + 1) * every["epochs"])
 
     def refs(self) -> Iterable[Ref]:
         """Return the references that may still be used."""
         refs = {
             self.weights,
             self.optimizer,
-            self.coasted,
+            self.extrapolated,
             self.previous_weights,
             self.previous_mean,
             self.average,
             self.best.weights,
         }
         refs.update(self.kept, self.inner.values(), self.residuals.values(), self.checkpoints.values())
-        refs.update(gradient.ref for gradient in (*self.gradients, *self.ahead.ways))
+        refs.update(gradient.ref for gradient in (*self.gradients, *self.next_round.deltas))
         if self.evaluation is not None:
             refs.update(self.evaluation.refs())
         if self.final is not None:

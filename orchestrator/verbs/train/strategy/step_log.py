@@ -110,7 +110,7 @@ def find_inner_after(exchange: Exchange) -> dict[str, Inner]:
 def rewind(exchange: Exchange) -> None:
     """Forget all resident values, so that the replica is loaded from the snapshot again."""
     exchange.members.holders.clear()
-    exchange.asked.clear()
+    exchange.requested.clear()
     exchange.applied, exchange.distributing, exchange.next_snapshot = 0, True, None
     exchange.inner = {owner: Inner(ref) for owner, ref in exchange.snapshot.inner.items()}
     for step in exchange.log:
@@ -145,11 +145,11 @@ def begin_snapshot(
 
 def take_shard(exchange: Exchange, snapshot: Snapshot, completed: WorkResult, snapshot_s: float | None) -> None:
     """Add an exported shard to the snapshot. The last shard truncates the log; a failure abandons the snapshot."""
-    outputs, rank = dict(completed.result.outputs), snapshot.out.pop(completed.work.id)
+    outputs, rank = dict(completed.result.outputs), snapshot.in_flight.pop(completed.work.id)
     if completed.result.failure is None:
         snapshot.inputs[f"shard.{rank}"] = outputs.pop("shard")
         snapshot.inner |= {name.removeprefix("inner."): ref for name, ref in outputs.items()}
-        if snapshot.out:
+        if snapshot.in_flight:
             return
         exchange.snapshot, exchange.applied = snapshot, exchange.applied - snapshot.steps
         del exchange.log[: snapshot.steps]

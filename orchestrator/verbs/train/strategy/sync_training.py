@@ -66,7 +66,7 @@ class SyncTraining:
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
         requests = self._request_gradients(idle)
-        if state.phase is not Phase.GRADIENTS and not state.asked_aside:
+        if state.phase is not Phase.GRADIENTS and not state.phase_requested:
             requests.extend(self._work(request) for request in self._request_phase_work())
         if state.final is not None:
             requests.extend(self._work(request) for request in state.final.take_requests())
@@ -103,7 +103,7 @@ class SyncTraining:
         self.state.stopping = True
 
     def may_ask(self, worker: str) -> bool:
-        return self.state.phase is Phase.GRADIENTS and self.settings.shared is None and self._wanted
+        return self.state.phase is Phase.GRADIENTS and self.settings.shared is None and self._needs_blocks
 
     @property
     def finished(self) -> bool:
@@ -118,7 +118,7 @@ class SyncTraining:
         return self._evaluations.model
 
     @property
-    def figures(self) -> Mapping[str, float] | None:
+    def final_metrics(self) -> Mapping[str, float] | None:
         return None if self.state.final is None else self.state.final.metrics
 
     @property
@@ -133,7 +133,7 @@ class SyncTraining:
             return None
         if state.best_version.weights:
             return replace(state.best_version, metrics=state.best_version.metrics or state.final.metrics)
-        epoch = state.passed / state.blocks.per_epoch  # no version had a finite metric, so use the newest
+        epoch = state.progress_blocks / state.blocks.per_epoch  # no version had a finite metric, so use the newest
         return EvaluatedVersion(state.current, state.step, epoch, state.final.metrics)
 
     @property
@@ -150,7 +150,7 @@ class SyncTraining:
         """Hash of the blocks used so far, in order."""
         return self.state.blocks.order
 
-    def held(self) -> Iterable[Ref]:
+    def list_live_refs(self) -> Iterable[Ref]:
         inputs = [
             *([START] if self.settings.started else []),
             *(FINAL_CHECKPOINT.values() if self.settings.continues else []),
@@ -175,7 +175,7 @@ class SyncTraining:
     def _request_phase_work(self) -> Sequence[WorkRequest]:
         """Return this phase's one-off work, which the quorum does not count."""
         state, settings = self.state, self.settings
-        state.asked_aside = True
+        state.phase_requested = True
         if state.phase is Phase.INIT:
             return [work_items.request_init(settings)]
         if state.phase is Phase.RANGE:
@@ -195,28 +195,28 @@ class SyncTraining:
     def _iter_unasked(self, idle: WorkerAvailability) -> Iterable[str]:
         """Iterate lazily over free workers without work in this round. Give each one work before taking the next."""
         state = self.state
-        candidates: Iterable[str] = idle.free if state.published else idle.fresh
+        candidates: Iterable[str] = idle.free if state.weights_changed else idle.fresh
         if self.settings.local or self.settings.compression:  # workers have state, so the assignment of blocks matters
             candidates = sorted(candidates, key=lambda worker: (worker not in state.in_time, worker))
         if state.reserved:  # so that gradients are summed in the order of their blocks
             candidates = sorted(candidates, key=lambda worker: state.reserved.get(worker, [ENDLESS])[0])
         # so that a failed block goes to a healthy worker
         trusted_first = sorted(candidates, key=state.suspects.__contains__)
-        state.published = False
+        state.weights_changed = False
         return filter(self._claim_worker, (worker for worker in trusted_first if worker in idle.free))
 
     def _claim_worker(self, worker: str) -> bool:
         """Mark the worker as asked and return True, if it should get the next blocks."""
-        if worker in self.state.asked:
+        if worker in self.state.requested:
             return False
-        if not self._wanted:
-            self.state.published = True  # reconsider this worker if blocks are released
+        if not self._needs_blocks:
+            self.state.weights_changed = True  # reconsider this worker if blocks are released
             return False
-        self.state.asked[worker] = None
+        self.state.requested[worker] = None
         return True
 
     @property
-    def _wanted(self) -> bool:
+    def _needs_blocks(self) -> bool:
         return self.state.blocks.needs_more(below=self.state.last_block(self.settings.epochs))
 
     def _request_global_batch(self, shared: GlobalBatch, free: int) -> list[Work]:
@@ -224,8 +224,8 @@ class SyncTraining:
         state = self.state
         if state.blocks.in_flight or not free:
             return []
-        state.batches.shared_by = free
-        return [self._request_gradient(ANY) for _ in range(shared.among(free))]
+        state.batches.num_workers = free
+        return [self._request_gradient(ANY) for _ in range(shared.round_up(free))]
 
     def _request_gradient(self, worker: str) -> Work:
         return self._work(work_items.add_compression(self._request_next_blocks(worker), self.settings, self.state))
@@ -262,9 +262,9 @@ class SyncTraining:
         state.blocks = Blocks(count_blocks_per_epoch(state.samples["train"], settings.batch_size, settings.drop_last))
         if settings.continues:
             restore_state(state, settings, completed.result.metrics, completed.result.outputs)
-        state.exponent = compute_lr_exponent(settings.learning_rate.rule, dict(sorted(state.knees.items())))
-        if settings.learning_rate.rule == "knee" and settings.workers > 1 and not state.knees:
-            state.phase, state.asked_aside = Phase.RANGE, False
+        state.exponent = compute_lr_exponent(settings.learning_rate.rule, dict(sorted(state.range_test_rates.items())))
+        if settings.learning_rate.rule == "knee" and settings.workers > 1 and not state.range_test_rates:
+            state.phase, state.phase_requested = Phase.RANGE, False
             return ()
         self._publish()
         return (
@@ -274,19 +274,21 @@ class SyncTraining:
     def _handle_range_test(self, completed: WorkResult) -> None:
         state, settings = self.state, self.settings
         k = int(str(completed.work.params["batch_size"])) // settings.batch_size
-        state.knees[k] = completed.result.metrics["knee"]
-        if len(state.knees) == len(list_range_test_ks(settings.workers)):
-            state.exponent = compute_lr_exponent(settings.learning_rate.rule, dict(sorted(state.knees.items())))
+        state.range_test_rates[k] = completed.result.metrics["knee"]
+        if len(state.range_test_rates) == len(list_range_test_ks(settings.workers)):
+            state.exponent = compute_lr_exponent(
+                settings.learning_rate.rule, dict(sorted(state.range_test_rates.items()))
+            )
             self._publish()
 
     def _publish(self) -> None:
         """Open the round for new weights, so that every idle worker may be asked for a gradient."""
         state = self.state
-        state.phase, state.asked_aside = Phase.GRADIENTS, False
-        for worker in state.asked.keys() & state.reserved.keys():
+        state.phase, state.phase_requested = Phase.GRADIENTS, False
+        for worker in state.requested.keys() & state.reserved.keys():
             del state.reserved[worker][0]
-        state.asked.clear()
-        state.published = True
+        state.requested.clear()
+        state.weights_changed = True
 
     def _handle_gradient_failure(self, completed: WorkResult, failure: Failure) -> None:
         state = self.state
@@ -294,7 +296,7 @@ class SyncTraining:
             return  # its round is over, and the block was already released
         self._blame(state.blocks.release(completed.work.id), completed)
         if failure.cause in RETRIED_CAUSES:
-            state.asked.pop(completed.work.place.worker, None)
+            state.requested.pop(completed.work.place.worker, None)
 
     def _blame(self, block: int, completed: WorkResult) -> None:
         """Count a failure against the worker and the block. Raise RunFailed once the block must be the cause."""
@@ -358,16 +360,16 @@ class SyncTraining:
         state, settings = self.state, self.settings
         state.signals = compute_signals(state, settings, metrics)
         sum_norm2 = sum(gradient.norm2 for gradient in state.gradients)
-        gain = state.batches.stepped(settings.shared, len(state.gradients), sum_norm2, metrics["norm2"])
+        gain = state.batches.record_step(settings.shared, len(state.gradients), sum_norm2, metrics["norm2"])
         state.previous_weights = state.previous_mean = NONE
         if are_statistics_due(state, settings):
             state.previous_weights, state.previous_mean = state.weights, outputs["mean"]
         if "effective_learning_rate" in metrics and metrics["learning_rate"]:
             state.lr_ratio = metrics["effective_learning_rate"] / metrics["learning_rate"]
         state.weights, state.optimizer = outputs["weights"], outputs["optimizer"]
-        state.coasted = outputs.get("coasted", NONE)
+        state.extrapolated = outputs.get("coasted", NONE)
         state.step += 1
-        state.scale.stepped(min(gradient.scale for gradient in state.gradients))
+        state.scale.record_step(min(gradient.scale for gradient in state.gradients))
         if "average" in outputs:
             self._record_average(outputs["average"])
         row = Row(state.step, {**self._make_row_metrics(metrics), **gain})
@@ -390,7 +392,7 @@ class SyncTraining:
         state = self.state
         scaled = self.settings.backward.get("precision") == "float16"
         return {
-            "epoch": state.passed / state.blocks.per_epoch,
+            "epoch": state.progress_blocks / state.blocks.per_epoch,
             "loss": state.signals["loss"],
             "waited_for": float(len(state.gradients)),
             "samples": sum(gradient.samples for gradient in state.gradients),

@@ -38,7 +38,7 @@ LOW, HIGH = 1e-3, 1e2  # bounds of a range test, relative to the configured lear
 def request_init(settings: SyncTrainingSettings) -> WorkRequest:
     inputs = FINAL_CHECKPOINT if settings.continues else {"given": START} if settings.started else {}
     place = Place(role=WORKER if settings.on_workers or settings.single_worker else AGGREGATOR)
-    return WorkRequest("init", inputs, {"optimizer": settings.stepped_by}, place, Counts.REQUIRED)
+    return WorkRequest("init", inputs, {"optimizer": settings.step_optimizer}, place, Counts.REQUIRED)
 
 
 def request_range_tests(settings: SyncTrainingSettings, state: State) -> Sequence[WorkRequest]:
@@ -73,7 +73,7 @@ def request_gradient(settings: SyncTrainingSettings, state: State, worker: str, 
         "drop_last": settings.drop_last,
         **_build_backward_params(settings, state),
     }
-    inputs = {"weights": state.given}
+    inputs = {"weights": state.worker_weights}
     kind = "gradient"
     if settings.local is None:
         ((params["epoch"], params["block"], _),) = parts
@@ -129,7 +129,7 @@ def request_aggregate(settings: SyncTrainingSettings, state: State, lawa: bool) 
     params: dict[str, Json] = {
         "gradients": [gradient.work_id for gradient in state.gradients],
         "samples": [gradient.samples for gradient in state.gradients],
-        "optimizer": settings.stepped_by if settings.local else _build_optimizer_params(settings, state),
+        "optimizer": settings.step_optimizer if settings.local else _build_optimizer_params(settings, state),
         **({"clip_norm": None} if settings.local else settings.step),
         "keep_mean": statistics,
         "lr_factor": rate * scale_lr_by_gain(gain, str(settings.optimizer["name"])),
@@ -143,7 +143,7 @@ def request_aggregate(settings: SyncTrainingSettings, state: State, lawa: bool) 
         params["compression"] = settings.compression
     if settings.local is None:
         params |= _build_schedule_params(settings, state)
-    if state.ahead.round:
+    if state.next_round.round:
         params["coast"] = True
     if settings.ema is not None:
         params["ema"] = min(settings.ema, (1 + state.step) / (10 + state.step))
@@ -177,7 +177,7 @@ def _build_backward_params(settings: SyncTrainingSettings, state: State) -> Mapp
 def _build_optimizer_params(settings: SyncTrainingSettings, state: State) -> Mapping[str, Json]:
     """Return the optimizer settings with the plateau reductions applied."""
     plateau = settings.learning_rate.plateau
-    return settings.optimizer if plateau is None else plateau.lowered(settings.optimizer, state.plateau.lowered)
+    return settings.optimizer if plateau is None else plateau.reduce(settings.optimizer, state.plateau.lowered)
 
 
 def _build_progress_params(settings: SyncTrainingSettings, state: State, steps_ahead: int = 0) -> Mapping[str, Json]:
@@ -191,7 +191,7 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     rate = settings.learning_rate
     if rate.schedule is None:
         return {}
-    before = state.passed - (0 if settings.local else len(state.gradients))
+    before = state.progress_blocks - (0 if settings.local else len(state.gradients))
     # the previous round is still being exchanged
     exchanged = settings.local is not None and state.phase in (Phase.SENDING, Phase.AGGREGATE)
     count = int(state.batches.worth + exchanged if rate.per == "round" else before // state.blocks.per_epoch)
