@@ -9,7 +9,6 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import ANY, CONTROL, OPTIONAL, PREPARE, Cause, Counts, Failure
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.core.work_placement import Attempt
 
 
@@ -61,7 +60,7 @@ def decide_retry(attempt: Attempt, failure: Failure) -> Attempt | str | None:
     return None
 
 
-class FailureTracker(Struct, rename=STORED_NAMES):
+class FailureTracker(Struct, rename={"fingerprints": "likenesses", "quorum_met": "begun"}):
     """Detector of failures that a retry would only repeat.
 
     Attributes:

@@ -19,7 +19,6 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.core.retry_policy import FailureTracker
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.core.work_placement import Placement
 from ripieno.orchestrator.errors import RunFailed
 
@@ -29,7 +28,7 @@ PARTIAL_DELAYS = 100
 TAILS = 9
 
 
-class Round(Struct, rename=STORED_NAMES):
+class Round(Struct, rename={"requested": "asked"}):
     """A round, from its first work request until its quorum is met and its REQUIRED work is done."""
 
     number: int
@@ -57,7 +56,15 @@ class History(Struct):
     met_s: float | None = None  # when the latest quorum was met, until the next round opens
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(
+    Struct,
+    rename={
+        "below_minimum": "short",
+        "failure_tracker": "troubles",
+        "batches_handled": "wakes",
+        "recent_events": "story",
+    },
+):
     """The core's state. The first four fields are arguments of `Core`."""
 
     seed: int

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import ANY, CONTROL, PREPARE, WORKER, Assignment, Joined, Late, Place, Work
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 
 PINNED = ""  # key of the queue for work pinned to one worker
 
@@ -23,7 +22,7 @@ class Attempt(NamedTuple):
     dispatched_s: float = 0.0  # on the pool's clock
 
 
-class Placement(Struct, rename=STORED_NAMES):
+class Placement(Struct, rename={"attempts": "flights"}):
     """Slots, running attempts and queues. An event batch costs O(changes), never O(workers).
 
     A worker joins, becomes ready, and is then opened for work.

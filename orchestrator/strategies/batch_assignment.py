@@ -10,8 +10,6 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
-
 CLOSE = 1e-9  # relative tolerance for rounding errors in epoch counts
 ENDLESS = 1 << 62
 PATIENCE = 3  # rounds
@@ -34,7 +32,7 @@ class Span(NamedTuple):
     end: int
 
 
-class Blocks(Struct, rename=STORED_NAMES):
+class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
     """Allocator of blocks 0, 1, …, lowest first. Unused blocks return and are handed out again first.
 
     A block is one mini-batch. Block n belongs to epoch n // per_epoch, so an epoch's last rounds are filled with blocks

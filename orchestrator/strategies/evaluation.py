@@ -8,7 +8,6 @@ from math import nan
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Counts, Failure, Json, Place, Ref, Row, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 
@@ -29,7 +28,16 @@ def read_split_sizes(completed: WorkResult) -> dict[str, int]:
     return {name.removesuffix("_samples"): int(count) for name, count in counts if name.endswith("_samples")}
 
 
-class Evaluation(Struct, rename=STORED_NAMES):
+class Evaluation(
+    Struct,
+    rename={
+        "subsampled": "drawn",
+        "all_at_once": "together",
+        "requested": "asked",
+        "to_retry": "again",
+        "in_flight": "out",
+    },
+):
     """An evaluation of `weights`, taken after `step` steps, on `samples` samples of a split.
 
     Means are combined here. If the task has whole-split metrics, one more work item computes all metrics from the state

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Ref, Row, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.evaluation import Evaluation
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 
@@ -15,7 +14,7 @@ EVALUATED_SPLITS = ("validation", "test")
 """The splits that final metrics are computed on."""
 
 
-class FinalEvaluation(Struct, rename=STORED_NAMES):
+class FinalEvaluation(Struct, rename={"unlogged": "untold"}):
     """The evaluation of `weights` on the splits that still lack metrics, using any free worker.
 
     Attributes:

@@ -60,7 +60,7 @@ class Training:
     def submitted(self, *options: str) -> subprocess.CompletedProcess[str]:
         return submit(self.head, ripieno("run", str(self.spec), "--name", RUN, "--resume"), *options)
 
-    def list_live_refs(self, job: str, *options: str, since: int) -> psutil.Process:
+    def held(self, job: str, *options: str, since: int) -> psutil.Process:
         """Submit the job, block it once it has more results than given, and return its engine."""
         self.pace.write_text("")
         submitted = self.submitted("--no-wait", "--submission-id", job, *options)
@@ -82,7 +82,7 @@ class Training:
 def test_a_stopped_job_writes_a_snapshot_and_can_be_resumed(head: Head, tmp_path: Path, as_a_job: bool) -> None:
     """It resumes with the same command line, or from anywhere that its folder is visible."""
     training = Training(head, tmp_path)
-    driver = training.list_live_refs("by-default", since=10)
+    driver = training.held("by-default", since=10)
     early = training.snapshots()
     stop(head, "by-default")
     until(lambda: have_exited([driver]))
@@ -115,7 +115,7 @@ class TestJobs(EnginesContract):
 def test_a_gracefully_stopped_job_prints_how_to_resume(head: Head, tmp_path: Path) -> None:
     training = Training(head, tmp_path)
     patient = '{"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": "60"}}'
-    driver = training.list_live_refs("patient", "--runtime-env-json", patient, since=10)
+    driver = training.held("patient", "--runtime-env-json", patient, since=10)
     stop(head, "patient")
     until(lambda: have_exited([driver]))
     output = logs(head, "patient")

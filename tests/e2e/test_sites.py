@@ -28,14 +28,14 @@ def test_weights_equal_the_replay_after_sites_and_server_are_killed(ray_cluster:
         server = stack.enter_context(stage.serve())
         sites = {site: stack.enter_context(stage.join(site)) for site in SITES}
 
-        until(lambda: stage.list_live_refs("west"), server)
+        until(lambda: stage.held("west"), server)
         until(lambda: sorted(stage.answered("update")) == ["north", "south"], server)
         sites["west"].close()  # in mid-round
         stage.hold("south")
         stage.release("west")
         sites["west"] = stack.enter_context(stage.join("west"))
 
-        until(lambda: stage.list_live_refs("south"), server)
+        until(lambda: stage.held("south"), server)
         until(lambda: {"north", "west"} <= set(stage.answered("update")[2:]), server)
         before = stage.answered("update")
         stage.reissue_certificates()  # sites reconnect with these new certificates
@@ -63,14 +63,14 @@ def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path:
         server = stack.enter_context(stage.serve())
         sites = {site: stack.enter_context(stage.join(site)) for site in names}
 
-        until(lambda: stage.list_live_refs("west"), server)
+        until(lambda: stage.held("west"), server)
         until(lambda: len(stage.answered("masked")) == len(names) - 1, server)
         sites["west"].close()
         stage.hold("south")
         stage.release("west")
         sites["west"] = stack.enter_context(stage.join("west"))
 
-        until(lambda: stage.list_live_refs("south"), server)
+        until(lambda: stage.held("south"), server)
         until(lambda: len(stage.answered("masked")) == 2 * (len(names) - 1), server)
         kill(server)
 
@@ -121,7 +121,7 @@ def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, t
 
         stage.hold("north")
         sites = {site: joined(site) for site in names}
-        until(lambda: stage.list_live_refs("north"), server)
+        until(lambda: stage.held("north"), server)
         until(lambda: len(stage.answered("update")) == len(names) - 1, server)
         for site in ("west", "east"):
             sites[site].close()

@@ -93,7 +93,7 @@ def test_finished_parts_leave_memory_and_are_not_computed_again(state):
 
     class Watcher(StopAfter):
         def observe(self, batch, actions):
-            super().seen(batch, actions)
+            super().observe(batch, actions)
             counts.append(len([*get_shared_memory_path(state / "cut").glob("*.rows*")]))
             parts.extend(one.work.params["start"] for one in actions.completed if one.work.kind == "predict_rows")
 

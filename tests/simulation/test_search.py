@@ -78,7 +78,9 @@ class Run:
 def test_ten_thousand_trials_of_any_length_keep_all_slots_busy_until_the_last_one_begins(method: str) -> None:
     pool = VirtualPool(SLOTS, execute, latency=Latency(ShiftedExponential(1.0, MEAN_S), by_kind=QUICK))
     run = Run(make_core(method, 10_000), pool).go()
-    completed = [completed for _, actions in run.steps for completed in actions.completed if completed.work.kind == "trial"]
+    completed = [
+        completed for _, actions in run.steps for completed in actions.completed if completed.work.kind == "trial"
+    ]
     trials = run.trials.table.trials.values()
     last_s = max(trial.began_s for trial in trials)
     busy_s = sum(

@@ -92,7 +92,7 @@ class BlockingSites:
     def release(self, site: str) -> None:
         (self.data(site) / "hold").unlink()
 
-    def list_live_refs(self, site: str) -> bool:
+    def held(self, site: str) -> bool:
         """Return whether the site has begun to train and is blocked."""
         return (self.data(site) / "held").exists()
 

@@ -58,7 +58,7 @@ def each_in_turn() -> Iterator[Any]:
 def test_a_trainable_model_finishes_without_failures(case: ModelCase, verb: str) -> None:
     core = build_core(Spec.model_validate({"task": "zoo:CaseTask", verb: {"workers": 1, **SECTIONS[verb]}}), ready=True)
     pool = make_deterministic_pool(1, make_executor(MemoryValues(), Context(CaseTask(case), seed=0)))
-    assert {completed.result.failure for _, actions in run_event_loop(core, pool) for completed in actions.completed} == {
-        None
-    }
+    assert {
+        completed.result.failure for _, actions in run_event_loop(core, pool) for completed in actions.completed
+    } == {None}
     assert "test_loss" in (core.strategy.final_metrics or {})

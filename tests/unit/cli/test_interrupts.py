@@ -26,7 +26,7 @@ spec = spec_of(quorum="full")
 
 def go(views, stop):
     for wake, actions in wakes_of(spec):
-        views[0].seen(wake, actions)
+        views[0].observe(wake, actions)
     print("ready", file=sys.stderr, flush=True)
     print("from python")
     os.write(1, b"from native code\\n")

@@ -84,7 +84,11 @@ def test_late_and_failed_results_are_wasted() -> None:
         is None
     )
     actions = Actions(
-        (), (), completed=[make_result(0), make_result(1)], rows=[Row(1, {"loss": 2.0})], closed=[closed_round(1, 0.5, 2.0)]
+        (),
+        (),
+        completed=[make_result(0), make_result(1)],
+        rows=[Row(1, {"loss": 2.0})],
+        closed=[closed_round(1, 0.5, 2.0)],
     )
     entry = gleaner.sample_entry(EventBatch(2.0, (result(2),)), actions)
     assert entry is not None
@@ -92,7 +96,9 @@ def test_late_and_failed_results_are_wasted() -> None:
 
 
 def test_a_batch_without_metrics_gives_no_entry() -> None:
-    assert EntrySampler().sample_entry(EventBatch(1.0, (result(0),)), Actions((), (), completed=[make_result(0)])) is None
+    assert (
+        EntrySampler().sample_entry(EventBatch(1.0, (result(0),)), Actions((), (), completed=[make_result(0)])) is None
+    )
 
 
 @given(histories)

@@ -10,7 +10,6 @@ from statistics import median
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import OPTIONAL, Counts, Place, Ref, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.evaluation import SAMPLES, WEIGHT
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings
@@ -26,7 +25,7 @@ PREFIX = "clients_"
 MAX_NAMES = 50  # different metrics in a run, since sites choose the names
 
 
-class ClientEvaluation(Struct, rename=STORED_NAMES):
+class ClientEvaluation(Struct, rename={"in_flight": "out"}):
     """The evaluation of `weights`, version `step`, by the connected sites or by a sample of the simulated clients.
 
     A client that fails is left out, and never ends the run. No decision depends on the metrics.

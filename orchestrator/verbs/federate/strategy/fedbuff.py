@@ -20,7 +20,6 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
@@ -41,7 +40,17 @@ CROWDED = 16
 FAILURES = 12  # consecutive client failures that end the run
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(
+    Struct,
+    rename={
+        "num_sampled": "asks",
+        "failed_sites": "resting",
+        "in_flight": "out",
+        "aggregating": "combining",
+        "excluded": "left_out",
+        "unusable": "unfit",
+    },
+):
     """The state of `BufferedFederation`."""
 
     versions: Versions = field(default_factory=Versions)

@@ -9,7 +9,6 @@ from typing import Protocol
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import AGGREGATOR, NONE, Counts, Json, Model, Place, Ref, Row, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation, read_split_sizes
 from ripieno.orchestrator.strategies.final_metrics import EVALUATED_SPLITS, FinalEvaluation
@@ -35,7 +34,7 @@ class Phase(StrEnum):
     DONE = "done"
 
 
-class Versions(Struct, rename=STORED_NAMES):
+class Versions(Struct, rename={"requested": "asked", "private_steps": "exposed", "empty_versions": "wasted"}):
     """The global model's state, shared by the federated strategies.
 
     Attributes:

@@ -21,7 +21,6 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import MIN_RESULTS
 from ripieno.orchestrator.quorum.requirements import FEWEST_SITES
@@ -56,7 +55,7 @@ KINDS = ("secure_keys", "secure_shares", "secure_update", "secure_opening")
 OUTPUTS = ("keys", "sealed", "masked", "opened")
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(Struct, rename={"requested": "asked", "in_flight": "out", "stage_outputs": "told", "excluded": "left_out"}):
     """The state of `SecureFederation`. `stage_outputs` holds each site's output per stage."""
 
     versions: Versions = field(default_factory=Versions)

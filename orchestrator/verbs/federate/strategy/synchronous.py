@@ -22,7 +22,6 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
@@ -52,7 +51,20 @@ ALONE, TOGETHER, AVERAGED = "local_update", "local_updates", "mean_update"
 ATTEMPTS = 3  # the run fails after every client of one round has failed this often
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(
+    Struct,
+    rename={
+        "saved_ids": "spared",
+        "personal": "own",
+        "last_worker": "homes",
+        "requested": "asked",
+        "in_flight": "out",
+        "aggregating": "combining",
+        "excluded": "left_out",
+        "unusable": "unfit",
+        "failing_sites": "failing",
+    },
+):
     """The state of `Federation`."""
 
     versions: Versions = field(default_factory=Versions)

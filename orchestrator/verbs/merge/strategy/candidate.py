@@ -9,7 +9,6 @@ from typing import Any
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import NONE, Ref, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.evaluation import Evaluation
 
 CROSS_FITTED = "cross_fitted."
@@ -21,7 +20,7 @@ ENSEMBLE = "ensemble."
 """Prefix of the "ensemble" operation's metrics that are arguments of the resulting model."""
 
 
-class MergeEntry(Struct, rename=STORED_NAMES):
+class MergeEntry(Struct, rename={"requested": "asked"}):
     """A source or a candidate.
 
     Attributes:

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Ref, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry
 from ripieno.orchestrator.verbs.merge.strategy.source_models import MergeRequest
 
@@ -18,7 +17,7 @@ MAX_COMPARED = 64
 """Maximum number of sources whose cosines are computed."""
 
 
-class MergeDiagnostics(Struct, rename=STORED_NAMES):
+class MergeDiagnostics(Struct, rename={"pending": "todo", "outputs": "seen"}):
     """The diagnostics in progress.
 
     Attributes:

@@ -11,7 +11,6 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Counts, Model, Place, Ref, Row, Work, WorkerAvailability, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.merge_options import build_option_space, resolve_options
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
@@ -37,7 +36,17 @@ class Phase(StrEnum):
     DONE = "done"
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(
+    Struct,
+    rename={
+        "in_flight": "out",
+        "pending": "todo",
+        "num_candidates": "wanted",
+        "num_evaluated": "judged",
+        "num_predicted": "predicted",
+        "diagnostics": "looks",
+    },
+):
     """The state of `Merging`.
 
     Attributes:

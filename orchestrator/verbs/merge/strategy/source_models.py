@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import GIVEN, NONE, Ref, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.evaluation import read_split_sizes
 from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry, make_entry
@@ -33,7 +32,7 @@ class Step(StrEnum):
     READY = "ready"
 
 
-class Sources(Struct, rename=STORED_NAMES):
+class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "num_evaluated": "judged"}):
     """Preparation of the sources and the base model.
 
     Attributes:

@@ -28,7 +28,6 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy, PolicySettings, PolicyState, Sample
@@ -119,7 +118,19 @@ class FinishedCandidate(Struct):
     unscored: bool = False
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(
+    Struct,
+    rename={
+        "requested": "asked",
+        "sampled": "drawn",
+        "in_flight": "out",
+        "has_metric": "judged",
+        "lowest_reward": "least",
+        "metric_error": "lacks",
+        "final_selection": "finale",
+        "feasible": "within",
+    },
+):
     """The state of `Autohas`, apart from its policy."""
 
     phase: Phase = Phase.INIT

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import Counts, Json, Model, Ref, Row, Work, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.space import Config
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -41,7 +40,7 @@ class FinalSelectionSettings:
     keep: int = 8
 
 
-class FinalSelection(Struct, rename=STORED_NAMES):
+class FinalSelection(Struct, rename={"metric_error": "lacks"}):
     """The final selection, driven by a search strategy. Its work is ASIDE, so the quorum does not apply.
 
     Attributes:

@@ -13,7 +13,6 @@ import msgspec
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import Counts, Json, Ref, Row, Work, WorkerAvailability, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, PolicySettings, PolicyState, Sample
@@ -81,7 +80,7 @@ class Rewards(Struct):
     pending: list[tuple[Cell, float | None, float]] = []  # cell, reward, log probability
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(Struct, rename={"feasible": "within", "final_selection": "finale"}):
     """The state of `SupernetSearch`, apart from the training and the policies."""
 
     plan: Plan | None = None

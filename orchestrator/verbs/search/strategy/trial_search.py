@@ -25,7 +25,6 @@ from ripieno.orchestrator.core.records import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.pareto import Scores
@@ -102,7 +101,7 @@ class ChosenTrial(Struct):
     confirmed: bool
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(Struct, rename={"requested": "asked", "best_found_at": "better", "metric_error": "lacks"}):
     """The state of `Trials`, apart from its searcher."""
 
     phase: Phase = Phase.INIT

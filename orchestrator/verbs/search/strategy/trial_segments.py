@@ -9,7 +9,6 @@ from math import isfinite, nan
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import ANY, LEAST, NONE, Json, Late, Place, Ref, Work, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.searching.metric_direction import Mode
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
@@ -115,7 +114,7 @@ def has_stepped(completed: WorkResult) -> bool:
     )
 
 
-class TrainingSegment(Struct, rename=STORED_NAMES):
+class TrainingSegment(Struct, rename={"min_score": "least"}):
     """The training of one configuration up to `end` epochs, of which `at` are done.
 
     Attributes:
@@ -143,7 +142,7 @@ class TrainingSegment(Struct, rename=STORED_NAMES):
         return not self.weights or self.at == self.end
 
 
-class SegmentQueue(Struct, rename=STORED_NAMES):
+class SegmentQueue(Struct, rename={"in_flight": "out"}):
     """The trials in progress."""
 
     ready: list[TrainingSegment] = []  # waiting for a worker, oldest first

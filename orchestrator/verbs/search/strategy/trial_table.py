@@ -11,7 +11,6 @@ from heapq import nsmallest
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import NONE, Json, Ref, WorkResult
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.searching.pareto import Scores, add_to_front
 from ripieno.orchestrator.searching.searcher import Checkpoint, Segment
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -84,7 +83,10 @@ class TrialCheckpoint(Struct):
         return Checkpoint(self.trial, self.epochs)
 
 
-class TrialTable(Struct, rename=STORED_NAMES):
+class TrialTable(
+    Struct,
+    rename={"prune_above": "most", "min_score": "least", "num_evaluated": "judged", "num_stopped_early": "early"},
+):
     """All trials and their kept checkpoints.
 
     Attributes:

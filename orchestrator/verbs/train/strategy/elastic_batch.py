@@ -7,7 +7,6 @@ from math import ceil
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.quorum.gradient_noise import estimate_gradient_norm2, estimate_variance
 from ripieno.orchestrator.quorum.step_statistics import Step
 from ripieno.orchestrator.verbs.train.strategy.settings import GlobalBatch
@@ -54,7 +53,7 @@ class NoiseScale(Struct):
         return (self.variance / baseline + norm2) / noise if noise > 0 else 1.0
 
 
-class BatchProgress(Struct, rename=STORED_NAMES):
+class BatchProgress(Struct, rename={"steps_by_size": "had", "num_workers": "shared_by"}):
     """Progress in equivalent steps: each step counts as `gain` steps at the base batch size, or 1 for a fixed batch.
 
     Attributes:

@@ -8,7 +8,6 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Ref, make_resident_ref
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 
 
 class Answer(Struct):
@@ -19,7 +18,7 @@ class Answer(Struct):
     metrics: dict[str, float]
 
 
-class Batch(Struct, rename=STORED_NAMES):
+class Batch(Struct, rename={"in_flight": "out"}):
     """Work items of one kind that were dispatched together. The next batch waits until all of them have ended."""
 
     kind: str
@@ -85,7 +84,7 @@ class Inner(Struct):
     worker: str = ""
 
 
-class Snapshot(Struct, rename=STORED_NAMES):
+class Snapshot(Struct, rename={"in_flight": "out"}):
     """The values from which a replica can be loaded. While it is being taken, `steps` is the number of log entries it
     replaces.
     """
@@ -97,7 +96,7 @@ class Snapshot(Struct, rename=STORED_NAMES):
     started_s: float = 0.0
 
 
-class Exchange(Struct, rename=STORED_NAMES):
+class Exchange(Struct, rename={"requested": "asked"}):
     """The current replica is `snapshot` plus the first `applied` steps of `log`."""
 
     path: str = ""  # "collective", "central" after a fallback, or "" while `auto` has had no reason to switch

@@ -8,7 +8,6 @@ from enum import StrEnum
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Ref
-from ripieno.orchestrator.core.stored_names import STORED_NAMES
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
 from ripieno.orchestrator.strategies.evaluation import Evaluation
 from ripieno.orchestrator.strategies.final_metrics import FinalEvaluation
@@ -86,14 +85,14 @@ class EvaluatedVersion(Struct):
     metrics: dict[str, float] = {}
 
 
-class PendingSend(Struct, rename=STORED_NAMES):
+class PendingSend(Struct, rename={"delta": "way"}):
     """A pseudo-gradient in transfer, and the blocks of its steps."""
 
     delta: Gradient
     blocks: list[Span]
 
 
-class NextRound(Struct, rename=STORED_NAMES):
+class NextRound(Struct, rename={"deltas": "ways"}):
     """With overlap, the round that the workers are computing: one ahead of the round being exchanged."""
 
     round: int = 0
@@ -102,7 +101,17 @@ class NextRound(Struct, rename=STORED_NAMES):
     delivered: Ref = NONE  # the newest weights that its workers were sent
 
 
-class State(Struct, rename=STORED_NAMES):
+class State(
+    Struct,
+    rename={
+        "weights_changed": "published",
+        "phase_requested": "asked_aside",
+        "extrapolated": "coasted",
+        "requested": "asked",
+        "next_round": "ahead",
+        "range_test_rates": "knees",
+    },
+):
     """The state of `SyncTraining`."""
 
     phase: Phase = Phase.INIT

@@ -104,7 +104,7 @@ def add_compression(request: WorkRequest, settings: SyncTrainingSettings, state:
 
 
 def defer_send(steps: WorkRequest, own_delta: Ref) -> WorkRequest:
-    """Make local steps keep their pseudo-gradient for a later SEND. `own_delta` is the worker's unapplied one, or NONE."""
+    """Make local steps keep their pseudo-gradient for a later SEND. `own_delta` is the unapplied one, or NONE."""
     inputs = {**steps.inputs, **({"own": own_delta} if own_delta else {})}
     return steps._replace(inputs=inputs, params={**steps.params, SENT_LATER: True})
 
