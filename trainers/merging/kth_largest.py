@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf, sqrt
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -19,7 +19,20 @@ WINDOW_SIGMAS = 4
 """Half-width of the search window, in standard deviations of the sample rank."""
 
 
+class Threshold(NamedTuple):
+    """A magnitude, and the numbers of deltas that are larger and that have it."""
+
+    size: np.floating[Any]
+    larger: int
+    ties: int
+
+
 def find_magnitudes_at_ranks(base: Tensor, source: Tensor, *ranks: int) -> list[np.floating[Any]]:
+    """Return only the magnitudes of `find_thresholds`."""
+    return [threshold.size for threshold in find_thresholds(base, source, *ranks)]
+
+
+def find_thresholds(base: Tensor, source: Tensor, *ranks: int) -> list[Threshold]:
     """Return the magnitudes |τ| at the given ranks, where rank 1 is the largest.
 
     16-bit tensors use float32, in which a difference is exact unless one value is thousands of times the other.
@@ -56,12 +69,12 @@ class _Window:
     def has(self, rank: int) -> bool:
         return self.above < rank <= self.above + sum(map(len, self.inside))
 
-    def selected(self, rank: int) -> np.floating[Any]:
+    def selected(self, rank: int) -> Threshold:
         sizes = np.concatenate(self.inside)
         place = len(sizes) - (rank - self.above)
         sizes.partition(place)  # vectorized; torch's kthvalue is seven times slower
-        size: np.floating[Any] = sizes[place]
-        return size
+        size = sizes[place]
+        return Threshold(size, self.above + int(np.count_nonzero(sizes > size)), int(np.count_nonzero(sizes == size)))
 
 
 def _fill_windows(base: Tensor, source: Tensor, windows: Sequence[_Window]) -> None:

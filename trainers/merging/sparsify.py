@@ -6,7 +6,8 @@ Each function returns a callable that yields writable [N, n] chunks of the spars
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import partial, reduce
+from math import gcd
 from typing import TypeAlias
 from zlib import crc32
 
@@ -14,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ripieno.trainers.merging.kth_largest import find_magnitudes_at_ranks
+from ripieno.trainers.merging.kth_largest import Threshold, find_magnitudes_at_ranks, find_thresholds
 from ripieno.trainers.merging.task_vectors import CHUNK, iter_delta_chunks
 
 ChunkFactory: TypeAlias = Callable[[], Iterator[Tensor]]
@@ -26,6 +27,9 @@ DIGITS = 16
 """Precision of keep probabilities, in bits."""
 
 STEPS = 1 << DIGITS
+
+GOLDEN_RATIO = 0.618034
+"""Its multiples modulo 1 are spread evenly, however many are taken."""
 
 
 def keep_largest(base: Tensor, sources: Sequence[Tensor], densities: Sequence[float]) -> ChunkFactory:
@@ -55,6 +59,25 @@ def keep_rank_range(base: Tensor, sources: Sequence[Tensor], ranks: Sequence[tup
         for deltas in iter_delta_chunks(base, sources):
             sizes = deltas.abs().numpy()
             np.multiply(deltas.numpy(), (sizes <= limits[:, :1]) & (sizes >= limits[:, 1:]), out=deltas.numpy())
+            yield deltas
+
+    return iterate
+
+
+def keep_exact_ranks(base: Tensor, sources: Sequence[Tensor], ranks: Sequence[tuple[int, int]]) -> ChunkFactory:
+    """Like `keep_rank_range`, but keep only as many ties as the ranks allow, spread evenly over the tensor."""
+    cuts = [(last, first - 1) if first > 1 else (last,) for first, last in ranks]
+    thresholds = [find_thresholds(base, source, *cut) for source, cut in zip(sources, cuts, strict=True)]
+
+    def iterate() -> Iterator[Tensor]:
+        selectors = [
+            [_TopSelector(threshold, count) for threshold, count in zip(*pair, strict=True)]
+            for pair in zip(thresholds, cuts, strict=True)
+        ]
+        for deltas in iter_delta_chunks(base, sources):
+            for delta, own in zip(deltas.numpy(), selectors, strict=True):
+                sizes = np.abs(delta)
+                delta *= reduce(np.logical_xor, [selector.select(sizes) for selector in own])
             yield deltas
 
     return iterate
@@ -94,6 +117,24 @@ def scale_models(chunks: ChunkFactory, factors: Sequence[float], dtype: torch.dt
     """Multiply each model's deltas by its factor, in `dtype`."""
     column = torch.tensor(factors, dtype=dtype).unsqueeze(1)
     return lambda: (deltas.to(dtype).mul_(column) for deltas in chunks())
+
+
+class _TopSelector:
+    """Marks exactly the `count` largest magnitudes of a tensor, which it is given in consecutive chunks."""
+
+    def __init__(self, threshold: Threshold, count: int) -> None:
+        self._size, self._ties, self._wanted, self._seen = threshold.size, threshold.ties, count - threshold.larger, 0
+        self._stride = round(self._ties * GOLDEN_RATIO)
+        while gcd(self._stride, self._ties) > 1:  # makes the ranks of the ties a permutation
+            self._stride += 1
+
+    def select(self, sizes: np.ndarray) -> np.ndarray:
+        mask: np.ndarray = sizes > self._size
+        if self._size > 0:
+            ties = np.flatnonzero(sizes == self._size)
+            mask[ties] = np.arange(self._seen, self._seen + len(ties)) * self._stride % self._ties < self._wanted
+            self._seen += len(ties)
+        return mask
 
 
 def _draw_ranked_mask(base: Tensor, source: Tensor, density: float, epsilon: float, seed: int) -> np.ndarray:

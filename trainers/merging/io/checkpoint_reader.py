@@ -238,7 +238,7 @@ def _open_adapter(name: str, folder: Path, base: Source) -> Source:
     adapter = _open_weights_file(name, next((file for file in files if file.exists()), files[0]))
     config = read_model_config(base.files[0].parent) if isinstance(base, ModelFolder) else {}
     try:
-        streamed = AdapterSource(base, adapter, settings)
+        streamed = AdapterSource(base, adapter, settings, config.get("model_type"))
     except SourceInvalid:
         if "model_type" not in config:
             raise

@@ -42,6 +42,11 @@ PLAIN_INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
 """Values of init_lora_weights that leave the base unchanged."""
 
 
+CONV1D_MODELS = ("gpt2", "openai-gpt", "imagegpt", "decision_transformer", "clvp", "clvp_decoder")
+CONV1D_MODULES = ("c_attn", "q_attn", "c_proj", "c_fc")
+"""The transposed layers of those model types. peft saves `fan_in_fan_out` for the last adapted layer only."""
+
+
 def list_special_settings(settings: Mapping[str, Any]) -> Iterator[str]:
     """Yield `field: value` for each setting of adapter_config.json that goes beyond plain LoRA."""
     if settings.get("peft_type") != "LORA":
@@ -68,13 +73,14 @@ class AdapterSource:
     Args:
         adapter: The adapter's tensors.
         settings: Contents of adapter_config.json.
+        model_type: That of the base's config.json, if any.
     Attributes:
         changed: Names of the base's tensors that the adapter updates or replaces.
     Raises:
         SourceInvalid: The adapter is not plain LoRA, or does not match the base.
     """
 
-    def __init__(self, base: Source, adapter: Source, settings: Mapping[str, Any]) -> None:
+    def __init__(self, base: Source, adapter: Source, settings: Mapping[str, Any], model_type: object = None) -> None:
         self.base, self._adapter = base, adapter
         self._updates, self._replaced = dict[str, LoraUpdate](), dict[str, str]()
         if special := ", ".join(list_special_settings(settings)):
@@ -84,7 +90,10 @@ class AdapterSource:
                 module, b = found["module"].removeprefix(PREFIX), re.sub(r"lora_(embedding_)?A", r"lora_\1B", name)
                 if b not in adapter.headers or len(header.shape) != 2 or len(adapter.headers[b].shape) != 2:
                     raise self._refuse(f"the adapter's LoRA factors for {module!r} are not two matrices")
-                transposed = bool(found["embedding"] or settings.get("fan_in_fan_out"))
+                is_conv1d = settings.get("fan_in_fan_out")
+                if model_type in CONV1D_MODELS:
+                    is_conv1d = module.rpartition(".")[2] in CONV1D_MODULES
+                transposed = bool(found["embedding"] or is_conv1d)
                 shape = adapter.headers[b].shape[0], header.shape[1]
                 target = self._find_in_base(f"{module}.weight", shape[::-1] if transposed else shape)
                 self._updates[target] = LoraUpdate(name, b, _get_scale(settings, module, header.shape[0]), transposed)

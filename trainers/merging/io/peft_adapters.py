@@ -116,14 +116,14 @@ def _merge(
         model = getattr(transformers, class_name).from_pretrained(base, dtype=torch.float32)
         ties = _find_ties(model)
         adapted = peft.PeftModel.from_pretrained(model, adapter, torch_device="cpu")
+        if not hasattr(adapted.base_model, "merge_and_unload"):
+            raise ValueError("this type of adapter does not change the model's weights, so it cannot be merged")
         loaded = adapted.load_adapter(str(adapter), "default", torch_device="cpu")
         if mismatched := [*loaded.missing_keys, *loaded.unexpected_keys]:
             raise ValueError(
                 f"the adapter's tensor {mismatched[0]!r} does not match {class_name}; set `base` to the model "
                 "that the adapter was trained on"
             )
-        if not hasattr(adapted.base_model, "merge_and_unload"):
-            raise ValueError("this type of adapter does not change the model's weights, so it cannot be merged")
         _untie(adapted)
         model = adapted.merge_and_unload()
         tensors = model.state_dict()

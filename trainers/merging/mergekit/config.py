@@ -15,6 +15,7 @@ from msgspec import Struct
 from ripieno.trainers.merging.errors import ConfigurationInvalid
 from ripieno.trainers.merging.mergekit.methods import (
     arcee_fusion,
+    iterated_karcher,
     linear,
     multislerp,
     nearswap,
@@ -163,7 +164,7 @@ SUPPORTED: Mapping[str, Method] = {
     "multislerp": Method(replace(multislerp, scales=True), {}, {"weight": None}, {"normalize_weights": True}),
     "nearswap": Method(nearswap, shared={"t": None}),
     "arcee_fusion": Method(arcee_fusion),
-    "karcher": Method(METHODS["karcher"]),
+    "karcher": Method(iterated_karcher, shared={"max_iter": 10, "tol": 1e-5}),
     "model_stock": Method(METHODS["model_stock"], shared={"filter_wise": False}),
     "sce": Method(METHODS["sce"], shared={"select_topk": 1.0}),
     "task_arithmetic": Method(task_vectors, {}, {"weight": None}, {"normalize": False, "lambda": 1.0}),

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.merging.method_interface import merge_method
+from ripieno.trainers.merging.methods.karcher import find_mean_direction, karcher
 from ripieno.trainers.merging.methods.slerp import nuslerp, slerp
 from ripieno.trainers.merging.sign_election import merge_by_sign_election
 from ripieno.trainers.merging.sparsify import (
@@ -21,8 +22,7 @@ from ripieno.trainers.merging.sparsify import (
     compute_l1_ratios,
     keep_at_random,
     keep_by_rank,
-    keep_largest,
-    keep_rank_range,
+    keep_exact_ranks,
     scale_models,
 )
 from ripieno.trainers.merging.task_vectors import (
@@ -76,6 +76,22 @@ def multislerp(
     return combine_linearly([base, *sources], [1 - float(factors.sum()), *factors.tolist()])
 
 
+@merge_method("karcher", source=karcher.source, whole=1)
+def iterated_karcher(
+    base: Tensor | None, sources: Sequence[Tensor], *, max_iter: float = 10, tol: float = 1e-5
+) -> Tensor:
+    """Compute the Karcher mean at any angle short of 180°. Tensors with a norm up to `tol` have no direction."""
+    products = compute_gram(None, sources)
+    norms = products.diagonal().sqrt()
+    factors, valid = torch.zeros_like(norms), norms > max(tol, 0)
+    cosines = (products / norms.outer(norms))[valid][:, valid]
+    if not len(cosines) or min(cosines.min() + 1, cosines.mean()) < EPSILON:  # no direction, or opposite ones
+        factors += 1 / len(sources)
+    else:
+        factors[valid] = find_mean_direction(cosines, int(max_iter), tol) * norms.mean() / norms[valid]
+    return combine_linearly(sources, factors.tolist())
+
+
 @merge_method("nearswap", source="mergekit", needs_base=True, most=1, scratch=8)
 def nearswap(base: Tensor, sources: Sequence[Tensor], *, t: float = 0.0) -> Tensor:
     """Move each element of the base toward the model's by at most `t`."""
@@ -125,11 +141,11 @@ def task_vectors(
     size, chunks = base.numel(), cast(ChunkFactory, partial(iter_delta_chunks, base, sources))
     counts = [int(share * size) for share in density]
     if keep == "largest":
-        chunks = keep_largest(base, sources, [count / size for count in counts])
+        chunks = keep_exact_ranks(base, sources, [(1, max(count, 1)) for count in counts])
     elif keep == "middle":
         outliers = [min(int(share * size), size - max(count, 1)) for share, count in zip(gamma, counts, strict=True)]
         ranks = [(top + 1, top + max(count, 1)) for top, count in zip(outliers, counts, strict=True)]
-        chunks = keep_rank_range(base, sources, ranks)
+        chunks = keep_exact_ranks(base, sources, ranks)
     elif keep == "random":
         chunks = keep_at_random(base, sources, density, seed)
     elif keep == "ranked":

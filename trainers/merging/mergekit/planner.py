@@ -44,6 +44,8 @@ STALE_BUFFER = re.compile(r".*(\.attn\.bias|\.attention\.bias|\.masked_bias|\.in
 EMBEDDING = re.compile(r".*\b(embed_tokens|wte|word_embeddings)\.weight")
 HEAD = "lm_head.weight"
 LAYER_COUNT_KEYS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
+PER_LAYER_KEYS = ("layer_types", "layers_block_type", "no_rope_layers")
+"""Endings of the configuration keys that have one value per layer."""
 
 
 class Placement(NamedTuple):
@@ -113,7 +115,7 @@ def _check_config(config: Config, note: Callable[[str], None]) -> Iterator[str]:
         yield f"{name} needs a base_model"
     inputs = [*(config.models or ()), *(one for part in slices for one in part.sources)]
     scopes = [(one.parameters, True) for one in inputs] + [(one.parameters, False) for one in slices]
-    known = {key for other in SUPPORTED.values() for key in (*other.per_model, *other.shared)} | {"max_iter", "tol"}
+    known = {key for other in SUPPORTED.values() for key in (*other.per_model, *other.shared)}
     notes: dict[str, None] = {}
     for parameters, of_model in [*scopes, (config.parameters, False)]:
         for key, value in (parameters or {}).items():
@@ -293,7 +295,7 @@ def _write_configs(
         for key, value in text.items():
             if key in LAYER_COUNT_KEYS:
                 text[key] = len(layers)
-            elif key.endswith("layer_types") and isinstance(value, list) and len(value) > max(layers):
+            elif key.endswith(PER_LAYER_KEYS) and isinstance(value, list) and len(value) > max(layers):
                 text[key] = [value[index] for index in layers]
     if original and updated != original:
         (folder / CONFIG_FILE).write_text(json.dumps(updated, indent=2), encoding="utf-8")

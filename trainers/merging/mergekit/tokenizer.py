@@ -148,7 +148,11 @@ class OutputTokenizer:
             text = config.get("text_config") or config
             text["vocab_size"] = self._size
             moved = {index: self._output.get(token) for token, index in self._vocabularies[self._base].items()}
-            text |= {key: moved.get(one) for key, one in text.items() if key.endswith("_token_id") and type(one) is int}
+            for key, ids in text.items():
+                if key.endswith("_token_id") and type(ids) is int:
+                    text[key] = moved.get(ids)
+                elif key.endswith("_token_id") and isinstance(ids, list):
+                    text[key] = [moved[one] for one in ids if moved.get(one) is not None] or None
         if self._template:
             (folder / TEMPLATE).write_text(self._template, encoding="utf-8")
             if "chat_template" in (settings := _read_settings(folder)):

@@ -31,21 +31,21 @@ def karcher(base: Tensor | None, sources: Sequence[Tensor]) -> Tensor:
     norms = products.diagonal().sqrt()
     weights = torch.full_like(norms, 1 / len(sources))
     if bool((products > 0).all()):
-        weights = _find_direction(products / norms.outer(norms)) * norms.mean() / norms
+        weights = find_mean_direction(products / norms.outer(norms)) * norms.mean() / norms
     return combine_linearly(sources, weights.tolist())
 
 
-def _find_direction(cosines: Tensor) -> Tensor:
+def find_mean_direction(cosines: Tensor, steps: int = STEPS, tolerance: float = NEAR) -> Tensor:
     """Return u as coefficients [N] of unit vectors with the given cosines [N, N]."""
     u = torch.full_like(cosines[0], 1.0)
     u /= (u @ cosines @ u).sqrt()
-    for _ in range(STEPS):
+    for _ in range(min(steps, STEPS)):
         near = (cosines @ u).clamp(-1, 1)
         angles = near.acos()
         pulls = torch.where(angles > NEAR, angles / angles.sin(), 1.0) / len(u)
         step = pulls - (pulls @ near) * u  # tangent step toward the mean
         length = (step @ cosines @ step).clamp(min=0).sqrt()
-        if float(length) < NEAR:
+        if float(length) < max(tolerance, NEAR):
             break
         u = length.cos() * u + length.sin() / length * step
     return u

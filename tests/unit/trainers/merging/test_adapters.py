@@ -106,6 +106,19 @@ def test_an_adapter_that_cannot_be_merged_is_refused_by_its_setting(
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
+def test_a_square_conv1d_is_transposed_although_a_later_linear_layer_is_not(tmp_path: Path) -> None:
+    torch.manual_seed(0)
+    small = transformers.GPT2Config(vocab_size=48, n_embd=8, n_layer=1, n_head=2)
+    model = transformers.GPT2ForSequenceClassification(small)
+    model.save_pretrained(tmp_path / "base")
+    config = peft.LoraConfig(r=2, target_modules=["attn.c_proj", "score"], init_lora_weights=False)
+    (adapted := peft.get_peft_model(model, config)).save_pretrained(tmp_path / "adapter")
+    source = open_source("adapter", tmp_path / "adapter", open_source("base", tmp_path / "base"))
+    merged = {name: source.tensor(name) for name in source.headers}
+    torch.testing.assert_close(merged, adapted.merge_and_unload().state_dict())
+
+
 def test_every_field_of_pefts_config_is_streamed_on_purpose_or_left_to_peft() -> None:
     names = {field.name for field in fields(peft.LoraConfig)}
     assert names >= STREAMED_FIELDS

@@ -12,6 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from ripieno.trainers.merging.mergekit.methods import task_vectors
 from tests.support.merge_command import run_merge_command
 
 WIDTH, LAYERS = 16, 3
@@ -22,7 +23,14 @@ PARTS = [*(f"self_attn.{x}_proj" for x in "qkvo"), *(f"mlp.{x}_proj" for x in ("
 PAIR = "models: [{model: one, parameters: {weight: 5e-1, density: 0.37}}, {model: two, parameters: {weight: 0.8}}]\n"
 BASED = PAIR + "base_model: base\n"
 MIXED = "models: [{model: chat}, {model: code}]\nbase_model: base\nparameters: {weight: 0.6}\n"
+UNRELATED = """merge_method: karcher
+slices:
+  - sources: [{model: one, layer_range: [0, 1]}, {model: two, layer_range: [1, 2]}, {model: base, layer_range: [2, 3]}]
+"""
 CONFIGS = {
+    "karcher at wide angles": UNRELATED,
+    "karcher without iterations": UNRELATED + "parameters: {max_iter: 0}",
+    "karcher with a tolerance": UNRELATED + "parameters: {tol: 0.02, max_iter: 1200}",
     "linear": PAIR + "merge_method: linear\nparameters: {normalize: 1.0}",
     "unnormalized": PAIR + "merge_method: linear\nparameters: {normalize: no}",
     "dtype": PAIR + "merge_method: linear\ndtype: float16",
@@ -71,6 +79,9 @@ tokenizer:
     <new>: {source: {kind: model_token, model: chat, token: <end>}}""",
 }
 MERGEKIT: dict[str, tuple[float, int, int, str]] = {
+    "karcher at wide angles": (-81.74947, 10, 1, "float32"),
+    "karcher without iterations": (-82.28253, 10, 1, "float32"),
+    "karcher with a tolerance": (-82.20258, 10, 1, "float32"),
     "linear": (-57.44567, 10, 3, "float32"),
     "multislerp": (-75.2072, 10, 3, "float32"),
     "multislerp with a base": (-58.42028, 10, 3, "float32"),
@@ -161,7 +172,7 @@ def models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def merge(config: str) -> Path:
     Path("merge.yaml").write_text(config)
-    assert run_merge_command(["merge.yaml", "--out", "out"]) == 0
+    assert run_merge_command(["merge.yaml", "--out", "out", *["--allow-unrelated"] * (UNRELATED in config)]) == 0
     return Path("out")
 
 
@@ -176,6 +187,34 @@ def test_the_result_is_mergekits(case: str) -> None:
     projection, *rest = summarize(merge(CONFIGS[case]))
     assert projection == pytest.approx(MERGEKIT[case][0], abs=2e-3)
     assert tuple(rest) == MERGEKIT[case][1:]
+
+
+def test_karcher_in_16_bits_is_mergekits_float32_result_rounded_once() -> None:
+    """The expected value is from the same rounded models. mergekit's own result in bfloat16 is off by up to 0.08."""
+    config = "models: [{model: chat}, {model: code}]\nmerge_method: karcher\ntokenizer_source: union\ndtype: bfloat16"
+    assert summarize(merge(config))[0] == pytest.approx(-40.72349, abs=2e-3)
+
+
+@pytest.mark.parametrize(("keep", "outliers"), [("largest", 0), ("middle", 30_000), ("middle", 75_000)])
+def test_a_fine_tune_in_16_bits_keeps_its_density_although_many_deltas_tie(keep: str, outliers: int) -> None:
+    """As in mergekit, the kept magnitudes are a slice of the sorted ones. Its sort orders ties arbitrarily."""
+    weights = 0.02 * draw("weights", size := 300_000)
+    base, tuned = weights.bfloat16(), (weights + 1e-4 * draw("update", size)).bfloat16()
+    sizes = (tuned.float() - base.float()).abs()
+    kept = task_vectors.function(base, [tuned], weight=[1], density=[0.1], gamma=[outliers / size], keep=keep) != base
+    assert torch.equal(sizes[kept].sort().values, sizes.sort().values[-outliers - 30_000 :][:30_000])
+    torch.testing.assert_close(kept.view(10, -1).float().mean(1), torch.full((10,), 0.1), atol=0.01, rtol=0)
+
+
+def test_settings_by_layer_and_lists_of_token_ids_follow_the_slices_and_the_tokenizer() -> None:
+    file = Path("one/config.json")
+    file.write_text(json.dumps(json.loads(file.read_bytes()) | {"no_rope_layers": [1, 1, 0], "eos_token_id": [2, 3]}))
+    out = merge(
+        "merge_method: passthrough\nslices: [{sources: [{model: one, layer_range: [1, 3]}]}]\ntokenizer_source: code"
+    )
+    config = json.loads((out / "config.json").read_bytes())
+    assert config["no_rope_layers"] == [1, 0]
+    assert config["eos_token_id"] == [VOCABULARIES["code"].index(token) for token in WORDS[2:4]]
 
 
 @pytest.mark.parametrize(
