@@ -123,14 +123,18 @@ def _validate_step_options(verb: str, section: Train | Search, trainer: str) -> 
 def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptions, ranks: int) -> Iterator[Violation]:
     """Reject DeepSpeed settings that conflict with the spec or are unsupported."""
     keys: Keys = (*TRAINER, "deepspeed", "config")
-    text = _derive_deepspeed_values(train, options, ranks)
-    for path, (spec_key, expected) in text.items():
+    implied_values = dict(_derive_deepspeed_values(train, options, ranks))
+    names_adam = _is_same(_get_nested(options.config, ("optimizer", "type")), "adam")
+    if names_adam and train.optimizer.name.lower() in ("adam", "adamw"):
+        del implied_values["optimizer", "type"]
+        yield from _validate_adam_mode(spec, train, options.config)
+    for path, (spec_key, expected) in implied_values.items():
         given = _get_nested(options.config, path)
         if given not in (None, AUTO) and not _is_same(given, expected):
             implied, name = train.precision if spec_key == PRECISION else repr(expected), format_keys(spec_key)
             why = f"is {given!r}, but {name} implies {implied}. Make them agree, or remove the DeepSpeed key."
             yield reject((*keys, *path), why, spec_key)
-    known = {path[0] for path in (*text, *UNSUPPORTED_KEYS)} | {"scheduler", *PASSED_KEYS}
+    known = {path[0] for path in (*implied_values, *UNSUPPORTED_KEYS)} | {"scheduler", *PASSED_KEYS}
     for key in sorted(_list_active_keys(options.config) - known):  # DeepSpeed ignores unknown keys
         if near := get_close_matches(key, known, 1, TYPO_SIMILARITY):
             yield reject((*keys, key), f"is not a DeepSpeed key; did you mean {near[0]!r}?", TRAINER)
@@ -159,6 +163,22 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
     if options.stage < 3 and "offload_param" in list_offloads(options.config):
         why = f"needs sharded weights, but ZeRO stage {options.stage} does not shard them. Use stage: 3."
         yield reject((*keys, "zero_optimization", "offload_param"), why, (*TRAINER, "deepspeed", "stage"))
+
+
+def _validate_adam_mode(spec: Spec, train: Train, config: dict[str, JsonValue]) -> Iterator[Violation]:
+    """Compare the kinds of weight decay. DeepSpeed's Adam is AdamW unless `adam_w_mode` is false."""
+    mode, optimizer = _get_nested(config, ("optimizer", "params", "adam_w_mode")), train.optimizer
+    is_adamw = optimizer.name.lower() == "adamw"
+    in_groups = any((group.model_extra or {}).get("weight_decay") for group in optimizer.groups)
+    decays = in_groups or optimizer.options.get("weight_decay", is_adamw)
+    decoupled = is_adamw or bool(optimizer.options.get("decoupled_weight_decay"))
+    if spec.behavior >= 2 and decays and mode != AUTO and (mode is None or bool(mode)) != decoupled:
+        why = (
+            f"is Adam with adam_w_mode {str(not decoupled).lower()}, which applies weight decay differently than "
+            f"train.optimizer {optimizer.name}. Set optimizer.params.adam_w_mode to {str(decoupled).lower()}, or "
+            f"train.optimizer.name to {'adam' if decoupled else 'adamw'}."
+        )
+        yield reject((*TRAINER, "deepspeed", "config", "optimizer", "type"), why, ("train", "optimizer", "name"))
 
 
 UNSUPPORTED_KEYS: Mapping[tuple[str, ...], str] = {

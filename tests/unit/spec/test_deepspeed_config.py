@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.preflight.validate_spec import check_statically
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 
 CONFIG = ("train", "trainer", "deepspeed", "config")
@@ -31,9 +32,35 @@ AUTOMATIC = {
 }
 
 
+def make_spec(config: Any, **optimizer):
+    train = {"optimizer": {"name": "adamw", "lr": 0.01, **optimizer}, "trainer": {"deepspeed": {"config": config}}}
+    return {"task": "tests.support.digits_task:Digits", "train": {"workers": 1, **train}}
+
+
 def check_config(config: Any) -> Spec:
-    train = {"workers": 1, "optimizer": {"name": "adamw", "lr": 0.01}, "trainer": {"deepspeed": {"config": config}}}
-    return check({"task": "tests.support.digits_task:Digits", "train": train})
+    return check(make_spec(config))
+
+
+@pytest.mark.parametrize(
+    ("params", "optimizer", "agrees"),
+    [
+        ({}, {"name": "adamw"}, True),
+        ({}, {"name": "adam"}, True),
+        ({}, {"name": "adam", "weight_decay": 0.1}, False),
+        ({"adam_w_mode": True}, {"name": "adam", "weight_decay": 0.1}, False),
+        ({"adam_w_mode": False}, {"name": "adam", "weight_decay": 0.1}, True),
+        ({"adam_w_mode": False}, {"name": "adamw"}, False),
+        ({}, {"name": "sgd"}, False),
+    ],
+)
+def test_deepspeeds_adam_is_adamw_unless_adam_w_mode_is_false(params, optimizer, agrees):
+    spec = make_spec({"optimizer": {"type": "Adam", "params": params}}, **optimizer)
+    if agrees:
+        assert check_statically(spec).train.optimizer.name == optimizer["name"]
+        return
+    with pytest.raises(SpecInvalid) as caught:
+        check_statically(spec)
+    assert [problem.keys for problem in caught.value.problems] == [(*CONFIG, "optimizer", "type")]
 
 
 def test_a_file_with_automatic_values_sets_the_stage_and_becomes_part_of_the_spec(tmp_path: Path) -> None:
