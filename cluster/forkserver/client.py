@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import importlib
 import json
 import os
 import secrets
@@ -20,6 +21,7 @@ from typing import Self
 
 from ripieno.cluster.child_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
+from ripieno.cluster.forkserver.daemon import fork_daemon
 from ripieno.cluster.forkserver.protocol import HEAD, Request
 
 PREFIX = "ripieno-zygote-"
@@ -156,6 +158,28 @@ class ForkServer:
         except (OSError, subprocess.SubprocessError) as error:
             raise ForkServerUnavailable(self.name, str(error)) from error
 
+    def start_from_this_process(self, shared: Sequence[str], reset: Callable[[], None]) -> socket.socket:
+        """Import modules here and start a new server as a fork of this process, so that both share their memory.
+
+        This process must have no other Python thread, and must not have initialized CUDA, gRPC, Ray or OpenMP.
+
+        Args:
+            shared: Those of `modules` that this process needs too.
+            reset: Called in the server, to undo settings of this process that children must not inherit.
+        Returns:
+            A socket that keeps the server alive.
+        Raises:
+            ImportError, OSError: The server was not started.
+        """
+        with _set_variables(self.environment):
+            for module in shared:
+                importlib.import_module(module)
+            with _lock_folder(self.name) as (folder, place), _listen(folder, place) as listener:
+                fork_daemon(self.name, listener.fileno(), folder, self.modules, reset)
+                connection = socket.socket(socket.AF_UNIX)
+                connection.connect(place)
+                return connection
+
     def fork(
         self,
         entry: str,
@@ -196,11 +220,8 @@ class ForkServer:
         return Child(connection)
 
     def _start(self, folder: Path, place: str) -> None:
-        (folder / SOCKET).unlink(missing_ok=True)
         environment = {**os.environ, **self.environment, **make_pythonpath_env()}
-        with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(place)
-            listener.listen(128)
+        with _listen(folder, place) as listener:
             command = make_python_command(
                 "ripieno.cluster.forkserver", str(listener.fileno()), str(folder), *self.modules
             )
@@ -212,6 +233,27 @@ class ForkServer:
                 pass_fds=[listener.fileno()],
                 check=True,
             )
+
+
+@contextmanager
+def _listen(folder: Path, place: str) -> Iterator[socket.socket]:
+    (folder / SOCKET).unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(place)
+        listener.listen(128)
+        yield listener
+
+
+@contextmanager
+def _set_variables(variables: Mapping[str, str]) -> Iterator[None]:
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)
 
 
 def _get_umask() -> int:

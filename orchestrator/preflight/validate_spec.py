@@ -43,8 +43,8 @@ def check(
         spec_input: The spec.
         overrides: Assignments such as "train.workers=8", with YAML values, applied in order.
         extra_checks: An additional check.
-        prestart: Called after static validation passes and before the preflight checks, which take seconds. Must not
-            block. If it returns a fork server, the checks that build the model run in a child of that server.
+        prestart: Called after static validation passes and before the preflight checks, which take seconds. If it
+            returns a fork server, the checks that build the model run in a child of that server.
         cluster: If the run has GPUs or other hosts, those checks run on a worker of this cluster instead.
         check_task: The checks that execute the task in this process, including the dry run.
 

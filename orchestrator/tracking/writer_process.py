@@ -29,6 +29,7 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles, ParentRun
 from ripieno.orchestrator.tracking.metric_points import Point, make_points
+from ripieno.orchestrator.tracking.mlflow_import import import_for_metrics, import_for_models
 from ripieno.orchestrator.tracking.mlflow_preflight import ExperimentDeleted
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command
@@ -324,7 +325,7 @@ def _open(hello: Hello, started: Started) -> MlflowRun:
     # catching up reads long metric histories, and no training is waiting
     raise_timeout(CATCHING_UP_TIMEOUT_S if hello.catching_up else 0)
     with _pause_gc():
-        # imported here, so that a missing MLflow is an ordinary tracking failure
+        import_for_metrics()  # only now, so that a missing MLflow is an ordinary tracking failure
         from ripieno.orchestrator.tracking.mlflow_run import open_run
 
     return open_run(hello, started)
@@ -345,6 +346,7 @@ def _send_user_records(records: UserRecords, budget_s: float) -> str:
 
 
 def _export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> str:
+    import_for_models()
     from ripieno.orchestrator.tracking.logged_model import export_model
 
     return export_model(run, files, paths)
@@ -364,6 +366,7 @@ def _pause_gc() -> Iterator[None]:
 def _log_model(
     run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: str | None
 ) -> str:
+    import_for_models()
     from ripieno.orchestrator.tracking.logged_model import log_model
 
     return log_model(run, files, paths, final, exported)
@@ -372,12 +375,14 @@ def _log_model(
 def _log_inputs(
     run: MlflowRun, started: Started, folder: Path, final: FinalRecord, parents: Sequence[ParentRun]
 ) -> None:
+    import_for_models()
     from ripieno.orchestrator.tracking.lineage import log_inputs
 
     log_inputs(run, started, folder, final.splits, parents, final.divided)
 
 
 def _log_children(run: MlflowRun, children: Sequence[ChildRun], paths: Sequence[str], zero_ms: int) -> str:
+    import_for_models()
     from ripieno.orchestrator.tracking.nested_runs import log_children
 
     return log_children(run, children, paths, zero_ms)

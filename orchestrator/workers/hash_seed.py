@@ -23,6 +23,16 @@ def init_command() -> None:
     ensure_hash_seed(get_hash_seed())
 
 
+def is_command() -> bool:
+    """Return whether this process is a CLI command."""
+    return bool(_commands)
+
+
+def forget_command() -> None:
+    """Undo `init_command`, in a forked process that does other work."""
+    _commands.clear()
+
+
 def ensure_hash_seed(seed: str) -> None:
     """Re-execute a CLI command with this hash seed if its own differs. Other processes are unaffected.
 

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import math
+import os
 import signal
+import socket
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from threading import Event, Thread, current_thread, main_thread
+from threading import Event, Thread, active_count, current_thread, main_thread
 from typing import Self
+
+import structlog
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stages import extract_stage
-from ripieno.orchestrator.workers.hash_seed import HASH_SEED, get_hash_seed
+from ripieno.orchestrator.workers.hash_seed import HASH_SEED, forget_command, get_hash_seed, is_command
 
 WORKER_MODULES = (
     "torch",
@@ -32,6 +37,10 @@ TRAINER_MODULES: Mapping[str, Sequence[str]] = {
 }
 
 
+NOT_FORKABLE = frozenset(("torch", "ray", "grpc", "mlflow"))
+"""A process that has imported one of these may have state that workers must not inherit."""
+
+
 class Prestart:
     """A context that connects to Ray and starts the fork server on a background thread, and stops both on exit.
 
@@ -47,10 +56,15 @@ class Prestart:
         self._error: Exception | None = None
 
     def begin(self, spec: Spec) -> ForkServer | None:
-        """Start in the background, unless already started or the run needs no workers, and return the fork server."""
+        """Start in the background, unless already started or the run needs no workers, and return the fork server.
+
+        A CLI command first imports torch, which it needs anyway; see `_fork_from_command`.
+        """
         if self._thread is None and not spec.of_files:
-            self.fork_server = select_fork_server(ForkServer.get_inherited(), spec, get_hash_seed())
-            self._thread = Thread(target=self._hold, args=(spec, self.fork_server), name="head start", daemon=True)
+            inherited = ForkServer.get_inherited()
+            self.fork_server = server = select_fork_server(inherited, spec, get_hash_seed())
+            held = None if server is inherited else _fork_from_command(server, spec.threads)
+            self._thread = Thread(target=self._hold, args=(spec, server, held), name="prestart", daemon=True)
             self._thread.start()
         return self.fork_server
 
@@ -62,11 +76,11 @@ class Prestart:
             if self._error is not None:
                 raise self._error
 
-    def _hold(self, spec: Spec, fork_server: ForkServer) -> None:
+    def _hold(self, spec: Spec, fork_server: ForkServer, held: socket.socket | None) -> None:
         with ExitStack() as stack:
             try:
                 with suppress(ForkServerUnavailable):  # reported later, where the fork server is needed
-                    stack.enter_context(fork_server.held())
+                    stack.enter_context(held or fork_server.held())
                 from ripieno.cluster.launchers import connect_to_ray
 
                 stack.enter_context(connect_to_ray(self.address, **_size_local_ray(spec)))
@@ -82,6 +96,28 @@ class Prestart:
         self._closed.set()
         if self._thread is not None and kind is None:
             self._thread.join()
+
+
+def _fork_from_command(server: ForkServer, threads: int) -> socket.socket | None:
+    """Start the fork server as a fork of this CLI command, which saves a second copy of torch (0.14 GB).
+
+    Returns:
+        A socket that keeps the server alive, or None if the server must start as a new program.
+    """
+    if not (is_command() and server.modules) or active_count() > 1 or NOT_FORKABLE & sys.modules.keys():
+        return None
+    from threadpoolctl import threadpool_limits
+
+    # NumPy is already imported, so OMP_NUM_THREADS comes too late for it. Its own variable takes precedence.
+    limit = None if "OPENBLAS_NUM_THREADS" in os.environ else min(threads, len(os.sched_getaffinity(0)))
+    with suppress(ImportError, OSError), threadpool_limits(limit, "blas"):  # reported where the module is needed
+        return server.start_from_this_process(WORKER_MODULES, _reset_command_settings)
+    return None
+
+
+def _reset_command_settings() -> None:
+    forget_command()
+    structlog.reset_defaults()
 
 
 def _restore_sigterm_handler() -> None:

@@ -20,6 +20,7 @@ from tests.support.remote_worker import wait_until
 
 HERE = "tests.unit.cluster.test_forkserver"
 WARM = "ripieno.trainers.errors"
+_MARKS: list[str] = []
 
 
 def describe(argument: str) -> None:
@@ -191,3 +192,27 @@ def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
             user.stdin.write("\n")
             user.stdin.close()
             assert user.stdout.read() == ""
+
+
+def start_from_here(folder: str) -> None:
+    """Start a server from this process, and let it fork `describe_inheritance`."""
+    server = ForkServer.new([WARM], {"FOR_ALL": "1"})
+    with Path(folder, "private").open("w"):
+        _MARKS.append("before")
+        with server.start_from_this_process([WARM], lambda: _MARKS.append("reset")):
+            assert (WARM in sys.modules, "FOR_ALL" in os.environ, _MARKS) == (True, False, ["before"])
+            server.fork(f"{HERE}:describe_inheritance", server.name, path=sys.path).wait(30)
+
+
+def describe_inheritance(name: str) -> None:
+    server = psutil.Process(os.getppid())
+    assert (_MARKS, WARM in sys.modules) == (["before", "reset"], True)
+    assert (server.cmdline()[:2], server.cwd(), server.open_files()) == (["forkserver", name], "/", [])
+    print("checked")
+
+
+def test_a_server_forked_from_its_user_has_its_modules_but_not_its_files_or_command_line(tmp_path, fork_server):
+    with Path(os.devnull).open() as devnull, (tmp_path / "output").open("w") as output:
+        streams = (devnull.fileno(), output.fileno(), 2)
+        fork_server.fork(f"{HERE}:start_from_here", str(tmp_path), path=sys.path, streams=streams).wait(30)
+    assert (tmp_path / "output").read_text() == "checked\n"

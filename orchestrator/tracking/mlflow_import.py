@@ -1,0 +1,26 @@
+"""Import of MLflow in two parts. Logging metrics needs no pandas, which would hold 50 MB for the whole run."""
+
+import importlib
+import sys
+
+NEED_PANDAS = ("mlflow.data.dataset_registry", "mlflow.data", "mlflow.models")
+"""Modules that leave out some names if pandas is missing, as it may be with the package mlflow-skinny."""
+
+_incomplete: list[str] = []
+
+
+def import_for_metrics() -> None:
+    """Import MLflow as if pandas were not installed, unless either is already imported. Raises ImportError."""
+    if sys.modules.keys().isdisjoint(("mlflow", "pandas")):
+        sys.modules["pandas"] = None  # type: ignore[assignment]  # makes importing it fail
+        _incomplete[:] = NEED_PANDAS
+        try:
+            importlib.import_module("mlflow")
+        finally:
+            del sys.modules["pandas"]
+
+
+def import_for_models() -> None:
+    """Add what `import_for_metrics` left out. Call this before importing `logged_model`."""
+    while _incomplete:
+        importlib.reload(importlib.import_module(_incomplete.pop(0)))
