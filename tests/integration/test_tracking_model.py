@@ -85,7 +85,7 @@ def record(folder: Path, files: ModelFiles, experiment: str) -> tuple[TrackingRe
     """A run with this model."""
     destination = Destination(sqlite_uri(folder.parent.parent), experiment)
     tracker = Tracker.start(started(), folder, destination)
-    history = training(seed=1, stormy=False)
+    history = training(seed=1, faulty=False)
     track(tracker, history)
     rows = [(batch.now_s, row) for batch, actions in history for row in actions.rows]
     metrics = {name: value for _, row in rows for name, value in row.metrics.items() if name.endswith("accuracy")}

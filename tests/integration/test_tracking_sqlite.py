@@ -48,7 +48,7 @@ def folder(tmp_path: Path) -> Path:
 def test_a_run_is_tracked_completely_across_a_resume(
     folder: Path, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    history = training(seed=1, stormy=True)
+    history = training(seed=1, faulty=True)
     half = len(history) // 2
 
     tracker = Tracker.start(started(), folder, destination)

@@ -63,7 +63,7 @@ def test_the_wasted_share_counts_undelivered_results(history: History) -> None:
 
 
 def test_all_wasted_shares_together_are_the_goodput_from_the_first_round_to_the_last() -> None:
-    history = training(seed=1, stormy=False)
+    history = training(seed=1, faulty=False)
     gleaner = EntrySampler()
     entries = [entry for seen in history if (entry := gleaner.sample_entry(*seen))]
     results, useful = sum(entry.results for entry in entries), sum(entry.useful for entry in entries)
