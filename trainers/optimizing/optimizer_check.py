@@ -62,13 +62,16 @@ def check_optimizer(settings: Mapping[str, Any]) -> None:
             )
     if PATH_SEPARATOR not in main[NAME]:
         for options in (*overrides, {}):
-            _take_steps({**main, **options}, {}, steps=1)
+            _take_steps({**main, **options}, (), steps=1)
         return
     _check_interface(main[NAME])
-    _reject_ignored_options(main, overrides)
+    _reject_dropped_options(main)
     every_option = {key: value for options in overrides for key, value in options.items()}
     for options in [{**every_option, **options} for options in overrides] or [{}]:  # as if all groups overlapped
         _check_resume({**main, **options}, options)
+    for options in overrides:
+        for option in options:
+            _check_group_option(main, {**every_option, **options}, option)
 
 
 def _check_interface(name: str) -> None:
@@ -86,12 +89,11 @@ def _check_interface(name: str) -> None:
         raise OptimizerInvalid(name, f"is not supported: {reason}. To average weights, use train.average")
 
 
-def _reject_ignored_options(settings: Mapping[str, Any], groups: Sequence[Mapping[str, Any]]) -> None:
-    """Reject options that the source of a custom class shows to have no effect."""
+def _reject_dropped_options(settings: Mapping[str, Any]) -> None:
+    """Reject options that go to `**kwargs` of a constructor that never uses them."""
     name, kind = settings[NAME], resolve_class(settings[NAME])
-    own = [base for base in kind.__mro__ if issubclass(base, optim.Optimizer) and base is not optim.Optimizer]
     try:
-        constructor, source = inspect.getsource(kind.__init__), "".join(map(inspect.getsource, own if groups else ()))
+        constructor = inspect.getsource(kind.__init__)
     except (OSError, TypeError):
         return
     signature = get_signature(kind)
@@ -99,25 +101,43 @@ def _reject_ignored_options(settings: Mapping[str, Any], groups: Sequence[Mappin
     drops_others = any(len(re.findall(rf"\b({rest}|locals)\b", constructor)) == 1 for rest in signature.keys() - named)
     if drops_others and (unknown := sorted(extract_options(settings).keys() - named - {"lr"})):
         raise OptimizerInvalid(name, f"has no option {unknown[0]!r}{suggest_name(unknown[0], named - {'params'})}")
-    for option in sorted({option for group in groups for option in group} & named - {"lr"}):
-        is_in_groups = re.search(rf"['\"]{option}['\"]|\b{option}={option}", source)
-        if not is_in_groups and re.search(rf"self\.{option}\b", source):
-            raise OptimizerInvalid(name, f"has one value of {option!r} for all parameters; set it outside `groups`")
+
+
+def _check_group_option(settings: Mapping[str, Any], group: Mapping[str, Any], option: str) -> None:
+    """Reject an option that, set for one of two matrices, acts as if it were set for neither or for both."""
+    others = {key: value for key, value in group.items() if key != option}
+
+    def train(first: Mapping[str, Any], second: Mapping[str, Any]) -> tuple[Tensor, optim.Optimizer]:
+        own = [first, {**second, "ripieno_probe": True}]  # always two groups
+        return _take_steps({**settings, **first}, own, PROBE_STEPS, slope=1.0)
+
+    try:
+        (neither, plain), (one, _), (both, _) = train(others, others), train(others, group), train(group, group)
+    except OptimizerInvalid:  # every group needs the option
+        return
+    if any(map(_same_bits, neither.chunk(2), both.chunk(2))):  # these steps do not show its effect on each matrix
+        is_shared = _same_bits(neither, one) and option in vars(plain) and option not in plain.param_groups[0]
+    else:
+        is_shared = _same_bits(one, neither) or _same_bits(one, both)
+    if is_shared:
+        raise OptimizerInvalid(
+            settings[NAME], f"has one value of {option!r} for all parameters; set it outside `groups`"
+        )
 
 
 def _check_resume(settings: Mapping[str, Any], group: Mapping[str, Any]) -> None:
     """Raise OptimizerInvalid unless recreating the optimizer before every step changes nothing."""
-    signature = get_signature(resolve_class(settings[NAME]))
+    signature, own = get_signature(resolve_class(settings[NAME])), [group, group]
     is_lr_unnamed = "lr" in settings and "lr" not in signature
     if is_lr_unnamed and all(argument.kind is not argument.VAR_KEYWORD for argument in signature.values()):
         raise OptimizerInvalid(settings[NAME], NO_LEARNING_RATE)
-    expected, uninterrupted = _take_steps(settings, group, PROBE_STEPS)
+    expected, uninterrupted = _take_steps(settings, own, PROBE_STEPS)
     if is_lr_unnamed and "lr" not in uninterrupted.param_groups[0]:
         raise OptimizerInvalid(settings[NAME], NO_LEARNING_RATE)
-    actual, resumed = _take_steps(settings, group, PROBE_STEPS, resume=True)
+    actual, resumed = _take_steps(settings, own, PROBE_STEPS, resume=True)
     if _same_bits(actual, expected):
         return
-    if not _same_bits(_take_steps(settings, group, PROBE_STEPS)[0], expected):
+    if not _same_bits(_take_steps(settings, own, PROBE_STEPS)[0], expected):
         reason = (
             "the optimizer draws random numbers, so different workers, or a replay of the run, would take different "
             "steps"
@@ -137,14 +157,24 @@ def _check_resume(settings: Mapping[str, Any], group: Mapping[str, Any]) -> None
 
 
 def _take_steps(
-    settings: Mapping[str, Any], group: Mapping[str, Any], steps: int, *, resume: bool = False
+    settings: Mapping[str, Any],
+    own: Sequence[Mapping[str, Any]],
+    steps: int,
+    *,
+    resume: bool = False,
+    slope: float = 0.0,
 ) -> tuple[Tensor, optim.Optimizer]:
-    """Return the weights and the optimizer after some steps. With `resume`, each step uses a new optimizer."""
+    """Return the weights and the optimizer after some steps. With `resume`, each step uses a new optimizer.
+
+    Args:
+        own: The group options of each of the two matrices.
+        slope: The mean of the random gradients. Adaptive learning rates grow only if it is not 0.
+    """
     generator = torch.Generator().manual_seed(0)
     parameters = [
         nn.Parameter(torch.randn(shape, generator=generator)) for shape in ((4, 6), (6, 4))
     ]  # also a LoRA pair
-    numbered, own = dict(enumerate(parameters)), [group] * len(parameters)
+    numbered = dict(enumerate(parameters))
     optimizer, action = make_optimizer(settings, parameters, own), ""
     try:
         for step in range(steps):
@@ -154,7 +184,7 @@ def _take_steps(
                 optimizer = make_optimizer(settings, parameters, own)
                 load_optimizer_state(optimizer, numbered, state)
             for parameter in parameters:
-                parameter.grad = torch.randn(parameter.shape, generator=generator)
+                parameter.grad = torch.randn(parameter.shape, generator=generator) + slope
             action = "step()"
             step_once(optimizer)
     except OptimizerInvalid as error:

@@ -288,6 +288,39 @@ def test_an_option_that_the_class_would_ignore_is_rejected(options: dict[str, An
         check_optimizer({**settings, **options})
 
 
+@pytest.mark.parametrize("option", [{"d_coef": 2.0}, {"lr": 0.5}, {"betas": [0.5, 0.9]}, {"maximize": True}])
+def test_a_group_option_that_prodigy_reads_from_only_one_group_is_rejected(option):
+    pytest.importorskip("pytorch_optimizer")
+    settings = {"name": "pytorch_optimizer:Prodigy", "lr": 1.0}
+    check_optimizer({**settings, **option, "groups": [{"match": "*.bias", "weight_decay": 0.1}]})
+    with pytest.raises(OptimizerInvalid, match=repr(*option)):
+        check_optimizer({**settings, "groups": [{"match": "*.bias", **option}]})
+
+
+class Remembering(torch.optim.Optimizer):
+    """Keeps an option as an attribute too, and reads it from the groups without quoting its name."""
+
+    def __init__(self, params, lr, shrink=0.0):
+        self.shrink = default = shrink
+        super().__init__(params, dict(lr=lr, shrink=default))  # noqa: C408
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            self.update(**group)
+
+    def update(self, params, lr, shrink, **others):
+        for parameter in params:
+            parameter.mul_(1 - shrink).sub_(parameter.grad, alpha=lr)
+
+
+def test_a_group_option_that_is_also_an_attribute_is_accepted():
+    groups = [{"match": "*.weight", "shrink": 0.1}, {"match": "*.bias", "shrink": 0.0}]
+    settings = {"name": name_of(Remembering), "lr": 0.1, "groups": groups}
+    check_optimizer(settings)
+    assert_equals_plain_loop(make_model(), settings)
+
+
 def test_a_schedule_scales_the_groups_of_a_class_that_sets_their_learning_rates_itself() -> None:
     pytest.importorskip("pytorch_optimizer")
     settings = {"name": "pytorch_optimizer:Muon", "lr": 0.01, **MUON}
