@@ -6,6 +6,7 @@ YAML 1.2 reads `no` and `off` as strings, and every non-empty string is true in 
 from __future__ import annotations
 
 import inspect
+import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -18,7 +19,7 @@ from ripieno.orchestrator.spec.search import Search
 from ripieno.orchestrator.spec.shared_sections import Optimizer, Section
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.train import Schedule
-from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_value, reject
+from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, format_value, reject
 from ripieno.trainers import Task
 from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.optimizing.lr_schedules import NESTED_OPTION, resolve_scheduler
@@ -29,7 +30,9 @@ from ripieno.trainers.tasks.lightning import LightningTask
 TRUE_WORDS = frozenset({"yes", "y", "on", "true"})
 """These act as the user means them, so they are accepted."""
 
-FALSE_WORDS = frozenset({"no", "n", "off", "false", "none", "null", "0"})
+CLEARLY_FALSE_WORDS = frozenset({"no", "off", "false"})
+FALSE_WORDS = CLEARLY_FALSE_WORDS | {"n", "none", "null", "0"}
+STRING_TYPES = frozenset({"str", "Literal"})
 
 
 def check_booleans(task: Task, spec: Spec) -> Iterator[Violation]:
@@ -79,12 +82,32 @@ def _check_space(task: Task, search: Search) -> Iterator[Violation]:
         for value in values:
             if any(_is_misread(receiver, argument, value) for receiver in receivers.get(group, ())):
                 yield _reject_string(("search", "space", *keys), value)
+            elif group == "model":
+                _warn_of_false_words(("search", "space", *keys), value, _find_parameter(task.model, argument))
 
 
 def _check_arguments(keys: Keys, function: Callable[..., Any], arguments: Mapping[str, Any]) -> Iterator[Violation]:
     for name, value in arguments.items():
         if _is_misread(function, name, value):
             yield _reject_string((*keys, name), value)
+        else:
+            _warn_of_false_words((*keys, name), value, _find_parameter(function, name))
+
+
+def _warn_of_false_words(keys: Keys, value: object, parameter: inspect.Parameter | None = None) -> None:
+    """Warn of `no` and its kin, also inside mappings and lists, unless the parameter is known to take strings."""
+    if parameter is not None and (_list_types(parameter) & STRING_TYPES or isinstance(parameter.default, str)):
+        return
+    if isinstance(value, str) and value.lower() in CLEARLY_FALSE_WORDS:
+        logging.getLogger("ripieno").warning(
+            "warning: %s is passed on as the string %r, which counts as true in Python. Write false without quotes, "
+            "or, if you mean the string, declare the argument as a str.",
+            format_keys(keys),
+            value,
+        )
+    children = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list) else ()
+    for key, child in children:
+        _warn_of_false_words((*keys, key), child)
 
 
 def _reject_string(keys: Keys, value: object) -> Violation:
@@ -102,18 +125,23 @@ def _list_receivers(function: Callable[..., Any]) -> list[Callable[..., Any]]:
     return [function, *(base.__init__ for base in getattr(function, "__mro__", ()))]
 
 
+def _find_parameter(function: Callable[..., Any], name: str) -> inspect.Parameter | None:
+    found = (inspect.signature(receiver).parameters.get(name) for receiver in _list_receivers(function))
+    return next(filter(None, found), None)
+
+
+def _list_types(parameter: inspect.Parameter) -> set[str]:
+    """Return the type names in a parameter's annotation, except the key type of a mapping."""
+    return set(re.findall(r"\w+", re.sub(r"(?i)(dict|mapping)\[str\b", "", str(parameter.annotation))))
+
+
 def _is_misread(function: Callable[..., Any], name: str, value: object) -> bool:
     """Return whether a string goes to a bool. A parameter that only defaults to one may also take other strings."""
     if not isinstance(value, str) or value.lower() in TRUE_WORDS:
         return False
-    found = (inspect.signature(receiver).parameters.get(name) for receiver in _list_receivers(function))
-    if (parameter := next(filter(None, found), None)) is None:  # from_pretrained takes any option, and none takes these
-        return isinstance(getattr(function, "__self__", None), HuggingFaceTask) and value.lower() in (
-            "no",
-            "off",
-            "false",
-        )
-    types = set(re.findall(r"\w+", str(parameter.annotation)))
-    if types & {"str", "Literal"}:
+    if (parameter := _find_parameter(function, name)) is None:
+        is_hugging_face = isinstance(getattr(function, "__self__", None), HuggingFaceTask)
+        return is_hugging_face and value.lower() in CLEARLY_FALSE_WORDS  # no option of from_pretrained takes these
+    if (types := _list_types(parameter)) & STRING_TYPES:
         return False
     return "bool" in types or (isinstance(parameter.default, bool) and value.lower() in FALSE_WORDS)

@@ -65,3 +65,16 @@ def test_a_string_that_would_count_as_true_is_rejected(key: str, section: str, t
 @pytest.mark.parametrize("model", ["bias: false", "bias: yes", "norm: batch", "padding: no", "language: no"])
 def test_other_strings_are_accepted(model: str, tmp_path: Path) -> None:
     assert list_rejected("train", f"model: {{{model}}}", tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("section", "keys"),
+    [
+        ("train: model: {shortcut: no, padding: no, pooling: none}", ["train.model.shortcut"]),
+        ("train: model: {encoder: {layers: [{bias: Off}]}}", ["train.model.encoder.layers.0.bias"]),
+        ("search: space: {model.shortcut: {choice: [yes, no]}}", ["search.space.model.shortcut"]),
+    ],
+)
+def test_a_false_word_for_an_argument_of_unknown_type_gets_a_warning(section, keys, tmp_path, caplog):
+    assert list_rejected(*section.split(": ", 1), tmp_path) == []
+    assert [record.args[0] for record in caplog.records if record.name == "ripieno"] == keys
