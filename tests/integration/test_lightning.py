@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,7 +21,9 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context
+from ripieno.trainers.compute_options import ComputeOptions
 from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.tasks.losses import compute_raw_loss
 from tests.support.digits_runs import open_inline_pool
 
 RUN: dict[str, Any] = {
@@ -164,7 +167,7 @@ def test_a_hook_of_lightning_1_is_refused(name: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_frozen_backbone_and_repeated_logs_equal_those_of_the_trainer(tmp_path: Path) -> None:
+def test_a_frozen_backbone_and_repeated_logs_equal_those_of_the_trainer(tmp_path: Path, caplog: Any) -> None:
     import lightning
 
     from tests.support.lightning_tasks import FrozenBackbone, StagedData
@@ -173,6 +176,8 @@ def test_a_frozen_backbone_and_repeated_logs_equal_those_of_the_trainer(tmp_path
     spec = {**RUN, "task": "tests.support.lightning_tasks:Transfer", "state": str(tmp_path), "train": train}
     outcome = start(check({**spec, "evaluation_batch_size": 70}), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
+    assert "layers.3.0.weight" in caplog.text  # trainable, but in eval mode
+    assert "layers.2." not in caplog.text
 
     torch.manual_seed(0)
     module, data = FrozenBackbone(), StagedData()
@@ -184,6 +189,75 @@ def test_a_frozen_backbone_and_repeated_logs_equal_those_of_the_trainer(tmp_path
 
     with pytest.raises(SpecInvalid, match=r"train\.model\.bias"):
         check({**spec, "train": {**train, "model": {"bias": "no"}}})
+
+
+def test_a_module_built_in_eval_mode_keeps_mixed_precision():
+    task = make_task(
+        configure_model=lambda self: self.eval(),
+        training_step=lambda self, batch: self(batch[0]).sum() * self.training,
+    )
+    task._compute = ComputeOptions(precision="bfloat16")
+    model = task.model().train()
+    losses = [compute_raw_loss(task, model, (torch.ones(2, 64), None), 2)[0] for _ in range(2)]
+    assert [(loss.item(), loss.dtype) for loss in losses] == [(0, torch.bfloat16)] * 2
+
+
+def optimize_head(self):
+    return {"optimizer": torch.optim.SGD(self.layers[3].parameters())}
+
+
+def schedule_head(self):
+    optimizer = torch.optim.SGD(self.layers[3].parameters())
+    return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, self.trainer.estimated_stepping_batches)]
+
+
+@pytest.mark.parametrize(
+    ("configure", "ignore", "frozen", "warns"),
+    [
+        (optimize_head, (), [], True),
+        (schedule_head, (), [], True),
+        (optimize_head, (), ["layers.1.*"], False),
+        (optimize_head, ("configure_optimizers",), [], False),
+        (lambda self: torch.optim.SGD(self.parameters()), (), [], False),
+        (lambda self: self.trainer.max_epochs, (), [], False),
+    ],
+)
+def test_parameters_that_configure_optimizers_leaves_out_are_named(
+    tmp_path, monkeypatch, caplog, configure, ignore, frozen, warns
+):
+    from tests.support.lightning_tasks import FromLightning, LitDigits
+
+    monkeypatch.setattr(LitDigits, "configure_optimizers", configure)
+    monkeypatch.setattr(FromLightning, "ignore", ignore)
+    task = "tests.support.lightning_tasks:FromLightning"
+    check({**RUN, "task": task, "state": str(tmp_path), "train": {**RUN["train"], "frozen": frozen}})
+    assert ("layers.1.weight" in caplog.text) == warns
+    assert "layers.3" not in caplog.text
+
+
+def test_a_hook_of_lightning_1_that_the_module_calls_itself_is_accepted():
+    def validation_step(self, batch):
+        self.validation_step_end(2.0)
+
+    task = make_task(validation_step=validation_step, validation_step_end=lambda self, it: self.log("val_loss", it))
+    assert task.metrics(task.model(), (torch.ones(2, 64), None)) == {"loss": 2.0}
+
+
+def test_state_that_the_epoch_end_hook_only_reads_is_accepted():
+    def validation_step(self, batch):
+        self._logger.debug("a batch")
+        self._outputs.append(self.criterion(self(batch[0]), batch[1]) * self.hparams.lr * self.names["a"])
+
+    def on_validation_epoch_end(self):
+        self._logger.debug("%s %s %s", self.criterion, self.hparams, self.names)
+        self.log("val_batches", float(len(self._outputs)))
+        self._outputs = []
+
+    task = make_task(validation_step=validation_step, on_validation_epoch_end=on_validation_epoch_end)
+    model = task.model()
+    model._outputs, model.criterion, model.names = [], torch.nn.CrossEntropyLoss(), {"a": 1}
+    model._logger = logging.Logger("net")
+    assert task.metrics(model, (torch.ones(2, 64), torch.zeros(2, dtype=torch.int64)))
 
 
 def test_two_values_under_one_reported_name_are_refused() -> None:

@@ -142,11 +142,12 @@ class Sampled(LightningTask):
 
 
 class FrozenBackbone(LitDigits):
-    """Keeps a frozen BatchNorm in eval mode, and logs once per sample."""
+    """Keeps a frozen BatchNorm, a trainable one and a Dropout in eval mode, and logs once per sample."""
 
     def __init__(self, bias: bool = True) -> None:
         super().__init__()
         self.layers.insert(2, nn.BatchNorm1d(16).requires_grad_(False).eval())
+        self.layers.insert(3, nn.Sequential(nn.BatchNorm1d(16), nn.Dropout()).eval())
 
     def test_step(self, batch: Any, batch_idx: int) -> None:
         for scores in self(batch[0]):

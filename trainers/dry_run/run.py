@@ -104,6 +104,8 @@ class _DryRun:
         if self.plan.flips and samples.get(Split.VALIDATION):
             with self._record_errors(FindingTopic.NEGATIVE_FLIPS):
                 checks.check_classification(self.context, self.plan)
+        if self.plan.trained_splits and not self.findings:
+            self.context.task._warn_of_differences(pair.new)
 
     def _check_training(self, pair: ModelPair, split: Split, count: int) -> None:
         if not count:

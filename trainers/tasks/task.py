@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -264,6 +265,14 @@ class Task(ABC):
 
     def _restore_labels(self, labels: str) -> None:  # noqa: B027
         """Use the classes that a model file recorded as JSON, if any. Adapters to other libraries override it."""
+
+    def _warn_of_differences(self, model: nn.Module) -> None:  # noqa: B027
+        """Warn where training would surprise a user of another library. Called by the dry run, on a spare model."""
+
+    def _warn_once(self, message: str) -> None:
+        if message not in (logged := vars(self).setdefault("_ripieno_warnings", set())):
+            logged.add(message)
+            logging.getLogger("ripieno").warning("warning: %s", message)
 
     def _bind_split(self, split: Split) -> Self:
         """Return the task whose `collate` and `metrics` handle this split. Adapters to other libraries override it."""

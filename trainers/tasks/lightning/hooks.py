@@ -79,13 +79,19 @@ def find_unsupported(owner: type) -> list[tuple[str, str]]:
             if not inspect.isfunction(function) or name.startswith(NOT_NEEDED):
                 continue
             is_hook = name in library and (name.startswith("on_") or name in OTHER_HOOKS)
-            if name in REMOVED_HOOKS or (is_hook and name not in (*TRANSFER_HOOKS, *EPOCH_HOOKS)):
+            is_removed = name in REMOVED_HOOKS and not _is_called(owner, name)
+            if is_removed or (is_hook and name not in (*TRANSFER_HOOKS, *EPOCH_HOOKS)):
                 found.append((name, name))
                 continue
             with suppress(OSError, SyntaxError):  # without source, `TrainerView` still raises on use
                 tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
                 found += [(used, name) for used in _find_trainer_state(tree, name in STEPS)]
     return found
+
+
+def _is_called(owner: type, method: str) -> bool:
+    """Return whether a step or an epoch hook calls the method, as modules ported from Lightning 1 often do."""
+    return any(method in _list_used_names(owner, caller) for caller in (*STEPS, *EPOCH_HOOKS))
 
 
 def list_used_names(owner: Any, method: str) -> frozenset[str]:

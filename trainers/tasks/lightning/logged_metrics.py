@@ -31,6 +31,7 @@ RECORDS, STATE = "lightning.records", "lightning.state."
 SPLIT_PREFIX = re.compile(r"^(val|valid|validation|test)[_/]")
 REDUCTIONS = {"mean": "mean", "avg": "mean", "sum": "sum", "max": "max", "min": "min"}
 MAX_DEPTH, MAX_ITEMS = 4, 1_000  # of an attribute that is searched for changes
+CACHING_LIBRARIES = ("logging", "pathlib", "transformers")  # their objects change when they are merely used
 _LENGTHS = struct.Struct("<QQ")
 
 
@@ -137,7 +138,7 @@ def _fingerprint(value: Any, depth: int) -> Any:
         return id(value), value._version
     if isinstance(value, int | float | str | np.generic):
         return repr(value)
-    if not depth:
+    if not depth or type(value).__module__.partition(".")[0] in CACHING_LIBRARIES:
         return id(value)
     if isinstance(value, np.ndarray):
         return crc32(value.tobytes())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import random
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
@@ -13,7 +14,8 @@ from typing import Any, ClassVar, Self
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -81,7 +83,7 @@ class LightningTask(Task):
                 module.prepare_data()
                 module.setup("fit")
                 module.configure_model()
-        vars(module)["_ripieno_eval_modules"] = _list_frozen_eval_modules(module)
+        vars(module)["_ripieno_eval_modules"] = tuple(child for child in module.modules() if not child.training)
         built: nn.Module = module
         return built
 
@@ -160,10 +162,12 @@ class LightningTask(Task):
         Returns:
             The step's loss. If the step returns None, the batch has weight 0.
         """
+        was_training = model.training
         for child in vars(model).get("_ripieno_eval_modules", ()):
-            child.training = False
+            child.training = False  # Lightning's Trainer leaves them in the mode that they were built in
         with self._attach(model, Split.TRAIN), logged_metrics.replace_log(model, None):
             result = self._run_step(model, "training_step", batch)
+        model.training = was_training  # the root's mode selects mixed precision and compilation for the next batch
         logged_metrics.reset_metrics(model)
         if result is None:
             return Weighted(torch.zeros(()), 0)
@@ -260,6 +264,33 @@ class LightningTask(Task):
             else make_default_columns(outputs, None, Targets(), classifies=False)
         )
 
+    def _warn_of_differences(self, model: nn.Module) -> None:
+        owner, trained = type(model).__name__, {name: it for name, it in model.named_parameters() if it.requires_grad}
+        in_eval = {id(it) for child in vars(model).get("_ripieno_eval_modules", ()) for it in child.parameters(False)}
+        if names := [name for name, it in trained.items() if id(it) in in_eval]:
+            self._warn_once(
+                f"{owner} is built with trainable layers in eval mode ({_abbreviate(names)}), and they stay in it, as "
+                "in Lightning. For dropout, batch statistics and activation checkpointing, call their train() in "
+                "the constructor."
+            )
+        optimizers = self._build_optimizers(model) if self._has_hook(model, "configure_optimizers") else []
+        optimized = {id(it) for one in optimizers for group in one.param_groups for it in group["params"]}
+        if optimizers and (names := [name for name, it in trained.items() if id(it) not in optimized]):
+            self._warn_once(
+                f"{owner}.configure_optimizers leaves out {_abbreviate(names)}, but Ripieno trains every parameter "
+                "that requires a gradient. List them under `frozen` in the spec, or, to train them, set "
+                "ignore = ['configure_optimizers'] in the task."
+            )
+
+    def _build_optimizers(self, module: Any) -> list[Optimizer]:
+        """Return the optimizers that `configure_optimizers` builds, even if it then fails."""
+        try:
+            with self._attach(module, Split.TRAIN):
+                found = tree_leaves(module.configure_optimizers())
+        except Exception as error:  # schedules often need the Trainer's number of steps
+            found = [value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values()]
+        return [one for one in found if isinstance(one, Optimizer) and hasattr(one, "param_groups")]
+
     def _bind_split(self, split: Split) -> Self:
         _ = self._loaders  # shared with the view
         view = copy(self)
@@ -352,10 +383,5 @@ def _get_rng_state() -> tuple[Any, ...]:
     return torch.get_rng_state().tolist(), random.getstate(), [np.ravel(it).tolist() for it in np.random.get_state()]
 
 
-def _list_frozen_eval_modules(module: nn.Module) -> tuple[nn.Module, ...]:
-    """Return the layers of frozen submodules that are in eval mode, where Lightning's Trainer leaves them."""
-    layers: dict[nn.Module, None] = {}
-    for child in module.modules():
-        if not child.training and {parameter.requires_grad for parameter in child.parameters()} == {False}:
-            layers |= dict.fromkeys(layer for layer in child.modules() if not layer.training)
-    return tuple(layers)
+def _abbreviate(names: Sequence[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
