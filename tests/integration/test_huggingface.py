@@ -195,7 +195,7 @@ def make_task(base: type, rows: Any = (), **attributes: Any) -> Any:
         ({"max_length": 2}, {"input_ids": [6, 2, 7], "label": 0}, "max_length"),
         ({}, {"text": "good", "label": [0, 2]}, "class ids"),
         ({}, {"text": "good", "label": float("nan")}, "no label"),
-        ({"classes": (1, 2, 3)}, {"text": "good", "label": "1"}, "strings"),
+        ({"classes": (1, 2, 3)}, {"text": "good", "label": 0}, "label 0"),
         ({"head": "AutoModelForCausalLM"}, {"messages": [{"role": "user", "content": "a"}]}, "apply_chat_template"),
     ],
 )
@@ -221,6 +221,49 @@ def test_numeric_labels_choose_the_head_and_the_loss(tasks: Any, labels: Any, ou
     logits = model(**batch).logits
     assert logits.shape[1] == outputs
     torch.testing.assert_close(task.loss(model, batch).mean, loss(logits, torch.tensor(labels)))
+
+
+@pytest.mark.parametrize(
+    ("classes", "labels", "ids"),
+    [
+        (("1", "2", "3"), [1, 2, 2], [0, 1, 1]),
+        ((1, 2, 3), ["3", 1], [2, 0]),
+        ((-1, 1), [1, -1], [1, 0]),
+        (("1 star", "2 stars"), [1, 0], [1, 0]),
+    ],
+)
+def test_integer_labels_are_names_if_the_classes_are_integers(tasks, classes, labels, ids):
+    rows = [{"text": "good", "label": label} for label in labels]
+    task = make_task(tasks.Films, rows, classes=classes)
+    model, batch = task.model(), task.collate(rows)
+    assert batch["labels"].tolist() == ids
+    assert [model.config.id2label[index] for index in ids] == [str(classes[index]) for index in ids]
+    assert task.loss(model, batch).weight == len(ids)
+
+
+@pytest.mark.parametrize(("labels", "config"), [([1, -1], {}), ([1, 5], {"num_labels": 5}), ([0, 2020], {})])
+def test_a_label_that_is_no_class_id_is_named(tasks, labels, config):
+    rows = [{"text": "good", "label": label} for label in labels]
+    task = make_task(tasks.Films, rows)
+    with pytest.raises(ValueError, match=f"label {labels[1]}.*classes"):
+        task.loss(task.model(**config), task.collate(rows))
+
+
+@pytest.mark.parametrize(
+    ("side", "completion", "ids", "prompt_length"),
+    [
+        ("right", "bad", [2, 7, 7, 7, 4, 9], 4),
+        ("left", "bad", [7, 7, 7, 6, 4, 9], 4),
+        ("right", "bad " * 9, [2, 7, 7, 4, 4, 4], 3),
+    ],
+)
+def test_a_long_prompt_leaves_room_for_its_completion(tasks, caplog, side, completion, ids, prompt_length):
+    task = make_task(tasks.Speech, target="summary", max_length=6)
+    task.tokenizer.truncation_side = side
+    batch = task.collate([{"text": f"good {'film ' * 9} a", "summary": completion}] * 2)
+    assert batch["input_ids"][0].tolist() == ids
+    assert batch["labels"][0].tolist() == [-100] * prompt_length + ids[prompt_length:]
+    assert caplog.text.count("max_length") == 1
 
 
 @pytest.mark.parametrize("other", ["Café", "café ", "cafe\u0301"])

@@ -20,9 +20,13 @@ from ripieno.trainers.randomness import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface_labels import (
     align_word_labels,
+    get_class_id,
     infer_numeric_config,
     renumber,
+    require_class_ids,
     require_distinct,
+    strip_left_padding,
+    to_python,
 )
 from ripieno.trainers.tasks.huggingface_predictions import predict_batch
 from ripieno.trainers.tasks.metrics import (
@@ -93,8 +97,11 @@ class HuggingFaceTask(Task):
     target: ClassVar[str] = ""
     """The column with the labels or the target text. The default is `label` or `labels`."""
 
-    classes: ClassVar[Sequence[str]] = ()
-    """The class names in order of their ids. The default is the sorted string labels of the training data."""
+    classes: ClassVar[Sequence[str | int]] = ()
+    """The class names in order of their ids. The default is the sorted string labels of the training data.
+
+    If all names are integers, an integer label is a name and not an id.
+    """
 
     max_length: ClassVar[int | None] = None
     """The number of tokens at which texts are truncated. The default is the model's limit."""
@@ -159,9 +166,7 @@ class HuggingFaceTask(Task):
 
         This is saved with the model, so that loading the model does not depend on the data.
         """
-        if not all(isinstance(name, str) for name in self.classes):
-            raise ValueError(f"classes is {list(self.classes)}, but must hold strings; read the labels as strings too")
-        config: dict[str, Any] = {"names": list(self.classes)} if self.classes else {}
+        config: dict[str, Any] = {"names": list(map(str, self.classes))} if len(self.classes) else {}
         if self._objective not in ("classification", "tagging"):
             return config
         try:
@@ -329,6 +334,10 @@ class HuggingFaceTask(Task):
     def _class_ids(self) -> Mapping[str, int]:
         return {name: index for index, name in enumerate(self.label_config.get("names", ()))}
 
+    @cached_property
+    def _has_integer_names(self) -> bool:
+        return len(self.classes) > 0 and all(str(name).removeprefix("-").isdigit() for name in self.classes)
+
     def _require_causal(self, config: Any) -> None:
         """Reject models that would learn to copy: encoders see later tokens, and BART's kin do not shift labels."""
         is_encoder = type(config) in import_module("transformers").MODEL_FOR_MASKED_LM_MAPPING
@@ -355,7 +364,7 @@ class HuggingFaceTask(Task):
     def _get_label(self, row: Mapping[str, Any]) -> Any:
         """Return a row's label as Python values, or None."""
         label = next((row[name] for name in self._label_columns if name in row), None)
-        label = list(label) if isinstance(label, tuple) else _to_python(label)
+        label = list(label) if isinstance(label, tuple) else to_python(label)
         return None if isinstance(label, float) and isnan(label) else label  # pandas' missing value
 
     def _encode(self, row: Mapping[str, Any]) -> dict[str, Any]:
@@ -371,8 +380,9 @@ class HuggingFaceTask(Task):
                 "unlabeled rows, or name the label column with `target` in the task"
             )
         if not isinstance(label, list):
-            return {LABELS: self._get_class_id(label)}
-        ids = [self._get_class_id(one) for one in label]
+            return {LABELS: get_class_id(label, self._class_ids, numbers_are_names=self._has_integer_names)}
+        are_names = self._has_integer_names and self._objective == "tagging"  # or else they are multi-hot
+        ids = [get_class_id(one, self._class_ids, numbers_are_names=are_names) for one in label]
         if self._objective == "tagging":
             return {LABELS: ids}
         if all(isinstance(one, str) for one in label):
@@ -384,18 +394,10 @@ class HuggingFaceTask(Task):
             )
         return {LABELS: torch.tensor(ids, dtype=torch.float32)}
 
-    def _get_class_id(self, label: Any) -> Any:
-        if isinstance(label, str) and label not in self._class_ids:
-            raise ValueError(
-                f"the label {label!r} is not among the classes {list(self._class_ids)}; list all class names as "
-                "`classes` in the task"
-            )
-        return self._class_ids[label] if isinstance(label, str) else int(label) if isinstance(label, bool) else label
-
     def _tokenize(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the unpadded model inputs and labels of a row."""
         if self._objective != "answering":  # its labels are positions
-            row = _strip_left_padding(row, () if self._objective in TOKEN_OBJECTIVES else self._label_columns)
+            row = strip_left_padding(row, () if self._objective in TOKEN_OBJECTIVES else self._label_columns)
         label = self._encode(row).get(LABELS)
         if "input_ids" not in row:
             texts = [row[column] for column in self.text]
@@ -413,7 +415,7 @@ class HuggingFaceTask(Task):
                 f"a row has {len(row['input_ids'])} input_ids, but max_length is {self.max_length}; truncate the texts "
                 "when you tokenize them, or remove max_length"
             )
-        inputs = {name: _to_python(value) for name, value in row.items() if name in self._input_columns}
+        inputs = {name: to_python(value) for name, value in row.items() if name in self._input_columns}
         is_plain_text = self._objective == "causal" and not self.target  # its tokens are its labels
         if self._is_unlabeled(row) and not is_plain_text:
             return inputs
@@ -421,7 +423,7 @@ class HuggingFaceTask(Task):
             if not all(name in inputs for name in SPAN):
                 raise ValueError(f"{self.head} needs the answer's token indices in the columns {' and '.join(SPAN)}")
             return inputs
-        label = self._make_token_labels(inputs, _to_python(label))
+        label = self._make_token_labels(inputs, to_python(label))
         return inputs if label is None else {**inputs, LABELS: label}
 
     def _make_token_labels(self, inputs: dict[str, Any], label: Any) -> Any:
@@ -442,12 +444,21 @@ class HuggingFaceTask(Task):
                 'in the task to the column that holds the labels or the target text, as in target = "summary"'
             )
         if self._objective == "causal":
-            completion = [*self.tokenizer(label, add_special_tokens=False)["input_ids"], self.tokenizer.eos_token_id]
-            limit = self.tokenizer.model_max_length
+            prompt, completion = self._fit_completion(ids, label)
             inputs.clear()
-            inputs["input_ids"] = [*ids, *completion][:limit]
-            return [*[IGNORE_INDEX] * len(ids), *completion][:limit]
+            inputs["input_ids"] = [*prompt, *completion]
+            return [*[IGNORE_INDEX] * len(prompt), *completion]
         return self.tokenizer(text_target=label, truncation=True)["input_ids"] if isinstance(label, str) else label
+
+    def _fit_completion(self, prompt: list[int], text: str) -> tuple[list[int], list[int]]:
+        """Return the tokens of a prompt and its completion. As in a pair of texts, the longer is truncated first."""
+        completion = [*self.tokenizer(text, add_special_tokens=False)["input_ids"], self.tokenizer.eos_token_id]
+        limit = self.tokenizer.model_max_length
+        if len(prompt) + len(completion) > limit:
+            self._warn_once(f"some prompts and completions together exceed max_length ({limit}), and are truncated.")
+        length = max(limit - len(completion), limit // 2)
+        prompt = prompt[-length:] if self.tokenizer.truncation_side == "left" else prompt[:length]
+        return prompt, completion[: limit - len(prompt)]
 
     def _forward(self, model: nn.Module, batch: Mapping[str, Any]) -> tuple[Weighted, Any, Tensor]:
         """Return the loss, the outputs, and the labels in the model's numbering."""
@@ -459,6 +470,10 @@ class HuggingFaceTask(Task):
             labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, IGNORE_INDEX)
         if labels is None:
             raise ValueError(f"{self.head} needs labels, but the batch has only {list(batch)}")
+        if self._objective in ("classification", "tagging") and not labels.is_floating_point():
+            config = _get_config(model)
+            if config.num_labels > 1 and getattr(config, "problem_type", None) != "regression":
+                require_class_ids(labels, len(self._class_ids) or config.num_labels)
         if self._class_ids:
             labels = renumber(labels, list(self._class_ids), _get_config(model).id2label)
         outputs = model(**{**batch, LABELS: labels})
@@ -469,17 +484,3 @@ class HuggingFaceTask(Task):
 def _get_config(model: nn.Module) -> Any:
     """Return the configuration of a transformers model, which may be inside a wrapper."""
     return next(module.config for module in model.modules() if hasattr(module, "config"))
-
-
-def _strip_left_padding(row: Mapping[str, Any], kept: Sequence[str]) -> Mapping[str, Any]:
-    """Remove a tokenized row's leading padding from its columns with one value per token, except those in `kept`."""
-    mask = _to_python(row.get("attention_mask"))
-    if not mask or mask[0] or 1 not in mask:
-        return row
-    values = {name: _to_python(value) for name, value in row.items() if name not in kept and "decoder" not in name}
-    per_token = {name: value for name, value in values.items() if isinstance(value, list) and len(value) == len(mask)}
-    return {**row, **{name: value[mask.index(1) :] for name, value in per_token.items()}}
-
-
-def _to_python(value: Any) -> Any:
-    return value.tolist() if hasattr(value, "tolist") else value

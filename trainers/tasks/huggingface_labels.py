@@ -1,4 +1,4 @@
-"""Inference, validation and conversion of the labels of a `HuggingFaceTask`."""
+"""Inference, validation and conversion of the labels and padding of a `HuggingFaceTask`."""
 
 from __future__ import annotations
 
@@ -58,3 +58,44 @@ def renumber(labels: Tensor, names: Sequence[str], id2label: Mapping[int, str]) 
     if labels.is_floating_point():
         return labels.new_zeros(len(labels), len(ids)).index_copy(1, mapping, labels)
     return torch.where(labels == IGNORE_INDEX, labels, mapping[labels.clamp(min=0)])
+
+
+def get_class_id(label: Any, class_ids: Mapping[str, int], *, numbers_are_names: bool) -> Any:
+    """Return the id of a class name. Other labels are returned as numbers."""
+    is_name = isinstance(label, str) or (numbers_are_names and isinstance(label, int) and label != IGNORE_INDEX)
+    if not is_name:
+        return int(label) if isinstance(label, bool) else label
+    if (name := label if isinstance(label, str) else str(int(label))) not in class_ids:
+        fix = "" if isinstance(label, str) else ", or, if the labels are class ids, use names that are not numbers"
+        raise ValueError(
+            f"the label {label!r} is not among the classes {list(class_ids)}; list all class names as `classes` in "
+            f"the task{fix}"
+        )
+    return class_ids[name]
+
+
+def require_class_ids(labels: Tensor, count: int) -> None:
+    """Reject integer labels that are neither ids of `count` classes nor ignored."""
+    try:
+        wrong = labels[(labels != IGNORE_INDEX) & ((labels < 0) | (labels >= count))].tolist()
+    except RuntimeError:  # vmap does not expose values
+        return
+    if wrong:
+        raise ValueError(
+            f"a row has the label {wrong[0]}, but the model's class ids are 0 to {count - 1}; list all label values as "
+            "`classes` in the task, as in classes = (-1, 1), or remove the row if it is unlabeled"
+        )
+
+
+def strip_left_padding(row: Mapping[str, Any], kept: Sequence[str]) -> Mapping[str, Any]:
+    """Remove a tokenized row's leading padding from its columns with one value per token, except those in `kept`."""
+    mask = to_python(row.get("attention_mask"))
+    if not mask or mask[0] or 1 not in mask:
+        return row
+    values = {name: to_python(value) for name, value in row.items() if name not in kept and "decoder" not in name}
+    per_token = {name: value for name, value in values.items() if isinstance(value, list) and len(value) == len(mask)}
+    return {**row, **{name: value[mask.index(1) :] for name, value in per_token.items()}}
+
+
+def to_python(value: Any) -> Any:
+    return value.tolist() if hasattr(value, "tolist") else value
