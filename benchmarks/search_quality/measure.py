@@ -27,9 +27,10 @@ from benchmarks.search_quality.spaces import PROBLEMS
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.searching.space_parsing import read_space
 
-SEEDS, POOL, BUDGET, JUDGE_SEED = 10, 40, 2, 10_000
+SEEDS, POOL = range(10, 20), range(40, 80)  # lower ones were used up by an earlier version of the supernet
+BUDGET, JUDGE_SEED = 2, 10_000
 EPOCHS = {"long": 9.0, "short": 1.0}
-MACRO_SEEDS = range(10_000, 10_500)  # its settings were chosen on seeds below 3,000
+MACRO_SEEDS = range(20_000, 20_500)  # its settings were chosen on seeds below 3,000
 MANY, FIFTH = 20, 4  # random search's larger budget, and a fifth of it
 RANDOM, BY_HAND, MACRO = "random", "by hand", "NAS-Bench-Macro"
 MEASURED = (
@@ -50,7 +51,7 @@ class Job(NamedTuple):
 
 def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Report:
     """Run the settings whose name, such as "MNIST-1D long", contains `part`. `traces` holds NAS-Bench-Macro's table."""
-    seeds, pool = (range(100, 102), range(100, 104)) if quick else (range(SEEDS), range(POOL))
+    seeds, pool = (range(100, 102), range(100, 104)) if quick else (SEEDS, POOL)
     report = Report("search_quality", {"quick": quick, "seeds": len(seeds), "pool": len(pool), "epochs": EPOCHS})
     if traces is not None:
         _measure_macro(json.loads((traces / "cifar10.json").read_text(encoding="utf-8")), report)

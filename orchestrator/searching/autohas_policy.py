@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import exp, isfinite, log, sqrt
 from random import Random
@@ -181,12 +181,12 @@ class Policy:
         """Return a decision's entropy in nats, from 0 to log(options)."""
         return -sum(p * log(p) for p in self.probabilities(number) if p > 0)
 
-    def update(self, samples: Sequence[Sample], frozen: Container[int] = ()) -> None:
+    def update(self, samples: Sequence[Sample]) -> None:
         """Take one ascent step on mean(advantage · score) plus the entropy bonus. Do nothing without samples.
 
         Samples from an older policy are weighted by π_now / π_then, up to ratio_limit. With a baseline, equal rewards
         and constant offsets have no effect. Do not pass a missing result as a reward of 0: slow configurations would
-        die out. The decisions with the indices in `frozen` do not change.
+        die out.
         Cost: O(samples · options), 60 µs for four samples of three decisions.
         """
         if not samples:
@@ -202,8 +202,13 @@ class Policy:
                 if self.settings.entropy:
                     _add(slope, self.settings.entropy / len(samples), self._compute_entropy_gradient(number))
         for number, slope in gradient.items():  # a decision that no sample activated keeps its logits and moments
-            if number not in frozen:
-                self.state.adam.step(number, self.state.logits[number], slope)
+            self.state.adam.step(number, self.state.logits[number], slope)
+
+    def remove_lead(self, number: int) -> None:
+        """Make a decision's most probable option only as probable as the second one."""
+        logits = self.state.logits[number]
+        second = sorted(logits)[-2:][0]
+        logits[:] = [min(logit, second) for logit in logits]
 
     def _compute_advantages(self, rewards: Sequence[float]) -> list[float]:
         if self.settings.ranked and len(rewards) > 1:

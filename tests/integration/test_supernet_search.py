@@ -14,7 +14,8 @@ from torch.utils.data import TensorDataset
 from ripieno import Task
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.running.lifecycle import resume, start
-from ripieno.orchestrator.searching.autohas_policy import rank
+from ripieno.orchestrator.searching.autohas_policy import Policy, rank
+from ripieno.orchestrator.searching.space_discretization import Category
 from ripieno.orchestrator.spec import Spec
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
@@ -88,19 +89,6 @@ def test_an_architectures_gradient_reaches_exactly_its_slice():
     torch.testing.assert_close(weight.grad, nn.functional.pad(alone[0].weight.grad, (1, 1, 0, 0, 0, 2)))
 
 
-def test_layers_before_different_activations_share_weights_and_add_their_own_offsets():
-    def select_layers(activation):
-        supernet.select({"activation": activation})
-        return supernet.bind()[0].weight, supernet.bind()[3].weight
-
-    supernet = Supernet(lambda arguments: Xor().model(**arguments), [{"activation": name} for name in ACTIVATIONS])
-    before = [weight.detach().clone() for weight in select_layers("relu")]
-    sum(weight.sum() for weight in select_layers("relu")).backward()
-    torch.optim.SGD(supernet.parameters(), lr=1).step()
-    for activation, steps in (("relu", (2, 1)), ("none", (1, 1))):
-        torch.testing.assert_close(select_layers(activation), [old - n for old, n in zip(before, steps, strict=True)])
-
-
 @pytest.mark.parametrize(
     ("autohas", "keys", "budget"),
     [
@@ -124,12 +112,20 @@ def test_the_shared_training_follows_the_searched_learning_rate(tmp_path):
     assert rates[-1] == recorder.list_params("trial")[0]["optimizer"]["lr"] > 1e-3
 
 
-def test_choices_without_a_size_stay_uniform_for_half_of_the_training(tmp_path):
+def test_no_option_leads_for_half_of_the_training(tmp_path):
     _, recorder = search(make_spec(tmp_path, {"trainings": 2}))
-    models = [params["subnet"]["model"] for params in recorder.list_params("gradient")]
-    drawn = [params["drawn"] for params in recorder.list_params("gradient")[: len(models) // 2] if "drawn" in params]
-    assert max(exp(log_probability) for _, log_probability in drawn) <= 0.5
-    assert sum(model["activation"] == "relu" for model in models[-20:]) > 15
+    gradients = recorder.list_params("gradient")
+    early = [exp(params["drawn"][1]) for params in gradients[: len(gradients) // 2] if "drawn" in params]
+    assert early == pytest.approx([0.25] * len(early))
+    assert max(exp(params["drawn"][1]) for params in gradients[-20:]) > 0.6
+
+
+@pytest.mark.parametrize(("before", "after"), [([3, -2, 1], [1, -2, 1]), ([0, 5], [0, 0]), ([2], [2])])
+def test_removing_a_lead_keeps_worse_options_behind(before, after):
+    policy = Policy([Category("model.width", tuple(range(len(before))))])
+    policy.state.logits[0] = list(before)
+    policy.remove_lead(0)
+    assert policy.state.logits == [after]
 
 
 def test_ranks_ignore_the_size_of_differences_and_share_ties():

@@ -7,7 +7,6 @@ Each architecture is built by `Task.model`, and its parameters are replaced by s
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import groupby
 from typing import Any, NamedTuple
 
 import torch
@@ -20,22 +19,18 @@ from ripieno.trainers.randomness import seed_rngs
 
 
 class _Use(NamedTuple):
-    """A trainable parameter of an architecture. `neighbors` are the types of the parameterless layers next to it."""
+    """A trainable parameter of an architecture."""
 
     owner: nn.Module
     name: str
     parameter: nn.Parameter
     key: str
-    neighbors: str
 
 
 class Supernet(nn.Module):
     """The weights that all architectures of a search space share.
 
-    A layer next to a choice of parameterless layers, such as activations or pooling, adds an offset per option to its
-    shared weights. With shared weights alone, the layer would adapt to whichever option is ahead, and lock it in. With
-    separate weights, each would get only a fraction of the training. BatchNorm always uses the statistics of its batch,
-    since running ones belong to one architecture.
+    BatchNorm always uses the statistics of its batch, since running ones belong to one architecture.
 
     Args:
         build: Builds the model with these arguments.
@@ -47,18 +42,11 @@ class Supernet(nn.Module):
         self._build, self._largest, self._seed = build, covering[-1], torch.initial_seed()
         self._selected: list[tuple[nn.Module, list[_Use]]] = []  # in a list, so that it is not a submodule
         self._names: dict[str, str] = {}  # sharing key -> name of the shared parameter
-        self._offsets: dict[tuple[str, str], str] = {}  # sharing key and neighbors -> name of the offset
         initial: dict[str, Tensor] = {}
-        options: dict[str, dict[str, None]] = {}  # sharing key -> its neighbors, in order
         for arguments in reversed(covering):
             for use in _list_uses(build(arguments)):
                 name = self._names.setdefault(use.key, _make_unique(use.name, initial))
                 initial[name] = _cover(initial.get(name), use)
-                options.setdefault(use.key, {})[use.neighbors] = None
-        for key, name in self._names.items():
-            for neighbors in options[key] if len(options[key]) > 1 else ():
-                offset = self._offsets[key, neighbors] = _make_unique(name, initial)
-                initial[offset] = torch.zeros_like(initial[name])
         for name, tensor in initial.items():
             self._register(name, nn.Parameter(tensor))
 
@@ -97,8 +85,6 @@ class Supernet(nn.Module):
         name, shape = self._names.get(use.key), use.parameter.shape
         whole: Tensor | None = None if name is None else self.get_parameter(name)
         if whole is not None and all(map(int.__le__, shape, whole.shape)):
-            if offset := self._offsets.get((use.key, use.neighbors)):
-                whole = whole + self.get_parameter(offset)
             kernel = is_kernel(use.name, use.owner)
             return whole if whole.shape == shape else whole[find_region(shape, whole.shape, kernel)]
         raise ModelUnsupported(
@@ -122,25 +108,11 @@ def _make_unique(name: str, taken: Mapping[str, Tensor]) -> str:
 
 
 def _list_uses(model: nn.Module) -> Iterator[_Use]:
-    neighbors: dict[nn.Module, str] = {}
     for path, owner in model.named_modules():
-        neighbors |= _find_neighbors(owner) if owner._modules else {}
         for leaf, parameter in owner._parameters.items():
             if parameter is not None and parameter.requires_grad:
                 name = f"{path}.{leaf}".lstrip(".")
-                key = make_sharing_key(name, parameter.shape, owner)
-                yield _Use(owner, name, parameter, key, neighbors.get(owner, ""))
-
-
-def _find_neighbors(parent: nn.Module) -> dict[nn.Module, str]:
-    """Attribute each run of parameterless children to the layers just before it, or else to those just after it."""
-    kinds = groupby(parent.children(), lambda one: "layer" if one._parameters else "block" if one._modules else "")
-    runs = [("block", []), *((kind, list(run)) for kind, run in kinds), ("block", [])]
-    neighbors: dict[nn.Module, str] = {}
-    for before, (kind, run), after in zip(runs, runs[1:], runs[2:], strict=False):
-        for layer in () if kind else (before if before[0] == "layer" else after)[1]:
-            neighbors[layer] = " ".join([neighbors.get(layer, ""), *(type(one).__name__ for one in run)])
-    return neighbors
+                yield _Use(owner, name, parameter, make_sharing_key(name, parameter.shape, owner))
 
 
 def _cover(known: Tensor | None, use: _Use) -> Tensor:

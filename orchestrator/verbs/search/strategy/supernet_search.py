@@ -26,9 +26,9 @@ from ripieno.orchestrator.verbs.train.strategy.state import State as TrainingSta
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 
 WARM_UP = 0.15  # share of the shared training before the architecture policy starts to learn
-CHOICE_WARM_UP = 0.55  # the same for decisions that are not numbers, whose best option often learns slowly at first
-EXPLORATION = 0.1  # default floor of that policy, so that options that are behind keep being trained
-POLICY_DISTANCE = 12.0  # its learning rate times its number of updates
+TIED = 0.55  # share during which the two best options of each decision stay equally probable
+EXPLORATION = 0.3  # default floor of that policy, so that options that are behind keep being trained
+POLICY_DISTANCE = 24.0  # its learning rate times its number of updates
 TUNING_DISTANCE = 2.0  # the same for the policy of the optimizer's values
 TUNING_SHARE, TUNING_UPDATES = 0.3, 40  # its share of the search's cost, and its maximum number of updates
 TIMED_GRADIENTS = 20  # gradients whose mean time converts GPU-seconds to steps
@@ -40,7 +40,7 @@ class SupernetSettings:
 
     Attributes:
         architecture, tuning: The decisions about the model, and about numeric options of the optimizer.
-        final: Its `top` and `seeds` are upper bounds, lowered until confirmation takes at most half of the budget.
+        final: Its `top` and `seeds` are upper bounds, lowered to one run or a third of the budget.
         candidates: Rewards per policy update.
         validation: Validation samples per reward.
         horizon: Minimum number of steps on temporary weights.
@@ -104,6 +104,10 @@ class SupernetSearch(PolicySearch):
     Each gradient is that of an architecture drawn from the policy. Before computing it, the worker scores the
     architecture with a forward pass on validation data. A value of the optimizer is scored on temporary weights that
     were stepped with it, and the shared training uses the policy's mean values.
+
+    Shared weights adapt to whichever option is drawn most, which would lock in an early lead. At first, the policy may
+    therefore drop bad options but not pick a winner. Booleans are exempt: a supernet whose connections keep switching
+    on and off learns too slowly to rank anything.
 
     Short horizons favor large learning rates on new weights and tiny ones on trained weights. Optimizer values are
     therefore scored over several steps and only during the warm-up, and the result is the policy's geometric mean
@@ -224,7 +228,7 @@ class SupernetSearch(PolicySearch):
         timed = settings.gpu_s and state.timed and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)
         limits = settings.trainings and settings.trainings * whole, settings.steps, timed
         budget = min(filter(None, limits), default=2 * whole)
-        runs = min(final.top * final.seeds, max(1, int(budget / whole / 2)))
+        runs = min(final.top * final.seeds, max(1, int(budget / whole / 3)))
         top = min(final.top, runs)
         search = budget - top * (runs // top) * whole
         scoring = self._count_forward(self.validation_samples)
@@ -334,10 +338,11 @@ class SupernetSearch(PolicySearch):
         samples = [
             Sample(cell, value, probability) for (cell, _, probability), value in zip(pending, values, strict=True)
         ]
-        is_early = state.gradients < CHOICE_WARM_UP * plan.gradients
-        policy.update(
-            samples, [n for n, decision in enumerate(policy.decisions) if is_early and not _is_numeric(decision)]
-        )
+        policy.update(samples)
+        if policy is self.policy and state.gradients < TIED * plan.gradients:
+            for number, decision in enumerate(policy.decisions):
+                if not all(isinstance(option, bool) for option in decision.options):
+                    policy.remove_lead(number)
         state.rows += 1
         metrics = {
             "update": float(state.rows),
@@ -375,10 +380,6 @@ def compute_policy_rate(updates: float) -> float:
     return min(0.3, POLICY_DISTANCE / updates)
 
 
-def _is_numeric(decision: Category) -> bool:
-    return all(isinstance(option, int | float) for option in decision.options)
-
-
 def _enlarge(decisions: Sequence[Category], cell: Cell, probability: float, random: Random) -> Cell:
     """Replace each numeric choice by its largest option with this probability.
 
@@ -387,7 +388,7 @@ def _enlarge(decisions: Sequence[Category], cell: Cell, probability: float, rand
     enlarged, parents = list(cell), {decision.parent for decision in decisions}
     for number, decision in enumerate(decisions):
         options: Sequence[Any] = decision.options
-        is_size = number not in parents and _is_numeric(decision)
+        is_size = number not in parents and all(isinstance(option, int | float) for option in options)
         if is_size and cell[number] != NOT_MADE and random.random() < probability:
             enlarged[number] = options.index(max(options))
     return tuple(enlarged)
