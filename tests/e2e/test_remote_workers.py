@@ -40,14 +40,14 @@ def test_a_two_host_worker_takes_the_same_steps_as_on_one_host(hosts: Hosts, tmp
 
         def command(name: str, argument: str, namespaces: Sequence[str] = ()) -> Command:
             log_file, entry = (
-                tmp_path / f"said-{len(list(tmp_path.iterdir()))}",
+                tmp_path / f"output-{len(list(tmp_path.iterdir()))}",
                 f"tests.support.two_host_worker:{name}",
             )
             return stack.enter_context(
                 Command(entry, argument, output=log_file, folder=tmp_path, namespaces=namespaces)
             )
 
-        command("lend", json.dumps([hosts[1].address, str(place)]), hosts[1].list_namespaces("net", "mnt"))
+        command("start_peer_host", json.dumps([hosts[1].address, str(place)]), hosts[1].list_namespaces("net", "mnt"))
         wait_until(place.exists, within_s=60)
         apart, together = command("work", str(place), hosts[0].list_namespaces("net")), command("work", "")
         assert (apart.wait(300), together.wait(300)) == (0, 0), apart.read_output() + together.read_output()

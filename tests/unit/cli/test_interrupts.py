@@ -20,13 +20,13 @@ import os, sys, time
 from pathlib import Path
 from ripieno.orchestrator.cli.foreground_run import run_in_foreground as in_foreground
 from ripieno.orchestrator.summary.outcome import Outcome
-from tests.support.recorded_events import spec_of, wakes_of
+from tests.support.recorded_events import make_spec, record_event_batches
 
-spec = spec_of(quorum="full")
+spec = make_spec(quorum="full")
 
 def go(views, stop):
-    for wake, actions in wakes_of(spec):
-        views[0].observe(wake, actions)
+    for batch, actions in record_event_batches(spec):
+        views[0].observe(batch, actions)
     print("ready", file=sys.stderr, flush=True)
     print("from python")
     os.write(1, b"from native code\\n")
