@@ -12,10 +12,10 @@ from typing import Any
 OPERATORS: Mapping[type[ast.AST], Callable[..., Any]] = {
     ast.Add: operator.add,
     ast.Sub: operator.sub,
-    ast.Mult: operator.mul,
+    ast.Mult: lambda left, right: _require_number(left) * _require_number(right),
     ast.Div: operator.truediv,
     ast.FloorDiv: operator.floordiv,
-    ast.Mod: operator.mod,
+    ast.Mod: lambda left, right: _require_number(left) % right,
     ast.USub: operator.neg,
     ast.Not: operator.not_,
     ast.Eq: operator.eq,
@@ -39,6 +39,20 @@ class ConstraintInvalid(ValueError):
 def find_constraint_names(text: str) -> Iterator[str]:
     """Yield the parameter names in a constraint. Raises ConstraintInvalid."""
     yield from _find_names(_parse(text))
+
+
+def find_compared_strings(text: str) -> Iterator[tuple[str, str]]:
+    """Yield (parameter name, string) for each `==`, `!=` or `in [...]` of the two. Raises ConstraintInvalid."""
+    for node in ast.walk(_parse(text)):
+        if isinstance(node, ast.Compare) and len(node.ops) == 1:
+            left, right = node.left, node.comparators[0]
+            if isinstance(node.ops[0], ast.Eq | ast.NotEq):
+                pairs = [(left, right), (right, left)]
+            else:
+                pairs = [(left, item) for item in getattr(right, "elts", ())]
+            for name, value in pairs:
+                if isinstance(value, ast.Constant) and isinstance(value.value, str):
+                    yield ast.unparse(name), value.value
 
 
 def satisfies(text: str, config: Mapping[str, Any], *, legacy: bool = False) -> bool:
@@ -111,6 +125,12 @@ def _evaluate(node: ast.expr, config: Mapping[str, Any]) -> Any:
             pairs = zip(ops, pairwise([_evaluate(part, config) for part in (left, *others)]), strict=True)
             return _combine((_apply(OPERATORS[type(op)], *pair) for op, pair in pairs), decisive=False)
     raise AssertionError(node)
+
+
+def _require_number(value: Any) -> Any:
+    if isinstance(value, str | list):  # repeating or padding one could take any amount of memory
+        raise TypeError(f"* and % need numbers, not {value!r}")
+    return value
 
 
 def _apply(function: Callable[..., Any], *operands: Any) -> Any:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
 
 from ripieno.orchestrator.formatting import did_you_mean
-from ripieno.orchestrator.searching.constraints import ConstraintInvalid, find_constraint_names
-from ripieno.orchestrator.searching.space import Config, Space
+from ripieno.orchestrator.searching.constraints import ConstraintInvalid, find_compared_strings, find_constraint_names
+from ripieno.orchestrator.searching.space import Choice, Config, Space
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
@@ -54,6 +55,18 @@ def validate_constraints(spec: Spec, space: Space) -> Iterator[Violation]:
 def apply_constraints(spec: Spec, space: Space) -> Space:
     """Return the space with the search's constraints, or unchanged if they are invalid (reported elsewhere)."""
     return space if any(validate_constraints(spec, space)) else add_constraints(spec, space)
+
+
+def warn_of_unknown_choices(space: Space) -> None:
+    """Warn if a constraint compares a parameter with a string that it never has, which may void the constraint."""
+    choices: dict[str, list[object]] = {}
+    for _, parameter in walk_parameters(space):
+        options = parameter.domain.options if isinstance(parameter.domain, Choice) else ()
+        choices.setdefault(parameter.name, []).extend(option.value for option in options)
+    for name, value in (pair for text in space.constraints for pair in find_compared_strings(text)):
+        if name in choices and value not in choices[name]:
+            message = "warning: search.constraints compares %s with %r, which is not among its choices %s."
+            logging.getLogger("ripieno").warning(message, name, value, choices[name])
 
 
 def find_syntax_error(text: str, known: set[str]) -> str:

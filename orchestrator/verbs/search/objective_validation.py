@@ -19,7 +19,11 @@ from ripieno.orchestrator.searching.space import Space
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
-from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, find_syntax_error
+from ripieno.orchestrator.verbs.search.constraint_validation import (
+    apply_constraints,
+    find_syntax_error,
+    warn_of_unknown_choices,
+)
 from ripieno.orchestrator.verbs.search.preflight import check_warm_start
 from ripieno.orchestrator.verbs.search.settings_and_results import get_search_section
 from ripieno.orchestrator.verbs.search.validation import validate_sampling
@@ -128,8 +132,11 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     """Load the function in a child process, or look up the command's program."""
     search = get_search_section(spec)
     space, faults = read_space(search.space)
-    if search.start_from is not None and not faults:
-        yield from check_warm_start(spec, search, apply_constraints(spec, space))
+    if not faults:
+        space = apply_constraints(spec, space)
+        warn_of_unknown_choices(space)
+        if search.start_from is not None:
+            yield from check_warm_start(spec, search, space)
     if any(_validate_target(search, space)) or spec.environment.image:  # this process is outside the image
         return
     if search.command:

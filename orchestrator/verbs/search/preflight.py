@@ -18,7 +18,7 @@ from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_block
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
-from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints
+from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.verbs.search.preflight_models import check_search_models
 from ripieno.orchestrator.verbs.search.validation import is_valid_value
 from ripieno.orchestrator.verbs.train.preflight import check_scheduler
@@ -51,6 +51,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     if faults:
         return
     space = apply_constraints(spec, space)
+    warn_of_unknown_choices(space)
     places: dict[str, Keys] = {
         parameter.name: (*SPACE, *keys) for keys, parameter in reversed([*walk_parameters(space)])
     }

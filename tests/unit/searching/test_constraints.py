@@ -17,6 +17,7 @@ from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.verbs.search.constraint_validation import warn_of_unknown_choices
 from ripieno.orchestrator.verbs.search.verb import build_scope
 from ripieno.testing.simulated_search import SimulatedSearch
 
@@ -77,6 +78,18 @@ def test_an_or_over_a_conditional_parameter_holds_in_new_runs(behavior: int, vio
 def test_other_expressions_are_rejected(text: str) -> None:
     with pytest.raises(ConstraintInvalid):
         list(find_constraint_names(text))
+
+
+@pytest.mark.parametrize("text", ["kind * 9 == 'x'", "9 * [b] == [1]", "'%9d' % b == 'x'"])
+def test_strings_and_lists_are_not_repeated_or_padded(text):
+    with pytest.raises(TypeError):
+        satisfies(text, {"kind": "x", "b": 1})
+
+
+def test_a_string_that_is_no_choice_gets_a_warning(caplog):
+    texts = ("kind != 'X' or b > 1", "kind in ('y', 'z')", "'2' == b", "kind == 'x' or kind in 'xyz' or 'q' in kind")
+    warn_of_unknown_choices(replace(SPACE, constraints=texts))
+    assert [record.args[:2] for record in caplog.records] == [("kind", "X"), ("kind", "z"), ("b", "2")]
 
 
 @pytest.mark.parametrize("method", ["random", "sobol", "grid", "tpe", "asha", "successive_halving", "median"])
