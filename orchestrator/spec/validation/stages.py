@@ -75,7 +75,7 @@ def _validate_merge_after_search(merge: Merge, prefix: Keys, search: Search, pla
     """Check that the models of the preceding search can be merged."""
     if count_kept_models(search) < 2 and merge.base is None:
         why = f"needs at least 2 models, but the preceding search ({format_keys(place)}) keeps 1. "
-        budget = ", and search.method.autohas.trainings to at least 4" if search.has_supernet else ""
+        budget = ", and search.method.autohas.trainings to at least 6" if search.has_supernet else ""
         fix = f"Set search.keep, search.trials and any search.confirm.top to at least 2{budget}."
         yield reject((*prefix, "merge"), why + fix, place)
     by_weights = [name for recipe in merge.method for name in recipe if name not in ANY_ARCHITECTURE]

@@ -50,7 +50,7 @@ ONE = "goes on from a search that leaves one model (search), which would only be
         ([search(method="autohas", keep=1), merge(method="ensemble")], "then.0.merge … 2 … 1"),
         (
             [
-                search(method={"autohas": {"trainings": 2}}, space={"model.width": {"choice": [8, 16]}}),
+                search(method={"autohas": {"trainings": 5}}, space={"model.width": {"choice": [8, 16]}}),
                 merge(method="ensemble"),
             ],
             "then.0.merge … 2 … 1",
