@@ -74,7 +74,7 @@ def time_search(folder: Path, method: str, trials: int, workers: int, prefetch: 
     def opened(started: Started, spec: Spec, values: SharedFolder) -> Pool:
         return open_remote_pool(started, spec, values, Entered(ENTRY, fork_server))
 
-    with fork_server.held():
+    with fork_server.acquire():
         outcome = start(spec, open_pool=opened, observers=[clock], fork_server=fork_server)
     ended_s = time.perf_counter()
     assert outcome.outcome == "done", outcome

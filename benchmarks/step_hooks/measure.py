@@ -51,7 +51,7 @@ def measure(*, quick: bool) -> Report:
     keep_freed_memory()
     torch.set_num_threads(1)
     server = ForkServer.new(WORKER_MODULES, build_base_environment(1, get_hash_seed()))
-    with server.held():
+    with server.acquire():
         for size, count in steps.items():
             samples = WORKERS * BATCH_SIZE * (count + WARM_UP) * WINDOWS
             with tempfile.TemporaryDirectory() as folder, Ours(Path(folder), size, WORKERS, samples, server) as run:

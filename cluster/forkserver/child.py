@@ -19,7 +19,7 @@ PR_SET_PDEATHSIG, PR_SET_NAME = 1, 15
 LINE_BUFFERED = 1
 
 
-def run_child(asked_by: socket.socket, size: int, streams: Sequence[int], *, outlives: bool) -> NoReturn:
+def run_child(requester: socket.socket, size: int, streams: Sequence[int], *, outlives: bool) -> NoReturn:
     """Read the request, run it, and exit. Never returns."""
     status = 1
     try:
@@ -29,7 +29,7 @@ def run_child(asked_by: socket.socket, size: int, streams: Sequence[int], *, out
         for number, descriptor in enumerate(streams):
             os.dup2(descriptor, number)
             os.close(descriptor)
-        request = Request.from_bytes(_read(asked_by, size))
+        request = Request.from_bytes(_read(requester, size))
         ctypes.CDLL(None).prctl(PR_SET_NAME, request.name.encode())
         os.environ.clear()
         os.environ.update(request.environment)
@@ -40,7 +40,7 @@ def run_child(asked_by: socket.socket, size: int, streams: Sequence[int], *, out
         reopen_standard_streams()
         libc = ctypes.CDLL(None)
         libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, LINE_BUFFERED, 0)  # os._exit flushes no C stream
-        status = _run_entry(request, asked_by)
+        status = _run_entry(request, requester)
     finally:
         with suppress(Exception):
             sys.stdout.flush()
@@ -48,7 +48,7 @@ def run_child(asked_by: socket.socket, size: int, streams: Sequence[int], *, out
         os._exit(status)
 
 
-def _run_entry(request: Request, asked_by: socket.socket) -> int:
+def _run_entry(request: Request, requester: socket.socket) -> int:
     """Run the entry point and return the exit status."""
     try:
         call_entry(request.entry, request.argument, request.path)
@@ -60,7 +60,7 @@ def _run_entry(request: Request, asked_by: socket.socket) -> int:
     except BaseException as error:
         traceback.print_exc()
         with suppress(OSError):
-            send_status(asked_by, told=repr(error))
+            send_status(requester, told=repr(error))
         return 1
     return 0
 

@@ -46,17 +46,17 @@ class ChildEnded(Exception):
 
     Attributes:
         status: Exit status as in `subprocess`, or None if the fork server died too.
-        told: The repr of its uncaught exception, or "".
+        error: The repr of its uncaught exception, or "".
     """
 
-    def __init__(self, status: int | None, told: str = "") -> None:
-        super().__init__(status, told)
-        self.status, self.told = status, told
+    def __init__(self, status: int | None, error: str = "") -> None:
+        super().__init__(status, error)
+        self.status, self.error = status, error
 
     def __str__(self) -> str:
         if self.status is None:
             return "ended because its fork server died"
-        return f"ended with {self.told or f'status {self.status}'}"
+        return f"ended with {self.error or f'status {self.status}'}"
 
 
 class Child:
@@ -66,7 +66,7 @@ class Child:
         self._connection, self._unread = connection, b""
         close_on_fork(connection.fileno())  # a process forked by user code would keep the child alive
         self._pid: int | None = None
-        self._told = ""
+        self._error = ""
         self._status: int | None = None
         self.on_close: Callable[[], None] = lambda: None
 
@@ -83,7 +83,7 @@ class Child:
         while self._status is None:
             self._listen(None if last_s is None else max(0.001, last_s - time.monotonic()))
         if self._status:
-            raise ChildEnded(self._status, self._told)
+            raise ChildEnded(self._status, self._error)
 
     def kill(self) -> None:
         """Send SIGKILL if the process is running. Does not wait."""
@@ -114,7 +114,7 @@ class Child:
         *lines, self._unread = (self._unread + received).split(b"\n")
         for text in map(json.loads, lines):
             self._pid = text.get("pid", self._pid)
-            self._told = text.get("told", self._told)
+            self._error = text.get("told", self._error)
             self._status = text.get("status", self._status)
 
 
@@ -141,7 +141,7 @@ class ForkServer:
         """Return the fork server of this process or an ancestor, if any."""
         return cls(**json.loads(os.environ[FORK_SERVER_ENV])) if FORK_SERVER_ENV in os.environ else None
 
-    def held(self) -> socket.socket:
+    def acquire(self) -> socket.socket:
         """Start the server if necessary, and return a socket that keeps it alive. Raises ForkServerUnavailable.
 
         Cost: 0.1 s.
@@ -210,7 +210,7 @@ class ForkServer:
         request = Request(
             entry, argument, name, path, variables, folder or str(Path.cwd()), niceness, _get_umask()
         ).to_bytes()
-        connection = self.held()
+        connection = self.acquire()
         try:
             socket.send_fds(connection, [HEAD.pack(len(request), outlives)], streams)
             connection.sendall(request)

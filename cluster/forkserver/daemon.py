@@ -61,10 +61,10 @@ def fork_daemon(name: str, listener: int, folder: Path, modules: Sequence[str], 
 
 
 def _redirect_to_null(*streams: int) -> None:
-    nowhere = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for stream in streams:
-        os.dup2(nowhere, stream)
-    os.close(nowhere)
+        os.dup2(devnull, stream)
+    os.close(devnull)
 
 
 def _set_command_line(*words: str) -> None:

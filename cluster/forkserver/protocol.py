@@ -45,6 +45,6 @@ class Request:
         return cls(**json.loads(body))
 
 
-def send_status(connection: socket.socket, **what: int | str) -> None:
+def send_status(connection: socket.socket, **fields: int | str) -> None:
     """Send one JSON line with `pid`, `told` (the child's exception) or `status` (its exit code)."""
-    connection.sendall(json.dumps(what).encode() + b"\n")
+    connection.sendall(json.dumps(fields).encode() + b"\n")

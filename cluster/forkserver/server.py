@@ -19,7 +19,7 @@ LINGER_S = 5.0
 
 MEMORY = Path("/dev/shm")
 
-GONE = select.POLLRDHUP | select.POLLHUP | select.POLLERR
+HANG_UP = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class Forked:
     """A child, its requester's connection, and whether it outlives the requester."""
 
     pid: int
-    asked_by: socket.socket
+    requester: socket.socket
     outlives: bool
 
 
@@ -46,18 +46,18 @@ def serve(listener: socket.socket) -> None:
             if number == listener.fileno():
                 connection, _ = listener.accept()
                 connections[connection.fileno()] = connection
-                poll.register(connection, select.POLLIN | GONE)
+                poll.register(connection, select.POLLIN | HANG_UP)
             elif number in children:
                 child = children.pop(number)
                 poll.unregister(number)
                 os.close(number)
                 _report_exit(child)
                 reap_scratch(MEMORY)
-                if child.asked_by.fileno() in connections:
-                    _close(poll, connections, child.asked_by.fileno())
-            elif number in connections and event & GONE:
+                if child.requester.fileno() in connections:
+                    _close(poll, connections, child.requester.fileno())
+            elif number in connections and event & HANG_UP:
                 for child in children.values():
-                    if child.asked_by is connections[number] and not child.outlives:
+                    if child.requester is connections[number] and not child.outlives:
                         os.kill(child.pid, signal.SIGKILL)
                 _close(poll, connections, number)
             elif number in connections:
@@ -68,15 +68,15 @@ def serve(listener: socket.socket) -> None:
                 process = os.pidfd_open(forked.pid)
                 children[process] = forked
                 poll.register(process, select.POLLIN)
-                poll.modify(number, GONE)  # the child reads the request body
+                poll.modify(number, HANG_UP)  # the child reads the request body
     reap_scratch(MEMORY)  # a child's own children may have held a folder's lock a little longer
 
 
 def _fork(
-    listener: socket.socket, connections: dict[int, socket.socket], processes: list[int], asked_by: socket.socket
+    listener: socket.socket, connections: dict[int, socket.socket], processes: list[int], requester: socket.socket
 ) -> Forked | None:
     """Fork a child, or return None if the request is malformed."""
-    head, descriptors, _, _ = socket.recv_fds(asked_by, HEAD.size, STREAMS)
+    head, descriptors, _, _ = socket.recv_fds(requester, HEAD.size, STREAMS)
     if len(head) != HEAD.size or len(descriptors) != STREAMS:
         for descriptor in descriptors:
             os.close(descriptor)
@@ -88,14 +88,14 @@ def _fork(
         for process in processes:
             os.close(process)
         for connection in connections.values():
-            if connection is not asked_by:
+            if connection is not requester:
                 connection.close()
-        run_child(asked_by, size, descriptors, outlives=outlives)
+        run_child(requester, size, descriptors, outlives=outlives)
     for descriptor in descriptors:
         os.close(descriptor)
     with suppress(OSError):  # the requester is gone; the next poll reports that
-        send_status(asked_by, pid=pid)
-    return Forked(pid, asked_by, outlives)
+        send_status(requester, pid=pid)
+    return Forked(pid, requester, outlives)
 
 
 def _report_exit(child: Forked) -> None:
@@ -103,7 +103,7 @@ def _report_exit(child: Forked) -> None:
     with suppress(ProcessLookupError):
         os.killpg(child.pid, signal.SIGKILL)  # its remaining descendants
     with suppress(OSError):  # the requester is gone
-        send_status(child.asked_by, status=os.waitstatus_to_exitcode(status))
+        send_status(child.requester, status=os.waitstatus_to_exitcode(status))
 
 
 def _close(poll: select.poll, connections: dict[int, socket.socket], number: int) -> None:

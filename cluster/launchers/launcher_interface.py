@@ -122,7 +122,7 @@ class Launcher(Protocol):
 
 def describe_exit(end: BaseException) -> str:
     """Describe how a process died, as a clause."""
-    if isinstance(end, ChildEnded) and end.status is not None and not end.told:
+    if isinstance(end, ChildEnded) and end.status is not None and not end.error:
         return _describe_status(end.status)
     if isinstance(end, EngineUnreachable):
         return f"did not start, because {end}"
@@ -155,7 +155,7 @@ class RestartPolicy:
         """True if the member died soon after starting at least twice in a row."""
         return self._used >= 2
 
-    def pause_s(self, lived_s: float) -> float | None:
+    def record_death(self, lived_s: float) -> float | None:
         """Count a death and return the delay before the restart, or None if the limit is reached."""
         if lived_s >= HEALTHY_S:
             self._used = 0

@@ -110,7 +110,7 @@ class LocalProcesses:
             if stop.is_set():
                 return
             watcher.died(member.name, reason)
-            pause_s = restarts.pause_s(time.monotonic() - started_s)
+            pause_s = restarts.record_death(time.monotonic() - started_s)
             if pause_s is None:
                 log.error("member_given_up", member=member.name, reason=reason)
                 return

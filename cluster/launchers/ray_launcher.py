@@ -327,7 +327,7 @@ class RayLauncher:
         if allocation.next_reservation is not None:
             self._switch_reservation(allocation)
         watcher.died(name, reason)
-        pause_s = allocation.restarts.pause_s(time.monotonic() - launch.started_s)
+        pause_s = allocation.restarts.record_death(time.monotonic() - launch.started_s)
         if pause_s is None:
             log.error("member_given_up", member=name, reason=reason)
         else:

@@ -106,7 +106,7 @@ def start_warm_fork_server() -> Iterator[ForkServer]:
     fork_server = ForkServer.new(MODULES, build_base_environment(threads=1, hashed_by=get_hash_seed()))
     with ExitStack() as stack:
         with suppress(ForkServerUnavailable):  # reported when the first run starts
-            stack.enter_context(fork_server.held())
+            stack.enter_context(fork_server.acquire())
         yield fork_server
 
 

@@ -80,7 +80,7 @@ class Prestart:
         with ExitStack() as stack:
             try:
                 with suppress(ForkServerUnavailable):  # reported later, where the fork server is needed
-                    stack.enter_context(held or fork_server.held())
+                    stack.enter_context(held or fork_server.acquire())
                 from ripieno.cluster.launchers import connect_to_ray
 
                 stack.enter_context(connect_to_ray(self.address, **_size_local_ray(spec)))

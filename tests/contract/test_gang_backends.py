@@ -96,7 +96,7 @@ def fork_server() -> Iterator[ForkServer]:
     """The fork server of a run whose workers use DeepSpeed."""
     environment = {HASH_SEED: "0", "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
     fork_server = ForkServer.new([*WORKER_MODULES, *TRAINER_MODULES["deepspeed"]], environment)
-    with fork_server.held():
+    with fork_server.acquire():
         yield fork_server
 
 

@@ -16,7 +16,7 @@ from ripieno.trainers import Context
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
 from ripieno.trainers.distributed.parameter_shards import Shards
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import Training
+from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.distributed.vector_transfer import Owner, Range, VectorTransfer
 from tests.support import standin
 
@@ -63,7 +63,7 @@ def test_one_fsdp_rank_of_eight_peaks_at_a_quarter_of_the_model(rank, frozen_bas
 
     def build(layers=LAYERS):
         arguments = {"layers": layers, "frozen_base": frozen_base}
-        gang.model(arguments, Training(engine="fsdp"), Context(Deep(), 0, gang.ranks.device), {})
+        gang.model(arguments, TrainerSettings(engine="fsdp"), Context(Deep(), 0, gang.ranks.device), {})
 
     build(layers=6)  # imports
     with standin.measure() as usage:
@@ -76,7 +76,7 @@ def test_one_fsdp_rank_of_eight_peaks_at_a_quarter_of_the_model(rank, frozen_bas
 def test_a_model_that_was_built_whole_reaches_the_device_one_block_at_a_time():
     model, ranks = Deep().model(layers=32), join_as_one_of_eight(standin.get_device())
     with standin.measure() as usage:
-        GangModel(model, Training(engine="fsdp"), ranks, {})
+        GangModel(model, TrainerSettings(engine="fsdp"), ranks, {})
     assert usage.peak_bytes <= MODEL_BYTES * 32 / LAYERS / 4
 
 
@@ -84,7 +84,9 @@ def test_a_model_that_was_built_whole_reaches_the_device_one_block_at_a_time():
 def test_one_zero_3_rank_of_eight_holds_only_its_partitions():
     """DeepSpeed does not support the stand-in, so this runs on the CPU, in the child that the marker provides."""
     gang = Gang(join_as_one_of_eight(torch.device("cpu")))
-    training = Training(engine="deepspeed", options={"stage": 3, "config": {}}, optimizer={"name": "sgd", "lr": 0.1})
+    training = TrainerSettings(
+        engine="deepspeed", options={"stage": 3, "config": {}}, optimizer={"name": "sgd", "lr": 0.1}
+    )
     gang.model({"layers": 6}, training, Context(Deep(), 0), {})
     host_bytes = measure_host_peak(lambda: gang.model({}, training, Context(Deep(), 0), {}))
     assert host_bytes <= MODEL_BYTES / 2  # an eighth each for weights, master weights and gradients

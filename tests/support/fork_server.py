@@ -28,5 +28,5 @@ def describe_fork_server() -> ForkServer:
 def get_fork_server() -> ForkServer:
     """Return the running fork server. It lives as long as any process that called this."""
     fork_server = describe_fork_server()
-    _held.append(fork_server.held())
+    _held.append(fork_server.acquire())
     return fork_server

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from ripieno.trainers.distributed.loss_module import find_fsdp_blocks
-from ripieno.trainers.distributed.settings import UNSHARDED_HINT, Training
+from ripieno.trainers.distributed.settings import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.errors import ModelUnsupported
 
 
-def require_shardable(module: nn.Module, training: Training) -> None:
+def require_shardable(module: nn.Module, training: TrainerSettings) -> None:
     """Raise ModelUnsupported if the backend would have to shard a TorchScript module."""
     if training.shards_weights and any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
         raise ModelUnsupported(f"{training} cannot shard TorchScript (torch.jit) modules. {UNSHARDED_HINT}")
@@ -30,7 +30,7 @@ class Lockstep:
         ModelUnsupported: See `require_shardable`.
     """
 
-    def __init__(self, module: nn.Module, training: Training) -> None:
+    def __init__(self, module: nn.Module, training: TrainerSettings) -> None:
         self._training, self._order_hash = training, 0
         require_shardable(module, training)
         gathered = find_fsdp_blocks(module) if training.engine == "fsdp" else [*module.modules()]

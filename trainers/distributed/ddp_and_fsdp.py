@@ -15,7 +15,7 @@ from ripieno.trainers.distributed.loss_module import LossModule, find_fsdp_block
 from ripieno.trainers.distributed.optimizer import build_gang_optimizer
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import Training
+from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.distributed.vector_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.optimizing.optimizers import step_once
@@ -25,7 +25,7 @@ from ripieno.trainers.weights.flat_layout import Layout, ParameterSlice
 class TorchBackend:
     """A `Backend` for DDP and FSDP."""
 
-    def __init__(self, model: nn.Module, shards: Shards, training: Training, device: torch.device) -> None:
+    def __init__(self, model: nn.Module, shards: Shards, training: TrainerSettings, device: torch.device) -> None:
         self.model, self.shards = model, shards
         self._training, self._device = training, device
         self._trained = [parameter for group in shards.optimizer.param_groups for parameter in group["params"]]
@@ -45,10 +45,10 @@ class TorchBackend:
         self.shards.optimizer.zero_grad()
 
 
-def build_ddp_backend(module: LossModule, layout: Layout, training: Training, ranks: Ranks) -> Backend:
+def build_ddp_backend(module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> Backend:
     """Wrap a module with the given layout in DDP. Every rank holds the whole model."""
     module.to(ranks.device)
-    trained = module.trained()
+    trained = module.list_trainable()
     owners = (
         Owner(parameter, (Range(start, 0, piece.size),))
         for parameter, piece, start in zip(trained, layout.pieces, iter_offsets(layout.pieces), strict=True)
@@ -60,7 +60,7 @@ def build_ddp_backend(module: LossModule, layout: Layout, training: Training, ra
     return TorchBackend(model, shards, training, ranks.device)
 
 
-def build_fsdp_backend(module: LossModule, layout: Layout, training: Training, ranks: Ranks) -> Backend:
+def build_fsdp_backend(module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> Backend:
     """Shard a module with FSDP2, which gathers one block at a time. `layout` describes the unsharded module.
 
     Source: Zhao et al. 2023, PyTorch FSDP, arXiv:2304.11277; `torch.distributed.fsdp.fully_shard`.
@@ -71,7 +71,7 @@ def build_fsdp_backend(module: LossModule, layout: Layout, training: Training, r
         fully_shard(block, mesh=mesh)
     module.load(module.parameters())
     fully_shard(module, mesh=mesh).set_reduce_scatter_unused_params(True)
-    trained = module.trained()
+    trained = module.list_trainable()
     owners = (
         Owner(parameter, (_get_shard_range(piece, start, ranks),))
         for parameter, piece, start in zip(trained, layout.pieces, iter_offsets(layout.pieces), strict=True)

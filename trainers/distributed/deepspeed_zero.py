@@ -17,14 +17,14 @@ from ripieno.trainers.distributed.loss_module import LossModule
 from ripieno.trainers.distributed.optimizer import build_gang_optimizer, record_zero_gradients
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import Training
+from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.distributed.vector_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.mixed_precision import AUTOCAST, autocast
 from ripieno.trainers.weights.flat_layout import Layout
 from ripieno.trainers.weights.quantized import has_unregistered_quantized
 
 
-def deepspeed(module: LossModule, layout: Layout, training: Training, ranks: Ranks) -> Backend:
+def build_deepspeed_backend(module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> Backend:
     """Wrap a module in DeepSpeed. `layout` describes the unsharded module.
 
     Source: Rajbhandari et al. 2020, ZeRO, arXiv:1910.02054.
@@ -35,7 +35,7 @@ def deepspeed(module: LossModule, layout: Layout, training: Training, ranks: Ran
 class ZeroBackend:
     """A `Backend` for DeepSpeed ZeRO."""
 
-    def __init__(self, module: LossModule, layout: Layout, training: Training, ranks: Ranks) -> None:
+    def __init__(self, module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> None:
         # Imported late: it takes a second and reads the environment.
         from ripieno.trainers.distributed.deepspeed_import import deepspeed
 
@@ -48,7 +48,7 @@ class ZeroBackend:
             config["zero_optimization"]["memory_efficient_linear"] = False
         if training.shards_weights:
             _partition_parameters(module, partial(deepspeed.zero.Init, config_dict_or_path=config), ranks.device)
-        trained = module.trained()
+        trained = module.list_trainable()
         optimizer = build_gang_optimizer(training, layout, trained)
         self.model, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
         self._zero = self.model.optimizer

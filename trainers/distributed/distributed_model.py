@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from ripieno.trainers.distributed.backend import Backend
 from ripieno.trainers.distributed.control_flow_check import Lockstep, require_shardable
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
-from ripieno.trainers.distributed.deepspeed_zero import deepspeed
+from ripieno.trainers.distributed.deepspeed_zero import build_deepspeed_backend
 from ripieno.trainers.distributed.loss_module import LossModule
 from ripieno.trainers.distributed.parameter_loading import ParameterLoader
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import Training
+from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.models.building import build_model
 from ripieno.trainers.models.meta_model import build_on_meta
@@ -32,9 +32,9 @@ from ripieno.trainers.weights.flat_layout import BUFFER, PARAMETERS, Layout, has
 from ripieno.trainers.weights.module_tensor_locations import EXTRA, iter_slots
 from ripieno.trainers.weights.quantized import list_quantized_parts, move_quantized, unregister_quantized
 
-BACKENDS: Mapping[str, Callable[[LossModule, Layout, Training, Ranks], Backend]] = {
+BACKENDS: Mapping[str, Callable[[LossModule, Layout, TrainerSettings, Ranks], Backend]] = {
     "ddp": build_ddp_backend,
-    "deepspeed": deepspeed,
+    "deepspeed": build_deepspeed_backend,
     "fsdp": build_fsdp_backend,
 }
 
@@ -57,7 +57,7 @@ class GangModel:
     def __init__(
         self,
         module: nn.Module,
-        training: Training,
+        training: TrainerSettings,
         ranks: Ranks,
         frozen: Tensors,
         build_whole: Callable[[], nn.Module] | None = None,
@@ -121,7 +121,9 @@ class Gang:
     ranks: Ranks
     _models: SingleItemCache[GangModel] = field(default_factory=SingleItemCache)
 
-    def model(self, arguments: Mapping[str, Any], training: Training, context: Context, weights: Tensors) -> GangModel:
+    def model(
+        self, arguments: Mapping[str, Any], training: TrainerSettings, context: Context, weights: Tensors
+    ) -> GangModel:
         """Return the cached model, rebuilding it if the arguments, settings or frozen `weights` differ.
 
         Cost: 0.5 s per GB of frozen parameters that differ from those of Task.model.

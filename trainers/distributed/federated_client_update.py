@@ -25,7 +25,9 @@ from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_layout import PARAMETERS, select_mutable
 
 
-def local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
+def run_local_update(
+    inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang
+) -> Outputs:
     """Run the "local_update" operation with each batch split among the ranks.
 
     Control variates, the proximal term and DP-SGD are not supported.

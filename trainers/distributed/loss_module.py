@@ -45,7 +45,7 @@ class LossModule(nn.Module):
     def forward(self, compute: Callable[[], T]) -> T:
         return compute()
 
-    def trained(self) -> list[nn.Parameter]:
+    def list_trainable(self) -> list[nn.Parameter]:
         """Return the layout's parameters, or the backend's replacements for them."""
         named = dict(self.named_parameters())
         return [named[name] for name in self._trained]

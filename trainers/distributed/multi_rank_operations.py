@@ -17,12 +17,12 @@ import torch
 
 from ripieno.trainers.compression import make_codec
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
-from ripieno.trainers.distributed.federated_client_update import local_update
+from ripieno.trainers.distributed.federated_client_update import run_local_update
 from ripieno.trainers.distributed.optimizer import GRADIENT
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_local_parameters import can_shard, list_cuts
-from ripieno.trainers.distributed.search_trial import trial
-from ripieno.trainers.distributed.settings import UNSHARDED_HINT, Training
+from ripieno.trainers.distributed.search_trial import run_trial
+from ripieno.trainers.distributed.settings import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.distributed.train_and_eval_steps import (
     allocate_result,
     collect_across_ranks,
@@ -57,7 +57,9 @@ from ripieno.trainers.weights.resident_placeholder import split_local_inputs
 GangOperation: TypeAlias = Callable[[Mapping[str, Tensors], Mapping[str, Json], Context, Gang], Outputs]
 
 
-def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
+def compute_gradient(
+    inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang
+) -> Outputs:
     """Run the "gradient" operation with the batch split among the ranks. Unused parameters get zero gradients.
 
     Raises:
@@ -86,7 +88,7 @@ def gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context:
     return {"gradient": value}, metrics | make_scale_metric(request, scale)
 
 
-def local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
+def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
     """Run the "local_steps" operation with each batch split among the ranks. At least one step is taken.
 
     The output "inner" holds per-element optimizer state as flat [P] vectors.
@@ -172,17 +174,17 @@ def add_compression(kind: GangOperation) -> GangOperation:
 
 GANG_OPERATIONS: Mapping[str, GangOperation] = {
     "evaluate": evaluate,
-    "gradient": add_compression(gradient),
-    "local_steps": add_compression(local_steps),
-    "local_update": local_update,
+    "gradient": add_compression(compute_gradient),
+    "local_steps": add_compression(run_local_steps),
+    "local_update": run_local_update,
     "prepare": prepare,
-    "trial": trial,
+    "trial": run_trial,
 }
 """Gang operations, by name."""
 
 
 @contextmanager
-def _explain_sharding_errors(training: Training) -> Iterator[None]:
+def _explain_sharding_errors(training: TrainerSettings) -> Iterator[None]:
     """Explain errors caused by sharding, in a step that already succeeded in a single process."""
     try:
         yield

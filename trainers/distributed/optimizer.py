@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor, nn, optim
 
-from ripieno.trainers.distributed.settings import Training
+from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.optimizing.optimizers import make_optimizer, resolve_group_options
 from ripieno.trainers.optimizing.uncompiled_optimizers import EagerOptimizer
 from ripieno.trainers.weights.flat_layout import Layout
@@ -19,7 +19,9 @@ GRADIENT = "gradient"
 """The state key under which `GradientRecorder` stores the gradient."""
 
 
-def build_gang_optimizer(training: Training, layout: Layout, parameters: Sequence[nn.Parameter]) -> optim.Optimizer:
+def build_gang_optimizer(
+    training: TrainerSettings, layout: Layout, parameters: Sequence[nn.Parameter]
+) -> optim.Optimizer:
     """Build the optimizer for the layout's parameters. Raises OptimizerInvalid."""
     if training.optimizer is None:
         return GradientRecorder(parameters)

@@ -37,7 +37,7 @@ from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 
 
-def trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
+def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
     """Run the "trial" operation with each batch split among the ranks.
 
     The output "optimizer" holds per-element state as flat [P] vectors. Running out of memory ends the ranks, and the

@@ -14,7 +14,7 @@ UNSHARDED_HINT = "Use ddp or {deepspeed: {stage: 1}}"
 """Advice for models whose weights or gradients cannot be sharded."""
 
 
-class Training(StepOptions, frozen=True):
+class TrainerSettings(StepOptions, frozen=True):
     """A gang's training settings, the same for all work items of a run.
 
     Attributes:

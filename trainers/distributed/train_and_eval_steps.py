@@ -13,7 +13,7 @@ from torch import Tensor
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import Training
+from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.errors import Interrupted
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_type import Json
@@ -28,8 +28,8 @@ from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 
 
-def parse_training(params: Mapping[str, Json]) -> Training:
-    return msgspec.convert(params[TRAINER], Training)
+def parse_training(params: Mapping[str, Json]) -> TrainerSettings:
+    return msgspec.convert(params[TRAINER], TrainerSettings)
 
 
 def allocate_result(model: GangModel, like: Tensors, context: Context, ranks: Ranks) -> Tensors:

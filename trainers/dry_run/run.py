@@ -15,7 +15,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.trainers.determinism import Determinism, get_determinism, set_determinism
 from ripieno.trainers.distributed.control_flow_check import Lockstep
-from ripieno.trainers.distributed.settings import Training
+from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.dry_run import checks
 from ripieno.trainers.dry_run.dataset_checks import DRY_RUN_SAMPLES, pick_spaced_indices
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples
@@ -193,7 +193,7 @@ def _use_worker_settings(mode: Determinism) -> Iterator[None]:
 
 def require_lockstep(context: Context, pair: ModelPair, trainer: Mapping[str, Any]) -> None:
     """Raise CheckFailed if passes on different samples and random numbers take different paths through the model."""
-    model, training, deltas = pair.used, msgspec.convert(trainer, Training), set[int]()
+    model, training, deltas = pair.used, msgspec.convert(trainer, TrainerSettings), set[int]()
     if not (training.shards_weights or training.reduces_during_backward):
         return
     try:

@@ -50,7 +50,7 @@ def average(
     group: Group,
     wire_dtype: WireDtype = "int32",
     measure: Callable[[Tensor], Mapping[str, Scalar]] = lambda mean: {},
-    room: Tensor | None = None,
+    out: Tensor | None = None,
 ) -> MeanGradient:
     """Average the gradients of a step. Every member calls this; one without a gradient contributes zeros.
 
@@ -65,7 +65,7 @@ def average(
         group: The members.
         wire_dtype: "bfloat16" halves the bytes, and its bits depend on the group.
         measure: Called with the flat mean. Its scalars are read when the device has finished.
-        room: An earlier mean gradient to overwrite.
+        out: An earlier mean gradient to overwrite.
     Returns:
         The same mean on every member. With peers, the device has finished computing it.
     Raises:
@@ -74,8 +74,8 @@ def average(
     Cost: One wait for the device; more in the first step of a group that changes a buffer, or that reshapes one.
     """
     if group.size == len(loss_weights) == 1 and wire_dtype == "int32":
-        return _take_whole(layout, weights, own[0], measure, room)
-    mean = torch.empty_like(weights[PARAMETERS]) if room is None else room
+        return _take_whole(layout, weights, own[0], measure, out)
+    mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
     shares = {position: loss_weights[position] / sum(loss_weights) for position in own}
     start = _sum_floats if wire_dtype == "bfloat16" else _copy_bits if len(loss_weights) == 1 else _sum_integers
     dtype = choose_format(mean.dtype).floating
@@ -126,11 +126,11 @@ def _take_whole(
     weights: Tensors,
     gradient: LocalGradient,
     measure: Callable[[Tensor], Mapping[str, Scalar]],
-    room: Tensor | None,
+    out: Tensor | None,
 ) -> MeanGradient:
     """Return the only gradient of the only member, with one copy."""
     gradient.wait()
-    mean = torch.empty_like(weights[PARAMETERS]) if room is None else room
+    mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
     pairs = zip(gradient.tensors, layout.pieces, strict=True)
     torch.cat([mean.new_zeros(piece.size) if one is None else one.to(mean.device) for one, piece in pairs], out=mean)
     buffers = {name: new for name, new in gradient.buffers.items() if not new.is_cpu or differ(new, weights[name])}

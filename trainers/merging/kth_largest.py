@@ -42,7 +42,7 @@ def find_thresholds(base: Tensor, source: Tensor, *ranks: int) -> list[Threshold
     step = max(1, base.numel() // SAMPLE)
     parts = iter_delta_chunks(base.reshape(-1)[::step], [source.reshape(-1)[::step]])
     sample = np.sort(np.concatenate([part.abs().numpy()[0] for part in parts]))
-    windows = [_Window.around(sample, rank / base.numel()) for rank in ranks]
+    windows = [_Window.from_sample(sample, rank / base.numel()) for rank in ranks]
     _fill_windows(base, source, windows)
     missed = {number: _Window(0, inf) for number, rank in enumerate(ranks) if not windows[number].has(rank)}
     if missed:
@@ -52,15 +52,15 @@ def find_thresholds(base: Tensor, source: Tensor, *ranks: int) -> list[Threshold
 
 @dataclass(slots=True)
 class _Window:
-    """The magnitudes from `least` to `most`, collected in `inside`. `above` counts the larger ones."""
+    """The magnitudes from `low` to `high`, collected in `inside`. `above` counts the larger ones."""
 
-    least: float
-    most: float
+    low: float
+    high: float
     above: int = 0
     inside: list[np.ndarray] = field(default_factory=list)
 
     @classmethod
-    def around(cls, sample: np.ndarray, share: float) -> _Window:
+    def from_sample(cls, sample: np.ndarray, share: float) -> _Window:
         """Return the window likely to contain the threshold of the top `share`, given a sorted sample."""
         place, margin = (1 - share) * len(sample), WINDOW_SIGMAS * sqrt(share * (1 - share) * len(sample)) + 1
         first, last = int(place - margin), int(place + margin) + 1
@@ -81,9 +81,9 @@ def _fill_windows(base: Tensor, source: Tensor, windows: Sequence[_Window]) -> N
     for (change,) in iter_delta_chunks(base, [source]):
         sizes = change.abs_().numpy()
         for window in windows:
-            inside = sizes >= window.least
-            if window.most < inf:
-                larger = sizes > window.most
+            inside = sizes >= window.low
+            if window.high < inf:
+                larger = sizes > window.high
                 window.above += int(np.count_nonzero(larger))
                 inside ^= larger
             window.inside.append(sizes[inside])

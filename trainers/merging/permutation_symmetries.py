@@ -32,12 +32,12 @@ class AxisTracer(TorchDispatchMode):
         self.factors = Factors()
         self._seen: dict[int, tuple[Tensor, Axes]] = {}  # holds the tensors so that their ids stay unique
         for tensor in free.values():
-            self._seen[id(tensor)] = tensor, [self.factors.new(size) for size in tensor.shape]
+            self._seen[id(tensor)] = tensor, [self.factors.create_axis(size) for size in tensor.shape]
 
     def axes(self, tensor: Tensor) -> Axes:
         """Return a tensor's axes. Those of a tensor of unknown origin are fixed."""
         if id(tensor) not in self._seen:
-            self._seen[id(tensor)] = tensor, [self.factors.new(size, fixed=True) for size in tensor.shape]
+            self._seen[id(tensor)] = tensor, [self.factors.create_axis(size, fixed=True) for size in tensor.shape]
         return self._seen[id(tensor)][1]
 
     def fix(self, value: Any) -> None:
@@ -81,10 +81,10 @@ def _trace_pointwise(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Ax
 
 
 def _broadcast(tracer: AxisTracer, operands: Sequence[Axes], shape: Sequence[int]) -> Axes:
-    axes = [tracer.factors.new(size) for size in shape]
+    axes = [tracer.factors.create_axis(size) for size in shape]
     for given in operands:
         for one, other in zip(reversed(axes), reversed(given), strict=False):
-            if tracer.factors.now(other):
+            if tracer.factors.resolve(other):
                 tracer.factors.join(one, other)
     return axes
 
@@ -95,7 +95,7 @@ def _trace_identity(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axe
 
 def _trace_reshape(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a reshape."""
-    axes = [tracer.factors.new(size) for size in output.shape]
+    axes = [tracer.factors.create_axis(size) for size in output.shape]
     tracer.factors.join(sum(tracer.axes(args[0]), ()), sum(axes, ()))
     return axes
 
@@ -137,13 +137,13 @@ def _trace_convolution(tracer: AxisTracer, args: Sequence[Any], output: Any) -> 
     if transposed:
         return None
     (batch, channels, *places), (outputs, inputs, *window) = tracer.axes(images), tracer.axes(kernels)
-    group, group_outputs = tracer.factors.new(groups), tracer.factors.new(kernels.shape[0] // groups)
+    group, group_outputs = tracer.factors.create_axis(groups), tracer.factors.create_axis(kernels.shape[0] // groups)
     tracer.factors.join(channels, (*group, *inputs))
     tracer.factors.join(outputs, (*group, *group_outputs))
     if bias is not None:
         tracer.factors.join(outputs, tracer.axes(bias)[0])
     tracer.factors.fix(*places, *window)
-    return [batch, outputs, *(tracer.factors.new(size, fixed=True) for size in output.shape[2:])]
+    return [batch, outputs, *(tracer.factors.create_axis(size, fixed=True) for size in output.shape[2:])]
 
 
 def _trace_batch_norm(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
@@ -158,7 +158,9 @@ def _trace_group_norm(tracer: AxisTracer, args: Sequence[Any], output: Any) -> A
     """Trace group normalization. Channels must stay in their group."""
     groups = args[6]
     axes = tracer.axes(args[0])
-    tracer.factors.join(axes[1], (*tracer.factors.new(groups), *tracer.factors.new(args[0].shape[1] // groups)))
+    tracer.factors.join(
+        axes[1], (*tracer.factors.create_axis(groups), *tracer.factors.create_axis(args[0].shape[1] // groups))
+    )
     return _trace_batch_norm(tracer, args, output)
 
 
@@ -189,7 +191,7 @@ def _trace_pooling(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes
     first = output[0] if isinstance(output, tuple) else output
     *channels, height, width = tracer.axes(args[0])
     tracer.factors.fix(height, width)
-    return [*channels, *(tracer.factors.new(size, fixed=True) for size in first.shape[-2:])]
+    return [*channels, *(tracer.factors.create_axis(size, fixed=True) for size in first.shape[-2:])]
 
 
 def _trace_split(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes | None:
@@ -197,8 +199,8 @@ def _trace_split(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes |
     tensor, _, place = (*args, 0)[:3]
     if len({piece.shape for piece in output}) > 1:
         return None
-    axes, within = list(tracer.axes(tensor)), tracer.factors.new(output[0].shape[place])
-    tracer.factors.join(axes[place], (*tracer.factors.new(len(output), fixed=True), *within))
+    axes, within = list(tracer.axes(tensor)), tracer.factors.create_axis(output[0].shape[place])
+    tracer.factors.join(axes[place], (*tracer.factors.create_axis(len(output), fixed=True), *within))
     axes[place] = within
     return axes
 
@@ -230,10 +232,10 @@ class Factors:
 
     def __init__(self) -> None:
         self._sizes: list[int] = []
-        self._is: dict[int, Axis] = {}  # replacements of factors that were joined or split
+        self._replacements: dict[int, Axis] = {}  # replacements of factors that were joined or split
         self._fixed: set[int] = set()
 
-    def new(self, size: int, *, fixed: bool = False) -> Axis:
+    def create_axis(self, size: int, *, fixed: bool = False) -> Axis:
         """Create an axis."""
         if size == 1:
             return ()
@@ -243,9 +245,13 @@ class Factors:
             self.fix(axis)
         return axis
 
-    def now(self, axis: Axis) -> Axis:
+    def resolve(self, axis: Axis) -> Axis:
         """Resolve an axis to its current factors."""
-        return tuple(factor for one in axis for factor in (self.now(self._is[one]) if one in self._is else (one,)))
+        return tuple(
+            factor
+            for one in axis
+            for factor in (self.resolve(self._replacements[one]) if one in self._replacements else (one,))
+        )
 
     def size(self, factor: int) -> int:
         return self._sizes[factor]
@@ -255,12 +261,12 @@ class Factors:
 
     def fix(self, *axes: Axis) -> None:
         for axis in axes:
-            self._fixed.update(self.now(axis))
+            self._fixed.update(self.resolve(axis))
 
     def join(self, one: Axis, other: Axis) -> None:
         """Record that two axes, or two sequences of axes, are the same and have the same order."""
         while True:
-            one, other = self.now(one), self.now(other)
+            one, other = self.resolve(one), self.resolve(other)
             while one and other and one[0] == other[0]:
                 one, other = one[1:], other[1:]
             if not (one and other):
@@ -269,9 +275,9 @@ class Factors:
             if self.size(long) % self.size(short):
                 self.fix(one, other)  # the sizes have no common split
                 return
-            self._replace(long, (short, *self.new(self.size(long) // self.size(short))))
+            self._replace(long, (short, *self.create_axis(self.size(long) // self.size(short))))
 
     def _replace(self, factor: int, by: Axis) -> None:
-        self._is[factor] = by
+        self._replacements[factor] = by
         if factor in self._fixed:
             self.fix(by)

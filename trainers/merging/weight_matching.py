@@ -43,7 +43,9 @@ def find_symmetries(tensors: Mapping[str, Tensor], compute: Callable[[], object]
     ):  # the math backend shows attention's matrix products
         seen.fix(compute())
     known = seen.factors
-    factors = {name: [factor for axis in seen.axes(own) for factor in known.now(axis)] for name, own in tensors.items()}
+    factors = {
+        name: [factor for axis in seen.axes(own) for factor in known.resolve(axis)] for name, own in tensors.items()
+    }
     parts = {name: [known.size(factor) for factor in own] for name, own in factors.items()}
     free = sorted({factor for own in factors.values() for factor in own if not known.is_fixed(factor)})
     return Symmetries(parts, factors, {factor: known.size(factor) for factor in free if known.size(factor)})

@@ -58,7 +58,7 @@ class MetricState:
             for place, tensor in part.items():
                 kind, _, name = place.partition(".")
                 if kind == "sum":
-                    whole._mean(name, float(tensor[0]), float(tensor[1]))
+                    whole._add_mean(name, float(tensor[0]), float(tensor[1]))
                 elif kind == "lost":
                     whole.lost = True
                 elif kind == "idle":
@@ -77,7 +77,7 @@ class MetricState:
         for key, metric in metrics.items():
             name = _check_name(METRICS, key)
             if metric is None:  # no value for this batch
-                self._mean(name, 0.0, 0.0)
+                self._add_mean(name, 0.0, 0.0)
             elif isinstance(metric, Total):
                 self._add_to_total(name, _to_wide_tensor(name, metric.value))
             elif isinstance(metric, Each):
@@ -85,15 +85,15 @@ class MetricState:
             elif isinstance(metric, Weighted):
                 weight = check_weight(f"{METRICS}, for {name!r},", metric.weight)
                 mean = _to_number(METRICS, name, metric.mean)
-                self._mean(name, mean * weight if weight else 0.0, weight)
+                self._add_mean(name, mean * weight if weight else 0.0, weight)
                 if not weight and isfinite(mean):
                     self.idle[name] = mean
             else:
-                self._mean(name, _to_number(METRICS, name, metric) * samples, float(samples))
+                self._add_mean(name, _to_number(METRICS, name, metric) * samples, float(samples))
 
     def count(self, name: str, samples: Tensor) -> None:
         """Add a built-in metric: the fraction of true values in `samples`, which are already counted."""
-        self._mean(name, float(samples.sum()), float(len(samples)))
+        self._add_mean(name, float(samples.sum()), float(len(samples)))
 
     def means(self) -> dict[str, float]:
         """Return the means that are defined."""
@@ -105,16 +105,16 @@ class MetricState:
         means = self.means()
         return {name: weight for name, weight in self.weights.items() if name in means and weight != self.samples}
 
-    def compute_metrics(self, task: Task, wanted: str | None = None) -> dict[str, float]:
+    def compute_metrics(self, task: Task, metric_name: str | None = None) -> dict[str, float]:
         """Return the means plus the result of `Task.summary`.
 
-        If the summary fails on non-finite inputs, it is omitted and the metric `wanted` is NaN.
+        If the summary fails on non-finite inputs, it is omitted and the metric `metric_name` is NaN.
 
         Raises:
             MetricsInvalid: The summary is not a mapping of numbers. Its errors on finite inputs pass through.
         """
         means = self.means()
-        undefined = {wanted: nan, **means} if wanted else means
+        undefined = {metric_name: nan, **means} if metric_name else means
         if self.lost:
             return undefined
         if not has_summary(task):
@@ -157,7 +157,7 @@ class MetricState:
             )
             raise MetricsInvalid(METRICS, problem)
 
-    def _mean(self, name: str, total: float, weight: float) -> None:
+    def _add_mean(self, name: str, total: float, weight: float) -> None:
         self.sums[name] = self.sums.get(name, 0.0) + total
         self.weights[name] = self.weights.get(name, 0.0) + weight
 

@@ -41,7 +41,7 @@ class SamplePrivacy(msgspec.Struct, frozen=True):
     taken: float = 0.0
     before: tuple[PrivacyEvent, ...] = ()
 
-    def after(self, epochs: int, batch_size: int, samples: int) -> float:
+    def compute_epsilon_after(self, epochs: int, batch_size: int, samples: int) -> float:
         """Return the ε that will have been spent after `epochs` more epochs. Raises AccountantMissing."""
         rate, steps = compute_sampling(samples, batch_size, epochs)
         return compute_epsilon(rate, int(self.taken) + steps, self.noise_multiplier, self.delta, self.before)

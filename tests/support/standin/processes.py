@@ -49,7 +49,7 @@ def _hold_fork_server() -> tuple[ForkServer, socket.socket]:
 
     plain = describe_fork_server()
     server = replace(plain, name=f"{plain.name}-standin")
-    return server, server.held()
+    return server, server.acquire()
 
 
 def start_process(entry: str, argument: str, output: Path, folder: Path, environment: Mapping[str, str]) -> Command:

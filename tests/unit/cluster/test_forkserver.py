@@ -56,7 +56,7 @@ def stay(argument: str) -> None:
 def fork_server() -> Iterator[ForkServer]:
     """Kept between the tests, as a run keeps it."""
     fork_server = ForkServer.new([WARM, "no.such.module"], {"FOR_ALL": "1"})
-    with fork_server.held():
+    with fork_server.acquire():
         yield fork_server
 
 
@@ -146,7 +146,7 @@ def test_a_detached_child_outlives_its_requester(fork_server: ForkServer, stayin
 
 def test_children_exit_with_a_killed_fork_server_and_a_new_one_starts(tmp_path: Path) -> None:
     fork_server = ForkServer.new()
-    with fork_server.held(), fork_server.fork(f"{HERE}:stay", str(tmp_path / "there"), path=sys.path) as child:
+    with fork_server.acquire(), fork_server.fork(f"{HERE}:stay", str(tmp_path / "there"), path=sys.path) as child:
         wait_until((tmp_path / "there").exists)
         os.kill(psutil.Process(child.pid).ppid(), signal.SIGKILL)
         with pytest.raises(ChildEnded, match="fork server"):
@@ -158,7 +158,7 @@ def test_children_exit_with_a_killed_fork_server_and_a_new_one_starts(tmp_path: 
 
 def test_an_unused_fork_server_exits_and_cleans_up() -> None:
     fork_server = ForkServer.new()
-    with fork_server.held(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
+    with fork_server.acquire(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
         assert home(fork_server).stat().st_mode & 0o777 == 0o700
         child.wait(60)
     wait_until(lambda: not home(fork_server).exists())
@@ -169,7 +169,7 @@ def test_a_folder_that_others_may_enter_is_not_trusted() -> None:
     home(fork_server).mkdir(0o755)
     try:
         with pytest.raises(ForkServerUnavailable, match="mode 700"):
-            fork_server.held()
+            fork_server.acquire()
     finally:
         home(fork_server).rmdir()
 
@@ -178,7 +178,7 @@ def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
     """Otherwise a reader of the pipe would also wait for the fork server, which others still need."""
     fork_server = ForkServer.new()
     first = (
-        f"from ripieno.cluster.forkserver import ForkServer; held = ForkServer({fork_server.name!r}).held(); "
+        f"from ripieno.cluster.forkserver import ForkServer; held = ForkServer({fork_server.name!r}).acquire(); "
         "print('there', flush=True); input()"
     )
     with subprocess.Popen(
@@ -187,7 +187,7 @@ def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
         assert user.stdout is not None
         assert user.stdin is not None
         assert user.stdout.readline() == "there\n"
-        with fork_server.held(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
+        with fork_server.acquire(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
             child.wait()  # its imports are now done
             user.stdin.write("\n")
             user.stdin.close()

@@ -69,7 +69,7 @@ class LowRankFactors(NamedTuple):
     right: Tensor
     gains: Tensor
 
-    def parts(self, name: str) -> Tensors:
+    def to_tensors(self, name: str) -> Tensors:
         """Return the factors under their stored names."""
         return {name + LEFT: self.left, name + RIGHT: self.right, name + SIZES: self.sizes}
 
@@ -178,13 +178,14 @@ def _pack_low_rank(
             factored[name] = _factorize(change)
     stored = _pack_lossless(model, base, [name for name in names if name not in factored])
     budget = limit.count_free_bytes(
-        stored, {part: tensor for name, factors in factored.items() for part, tensor in factors.parts(name).items()}
+        stored,
+        {part: tensor for name, factors in factored.items() for part, tensor in factors.to_tensors(name).items()},
     )
     kept = 0.0
     for (name, factors), rank in zip(
         factored.items(), _allocate_ranks([*factored.values()], budget) if factored else (), strict=True
     ):
-        stored |= {part: tensor[..., :rank].contiguous() for part, tensor in factors.parts(name).items()}
+        stored |= {part: tensor[..., :rank].contiguous() for part, tensor in factors.to_tensors(name).items()}
         kept += float(factors.gains[:rank].sum())
     return stored, kept / length2 if length2 else 1.0
 

@@ -117,14 +117,14 @@ def _check_config(config: Config, note: Callable[[str], None]) -> Iterator[str]:
     scopes = [(one.parameters, True) for one in inputs] + [(one.parameters, False) for one in slices]
     known = {key for other in SUPPORTED.values() for key in (*other.per_model, *other.shared)}
     notes: dict[str, None] = {}
-    for parameters, of_model in [*scopes, (config.parameters, False)]:
+    for parameters, is_per_model in [*scopes, (config.parameters, False)]:
         for key, value in (parameters or {}).items():
             if key in NO_EFFECT:
                 if value not in NO_EFFECT[key]:
                     yield f"parameter {key!r} is {value!r}, which is not supported"
             elif key not in known:
                 yield f"unknown parameter {key!r}{suggest_name(key, (*method.per_model, *method.shared))}"
-            elif key not in method.per_model and (of_model or key not in method.shared):
+            elif key not in method.per_model and (is_per_model or key not in method.shared):
                 where = "under a model; set it for the whole merge" if key in method.shared else f"on {name}"
                 notes[f"parameter {key!r} has no effect {where}"] = None
     for line in notes:

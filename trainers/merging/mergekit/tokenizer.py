@@ -129,8 +129,10 @@ class OutputTokenizer:
         result[list(rows)] = tensors[model][list(rows.values())]
         for token in (self._output.keys() - self._vocabularies[model].keys()) | forced:
             found = [(peer, self._vocabularies[peer][token]) for peer in peers if token in self._vocabularies[peer]]
-            of_base = [one for one in found if self._has_base and one[0] == self._base]
-            vectors = [tensors[peer][row] for peer, row in self._donors.get(token, of_base or found) if peer in tensors]
+            base_entries = [one for one in found if self._has_base and one[0] == self._base]
+            vectors = [
+                tensors[peer][row] for peer, row in self._donors.get(token, base_entries or found) if peer in tensors
+            ]
             result[self._output[token]] = torch.stack(vectors).double().mean(dim=0) if vectors else 0
         result[self._used :] = result[: self._used].mean(dim=0)
         return result

@@ -189,7 +189,7 @@ def _require_privacy_budget(request: LocalUpdateParams, data: SubsetLoader) -> N
     if privacy is None or privacy.epsilon is None:
         return
     try:
-        spent = privacy.after(request.epochs, request.batch_size, len(data.indices))
+        spent = privacy.compute_epsilon_after(request.epochs, request.batch_size, len(data.indices))
     except AccountantMissing as error:
         raise ClientTooSmall(request.client, str(error)) from error
     if spent > privacy.epsilon:

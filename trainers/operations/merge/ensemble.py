@@ -75,7 +75,7 @@ def build_ensemble(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     if request.cross_fit and is_fitted(delta, predicted) and len(predicted.targets) > 1:
         values = _cross_validate(whole, delta, predicted, context)
         metrics |= {f"cross_fitted.{name}": value for name, value in values.items()}
-    return {"weights": whole.value(weights)}, metrics
+    return {"weights": whole.to_tensors(weights)}, metrics
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class EnsembleMembers:
     model: FlatModel
     members: Mapping[str, Tensor]
 
-    def value(self, weights: Tensor) -> Tensors:
+    def to_tensors(self, weights: Tensor) -> Tensors:
         value = self.model.layout.flatten_state({**self.members, "weights": weights.to(torch.float32)})
         assert BUFFER + "weights" in value
         return value
@@ -98,6 +98,6 @@ def _cross_validate(
     collected, samples = MetricState(), len(predicted.targets)
     folds = min(FOLDS, samples)
     for fold in range(folds):
-        whole.model.load(whole.value(fit_ensemble_weights(weighting, predicted.drop_fold(fold, folds))))
+        whole.model.load(whole.to_tensors(fit_ensemble_weights(weighting, predicted.drop_fold(fold, folds))))
         collect_metrics(whole.model, Split.VALIDATION, range(fold, samples, folds), context, collected)
     return collected.compute_metrics(context.task)

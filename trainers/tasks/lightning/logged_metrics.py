@@ -192,7 +192,7 @@ def export_state(module: nn.Module, record: Mapping[str, Any]) -> dict[str, Metr
     return {**totals, RECORDS: Each(_encode({**record, "states": states}))}
 
 
-def restore_state(module: nn.Module, records: Sequence[Mapping[str, Any]], figures: Mapping[str, Any]) -> None:
+def restore_state(module: nn.Module, records: Sequence[Mapping[str, Any]], metrics: Mapping[str, Any]) -> None:
     """Give a new module the lists and torchmetrics states of all batches, reduced as torchmetrics does across ranks."""
     for record in records:
         for name, items in record["lists"].items():
@@ -200,7 +200,7 @@ def restore_state(module: nn.Module, records: Sequence[Mapping[str, Any]], figur
     for path, metric in find_metrics(module).items():
         states = [record["states"][path] for record in records if path in record["states"]]
         for name, reduce in metric._reductions.items() if states else ():
-            if (total := figures.get(f"{STATE}{path}.{name}")) is not None:
+            if (total := metrics.get(f"{STATE}{path}.{name}")) is not None:
                 value = total
             elif isinstance(states[0][name], list):
                 value = [item for state in states for item in state[name]]

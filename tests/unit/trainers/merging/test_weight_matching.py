@@ -104,9 +104,9 @@ def test_a_permuted_model_computes_the_same_and_is_recovered_exactly(name: str) 
 
 def test_inconsistently_factored_axes_are_not_permuted() -> None:
     factors = Factors()
-    six, four, nine = (factors.new(size) for size in (6, 4, 9))
+    six, four, nine = (factors.create_axis(size) for size in (6, 4, 9))
     factors.join((*six, *six), (*four, *nine))
-    assert all(factors.is_fixed(factor) for axis in (six, four, nine) for factor in factors.now(axis))
+    assert all(factors.is_fixed(factor) for axis in (six, four, nine) for factor in factors.resolve(axis))
 
 
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
