@@ -7,19 +7,19 @@ RipienoError
 │   ├── ObjectiveNotPicklable  the function given to `search` cannot be sent to workers
 │   ├── NoPlace          no cluster, or not enough resources on it
 │   ├── RunExists        a run with that name exists
-│   ├── RunStored        the storage has a run with that name
+│   ├── RunExistsInStorage        the storage has a run with that name
 │   ├── SpecMismatch        a run with that name exists and has another spec
-│   ├── FolderTaken      the run's folder holds something else
+│   ├── FolderOccupied      the run's folder holds something else
 │   ├── JournalHeld      another engine holds the journal's lock
-│   ├── OtherRelease     the journal is from an incompatible release
-│   ├── DecidesOtherwise this code's decisions differ from the journal's
+│   ├── UnsupportedRelease     the journal is from an incompatible release
+│   ├── DecisionMismatch this code's decisions differ from the journal's
 │   ├── StorageInvalid   invalid storage URI
 │   └── JournalDamaged   the journal cannot be resumed or replayed
 ├── RunFailed            exit 1: the run failed after work had started
-├── NoRoom               exit 1: shared memory is full; the run can be resumed
+├── ValueStoreFull               exit 1: shared memory is full; the run can be resumed
 ├── JournalLost          exit 1: another engine took over the journal
 ├── CopyConflict         exit 1: the storage has a different journal under this name
-├── OtherDevice          a replay lacks the type of device that computed the run
+├── DeviceUnavailable          a replay lacks the type of device that computed the run
 ├── ValueConflict        exit 1: one reference has two different values
 └── ValueMissing         exit 1: a reference has no value
 """
@@ -88,7 +88,7 @@ class RunExists(BadInput):
         return f"run {self.run!r} already exists in {self.folder}. {resume} or choose another name."
 
 
-class RunStored(BadInput):
+class RunExistsInStorage(BadInput):
     """The storage already has a run with the requested name. `storage` is its printable URI."""
 
     def __init__(self, run: str, storage: str) -> None:
@@ -128,7 +128,7 @@ def describe_recovery(run: str, started: bool) -> str:
     return "The run had not started and left no files. Fix the problem, then start it again."
 
 
-class NoRoom(RipienoError):
+class ValueStoreFull(RipienoError):
     """The shared memory for tensors is full. `reason` includes the fix."""
 
     def __init__(self, run: str, reason: str, started: bool = True) -> None:
@@ -167,7 +167,7 @@ class JournalDamaged(BadInput):
         )
 
 
-class OtherRelease(BadInput):
+class UnsupportedRelease(BadInput):
     """The operation is not supported on a run from another release. `reason` includes the fix."""
 
     def __init__(self, run: str, reason: str) -> None:
@@ -178,7 +178,7 @@ class OtherRelease(BadInput):
         return f"run {self.run!r}: {self.reason}."
 
 
-class DecidesOtherwise(BadInput):
+class DecisionMismatch(BadInput):
     """This code's decisions differ from those in a run's journal.
 
     Attributes:

@@ -25,8 +25,9 @@ def format_seconds(value: float) -> str:
 
 
 def format_amount(number: float) -> str:
-    """Format a quantity: 12,345, 10.17 or 0.0042. Within 0.1% of an integer it is rounded, as a last round may
-    overshoot.
+    """Format a quantity: 12,345, 10.17 or 0.0042.
+
+    A value within 0.1% of an integer is rounded, because a last round may overshoot.
     """
     if isclose(number, round(number), rel_tol=1e-3):
         return f"{number:,.0f}"

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ripieno.trainers.model_compression.method_interface import compression_method
     from ripieno.trainers.weights.factored_tensor import Factor, FactoredTensor
 
-_HOMES = {
+_MODULES = {
     "ripieno.orchestrator.core.interfaces": ("Quorum",),
     "ripieno.orchestrator.core.records": ("Decision", "Evidence"),
     "ripieno.orchestrator.quorum": ("Need",),
@@ -68,7 +68,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    for home, names in _HOMES.items():
+    for home, names in _MODULES.items():
         if name in names:
             return getattr(import_module(home), name)
     raise AttributeError(f"module 'ripieno.extending' has no attribute {name!r}")

@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 
 from ripieno.orchestrator.cli.queue_commands import MAX_FINISHED_SHOWN, MAX_QUEUED_SHOWN
-from ripieno.orchestrator.client.access_file import NobodyServes
+from ripieno.orchestrator.client.access_file import ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.queue import Queue
@@ -43,7 +43,7 @@ def time_call(kind: str, call: Callable[[], object]) -> None:
         try:
             call()
             break
-        except NobodyServes:
+        except ControllerUnreachable:
             time.sleep(0.5)
     calls[kind].append((began_s, time.time() - began_s))
 

@@ -40,7 +40,7 @@ from ripieno.orchestrator.searching.space_discretization import build_config, di
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
 from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelectionSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, Split
@@ -127,7 +127,7 @@ def _halving(first: int, seed: int) -> Search:
     scope = GridScope(SPACE, seed, len(cells()), EPOCHS)
     searcher = SuccessiveHalving(scope, eta=3.0, first=first / STEPS_AN_EPOCH)
     settings = SearchSettings(PLAN, len(cells()), EPOCHS, top=0, seeds=0, keep=1)
-    trials = Trials(settings, searcher)
+    trials = TrialSearch(settings, searcher)
     cost = _run(trials, First(), seed)
     return Search(config_to_cell(trials.chosen.config), None, cost)
 

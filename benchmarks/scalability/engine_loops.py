@@ -25,9 +25,9 @@ from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 
@@ -158,7 +158,7 @@ def _trials(searcher: str, trials: int, workers: int) -> Run:
     settings = SearchSettings(plan, trials=trials, epochs=9.0, top=3, seeds=2, keep=8)
     space = Space((Parameter("optimizer.lr", Float(0.01, 10.0, log=True)),))
     return prepare_run(
-        lambda: (Trials(settings, SEARCHERS[searcher](Scope(space, 3, trials, 9.0))), First()), trials, workers
+        lambda: (TrialSearch(settings, SEARCHERS[searcher](Scope(space, 3, trials, 9.0))), First()), trials, workers
     )
 
 
@@ -172,13 +172,15 @@ def _search_workers(size: int, folder: Path) -> Run:
 
 def _merge(recipe: str, size: int, folder: Path) -> Run:
     wanted = [MethodChoice(recipe)]
-    settings = MergingSettings(wanted, [(f"model {number}", {}) for number in range(size)])
-    return prepare_run(lambda: (Merging(settings), Full()), size)
+    settings = MergeSettings(wanted, [(f"model {number}", {}) for number in range(size)])
+    return prepare_run(lambda: (MergeStrategy(settings), Full()), size)
 
 
 def _candidates(size: int, folder: Path) -> Run:
     wanted = [MethodChoice("task_arithmetic", {"alpha": number / size}) for number in range(size)]
-    return prepare_run(lambda: (Merging(MergingSettings(wanted, [("a", {}), ("b", {})], with_base=True)), Full()), size)
+    return prepare_run(
+        lambda: (MergeStrategy(MergeSettings(wanted, [("a", {}), ("b", {})], with_base=True)), Full()), size
+    )
 
 
 TPE = "TPE reads the whole history for each suggestion"

@@ -30,6 +30,7 @@ from ripieno.orchestrator.cli.remote_commands import forward_if_remote
 from ripieno.orchestrator.cli.shared_options import (
     RUNS,
     Check,
+    Debug,
     Json,
     Name,
     Overrides,
@@ -161,9 +162,7 @@ def run(
     state: StateOfRun = None,
     resume: ResumeFlag = False,
     seeds: Seeds = 1,
-    debug: Annotated[
-        bool, typer.Option("--debug", help="Run in this process without Ray, so that breakpoint() stops in your code.")
-    ] = False,
+    debug: Debug = False,
     nodes: Nodes = None,
     gpus: Gpus = None,
     cpus: Cpus = None,
@@ -176,54 +175,45 @@ def run(
         raise typer.BadParameter("--resume needs --name to identify the run to resume.")
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
-    from ripieno.orchestrator.preflight import check as checked
+    from ripieno.orchestrator.preflight import check as check_spec
     from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
     from ripieno.orchestrator.storage.recent_state_folders import remember_state_folder
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
     add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *([spec.absolute().parent] if spec else []))
-    served = [] if serve is None else [f"serve.address={json_.dumps(serve)}"]
-    all_overrides = [
-        *([] if spec else make_tracking_overrides()),
-        *overrides,
-        *served,
-        *([] if state is None else [f"state={json_.dumps(str(state))}"]),
-    ]
+    source = derived.spec if derived else spec or {}
+    overrides = [*([] if spec else make_tracking_overrides()), *overrides, *_make_flag_overrides(serve, state)]
     if debug:
         if check or seeds > 1:
             raise typer.BadParameter("--debug makes one run, so it cannot be combined with --check or --seeds.")
-        _exit(_debug(derived.spec if derived else spec or {}, all_overrides, name, show, resume=resume))
+        _exit(_debug(source, overrides, name, show, resume=resume))
     with Prestart(_get_ray_address()) as prestart:
         log_to_stderr("warning")
-        start_cluster = (
+        begin = (
             partial(_prestart_for_check, prestart) if check else partial(_prestart, prestart, name if resume else None)
         )
-        checked_spec = checked(
-            derived.spec if derived else spec or {},
-            all_overrides,
-            make_capacity_check(prestart),
-            start_cluster,
-            prestart,
-        )
+        checked = check_spec(source, overrides, make_capacity_check(prestart), begin, prestart)
         if derived is not None and show == "people":
-            print(
-                f"# Default spec. Save it to edit it, then: ripieno run FILE\n{format_spec(checked_spec)}", flush=True
-            )
+            print(f"# Default spec. Save it to edit it, then: ripieno run FILE\n{format_spec(checked)}", flush=True)
         if check:
-            _print_plan(checked_spec, prestart, json)
+            _print_plan(checked, prestart, json)
             return
-        remember_state_folder(Path(checked_spec.state))
+        remember_state_folder(Path(checked.state))
+
+        def run_one(spec: Spec, name: str | None) -> Outcome:
+            return _start_or_resume(spec, prestart, name, show, resume=resume)
+
         if seeds > 1:
-            _run_seeds(
-                checked_spec,
-                seeds,
-                lambda seeded, name: _start_or_resume(seeded, prestart, name, show, resume=resume),
-                name,
-                json=json,
-            )
-        outcome = _start_or_resume(checked_spec, prestart, name, show, resume=resume)
+            _run_seeds(checked, seeds, run_one, name, json=json)
+        outcome = run_one(checked, name)
     _exit(outcome)
+
+
+def _make_flag_overrides(serve: str | None, state: Path | None) -> list[str]:
+    """Return the spec overrides that --serve and --state stand for."""
+    values = {"serve.address": serve, "state": state}
+    return [f"{key}={json_.dumps(str(value))}" for key, value in values.items() if value is not None]
 
 
 def _debug(source: SpecInput, overrides: list[str], name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
@@ -440,9 +430,8 @@ for command in (
     admin_commands.usage,
 ):
     app.command(rich_help_panel=QUEUE_PANEL)(command)
-app.command(context_settings={"ignore_unknown_options": True}, rich_help_panel=QUEUE_PANEL)(
-    queue_commands.priority
-)  # so that a negative priority is not parsed as an option
+# Unknown options are accepted, because a negative priority looks like one.
+app.command(context_settings={"ignore_unknown_options": True}, rich_help_panel=QUEUE_PANEL)(queue_commands.priority)
 app.add_typer(service, name="controller", rich_help_panel=QUEUE_PANEL)
 app.add_typer(certs, name="certs", rich_help_panel=SITES_PANEL)
 app.add_typer(site, name="site", rich_help_panel=SITES_PANEL)

@@ -20,7 +20,7 @@ from packaging.requirements import Requirement
 
 from ripieno.orchestrator.cli.controller import LOOPBACK
 from ripieno.orchestrator.cli.shared_options import RUNS
-from ripieno.orchestrator.client.access_file import Access, NobodyServes, find_access_file
+from ripieno.orchestrator.client.access_file import Access, ControllerUnreachable, find_access_file
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.plugins import KINDS, plugins
 
@@ -246,7 +246,7 @@ def _check_controller(file: Path) -> Finding:
     try:
         Client(access=file).runs()
         address = Access.read(file).address
-    except (NobodyServes, Refused) as error:
+    except (ControllerUnreachable, Refused) as error:
         return Finding(
             "controller",
             f"the access file {file} exists, but the controller that it points to cannot be used",

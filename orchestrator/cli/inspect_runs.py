@@ -12,7 +12,7 @@ import typer
 
 from ripieno.orchestrator.cli import queue_commands
 from ripieno.orchestrator.cli.json_output import encode_json, print_text_or_json
-from ripieno.orchestrator.cli.remote_commands import concerns_controller, forward, forward_if_remote
+from ripieno.orchestrator.cli.remote_commands import forward, forward_if_remote, should_ask_controller
 from ripieno.orchestrator.cli.run_lookup import find_run_or_bundle
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, parse_address
 from ripieno.orchestrator.client.access_file import is_remote
@@ -124,24 +124,28 @@ def diff(run: RunName, other: RunName, state: State = RUNS, json: Json = False) 
     print_text_or_json(found, render_diff(first.name, second.name, found), json)
 
 
+SortMetric = Annotated[
+    str,
+    typer.Option(
+        "--best",
+        "--sort",
+        metavar="METRIC",
+        help="Sort by this metric, best first. For example, accuracy or test_loss.",
+    ),
+]
+Conditions = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--where",
+        metavar="KEY=VALUE",
+        help="Show only runs that match KEY=VALUE, such as train.workers=8 or status=failed. Repeatable.",
+    ),
+]
+
+
 def list_(
-    best: Annotated[
-        str,
-        typer.Option(
-            "--best",
-            "--sort",
-            metavar="METRIC",
-            help="Sort by this metric, best first. For example, accuracy or test_loss.",
-        ),
-    ] = "",
-    where: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--where",
-            metavar="KEY=VALUE",
-            help="Show only runs that match KEY=VALUE, such as train.workers=8 or status=failed. Repeatable.",
-        ),
-    ] = None,
+    best: SortMetric = "",
+    where: Conditions = None,
     every: Annotated[bool, typer.Option("--all", help=f"List all runs, not just {MAX_LISTED}.")] = False,
     state: State = RUNS,
     json: Json = False,
@@ -178,12 +182,7 @@ def list_(
             print(encode_json(found))
         return
     if queued:
-        from ripieno.orchestrator.cli.render_queue import render_queue
-
-        limit = queue_commands.MAX_QUEUED_SHOWN
-        is_cut = not (every or where) and sum(run.status not in FINISHED_STATUSES for run in queued) == limit
-        note = [f"only {limit} queued runs are shown, started ones and yours first; use --all"] if is_cut else []
-        print_blocks(render_queue(queued, time.time()), *note, *([""] if runs else []))
+        _print_queue(queued, limited=not (every or where), followed=bool(runs))
     if runs:
         print_blocks(render_runs(runs[:max_shown], best))
     if runs and hidden:
@@ -193,11 +192,26 @@ def list_(
             f"no run has the metric {best!r}; available: {', '.join(known)}" if known else f"no run in {state} matches"
         )
     elif not (runs or queued):
-        from ripieno.orchestrator.storage.recent_state_folders import list_state_folders
+        _print_no_runs(state)
 
-        print(f"no runs in {state}; start one with: ripieno run SPEC")
-        for other in list_state_folders():
-            print(f"other runs are in {other}: ripieno list --state {shlex.quote(str(other))}")
+
+def _print_queue(queued: Sequence[Submitted], *, limited: bool, followed: bool) -> None:
+    """Print the queued runs. `limited`: not all were requested. `followed`: another table comes next."""
+    from ripieno.orchestrator.cli.output import print_blocks
+    from ripieno.orchestrator.cli.render_queue import render_queue
+
+    limit = queue_commands.MAX_QUEUED_SHOWN
+    is_cut = limited and sum(run.status not in FINISHED_STATUSES for run in queued) == limit
+    note = [f"only {limit} queued runs are shown, started ones and yours first; use --all"] if is_cut else []
+    print_blocks(render_queue(queued, time.time()), *note, *([""] if followed else []))
+
+
+def _print_no_runs(state: Path) -> None:
+    from ripieno.orchestrator.storage.recent_state_folders import list_state_folders
+
+    print(f"no runs in {state}; start one with: ripieno run SPEC")
+    for other in list_state_folders():
+        print(f"other runs are in {other}: ripieno list --state {shlex.quote(str(other))}")
 
 
 def _parse_conditions(conditions: Sequence[str]) -> Mapping[str, object]:
@@ -230,7 +244,7 @@ def show(
     """Show a run's status, metrics and files."""
     from ripieno.orchestrator.storage.run_lookup import NoSuchRun
 
-    if concerns_controller([run], state):
+    if should_ask_controller([run], state):
         queued = queue_commands.find_submitted(run, state)
         if queued is not None and not advice and not (why and queued.outcome is not None):
             _print_queued(queued, state, json, why=why)

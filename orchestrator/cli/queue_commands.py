@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from ripieno.orchestrator.cli.remote_commands import concerns_controller, may_use_local_runs
+from ripieno.orchestrator.cli.remote_commands import may_use_local_runs, should_ask_controller
 from ripieno.orchestrator.cli.shared_options import RUNS, Name, Overrides, SpecOrCommand, State
 from ripieno.orchestrator.cli.user_program_options import Cpus, Gpus, Nodes, Processes, Retries, make_command_overrides
 from ripieno.orchestrator.workers.task_import_path import add_import_paths
@@ -207,8 +207,8 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> Submitted |
 
     The errors of a remote controller are raised, unless the name means a run on this machine.
     """
-    if concerns_controller([run], state):
-        from ripieno.orchestrator.client.access_file import NobodyServes
+    if should_ask_controller([run], state):
+        from ripieno.orchestrator.client.access_file import ControllerUnreachable
         from ripieno.orchestrator.client.client import Client
         from ripieno.orchestrator.client.errors import NotSubmitted
 
@@ -216,7 +216,7 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> Submitted |
             return Client(state).run(run)
         except NotSubmitted:
             return None
-        except NobodyServes as error:
+        except ControllerUnreachable as error:
             if not may_use_local_runs(error, [run], state):
                 raise
     return _query_controller(state, lambda client: client.run(run), quiet=quiet)
@@ -224,7 +224,7 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> Submitted |
 
 def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: bool = False) -> T | None:
     """Query the controller, or return None, with a warning unless there is no controller or no such run."""
-    from ripieno.orchestrator.client.access_file import AccessFileInvalid, NobodyServes, find_access_file
+    from ripieno.orchestrator.client.access_file import AccessFileInvalid, ControllerUnreachable, find_access_file
 
     if not find_access_file(state).exists():
         return None
@@ -237,7 +237,7 @@ def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: boo
         return None
     except (AccessFileInvalid, Refused) as error:
         warning = f"queued runs are not shown: {error}"
-    except NobodyServes:
+    except ControllerUnreachable:
         warning = "the controller is unreachable, so queued runs are not shown"
     if not quiet:
         print(warning, file=sys.stderr)

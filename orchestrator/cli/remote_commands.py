@@ -8,7 +8,7 @@ from pathlib import Path
 
 import typer
 
-from ripieno.orchestrator.client.access_file import AccessFileInvalid, NobodyServes, is_remote
+from ripieno.orchestrator.client.access_file import AccessFileInvalid, ControllerUnreachable, is_remote
 from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, list_run_folders
 
@@ -22,13 +22,13 @@ def forward_if_remote(
         target: The file or folder that the command writes.
         flags: The command's options without a value, by name.
     """
-    if not concerns_controller(runs, state):
+    if not should_ask_controller(runs, state):
         return
     from ripieno.orchestrator.client.errors import NotSubmitted
 
     try:
         code = forward(command, runs, [f"--{name}" for name, is_set in flags.items() if is_set], state, target)
-    except (NotSubmitted, NobodyServes) as error:
+    except (NotSubmitted, ControllerUnreachable) as error:
         if may_use_local_runs(error, runs, state):
             return
         raise
@@ -42,7 +42,7 @@ def forward(command: str, runs: Sequence[str], options: Sequence[str], state: Pa
     return Client(state).execute(command, runs, options, target, _print_output)
 
 
-def concerns_controller(runs: Sequence[str], state: Path) -> bool:
+def should_ask_controller(runs: Sequence[str], state: Path) -> bool:
     """Return whether to ask a remote controller about these runs first.
 
     Bundles, the full names of runs in the state folder, and `last` where that has runs mean this machine.

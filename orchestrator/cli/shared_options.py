@@ -56,6 +56,9 @@ Overrides = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help="Override a spec key, such as --set train.workers=8. Repeatable."),
 ]
+Debug = Annotated[
+    bool, typer.Option("--debug", help="Run in this process without Ray, so that breakpoint() stops in your code.")
+]
 Resources = Annotated[
     list[str] | None,
     typer.Option(

@@ -18,7 +18,7 @@ DATA_MEMBERS = frozenset(("data", "data_module"))
 """Members that identify a task class. `data_module` is the one of a Lightning task."""
 
 
-class NotOneTask(BadInput):
+class TaskNotUnique(BadInput):
     """The file defines no task, or several. `found` holds their names."""
 
     def __init__(self, file: str, found: tuple[str, ...]) -> None:
@@ -41,7 +41,7 @@ class DefaultSpec(NamedTuple):
 def build_default_spec(path: Path) -> DefaultSpec | None:
     """Return the default spec for FILE.py or FILE.py:Class, or None if `path` is neither.
 
-    The file is parsed, not imported, so that workers can start while its imports load. Raises NotOneTask.
+    The file is parsed, not imported, so that workers can start while its imports load. Raises TaskNotUnique.
     """
     name, _, task = path.name.partition(":")
     file = path.with_name(name)
@@ -49,7 +49,7 @@ def build_default_spec(path: Path) -> DefaultSpec | None:
         return None
     found = (task,) if task else tuple(_find_tasks(file))
     if len(found) != 1:
-        raise NotOneTask(str(file), found)
+        raise TaskNotUnique(str(file), found)
     folder, module = _locate_module(file.resolve())
     spec = yaml.safe_load((FILES / "train.yaml").read_text(encoding="utf-8"))
     return DefaultSpec({**spec, "task": f"{module}:{found[0]}"}, folder)

@@ -18,7 +18,7 @@ from ripieno.orchestrator.cli.interrupts import end_command
 from ripieno.orchestrator.cli.output import Escaped
 from ripieno.orchestrator.cli.render_queue import format_title, render_finished, render_live_block
 from ripieno.orchestrator.cli.render_runs import build_commands, render_commands
-from ripieno.orchestrator.client.access_file import NobodyServes
+from ripieno.orchestrator.client.access_file import ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import TooManyRequests
 from ripieno.orchestrator.client.records import Submitted
@@ -40,8 +40,8 @@ T = TypeVar("T")
 def watch_run(client: Client, run: str, state: Path, *, live: bool = True) -> NoReturn:
     """Watch a run until it ends and exit with its status. Ctrl-C stops watching, not the run.
 
-    If `live` is False, print the log even in a terminal. Raises NobodyServes after `UNREACHABLE_TIMEOUT_S` without a
-    controller.
+    If `live` is False, print the log even in a terminal. Raises ControllerUnreachable after `UNREACHABLE_TIMEOUT_S`
+    without a controller.
     """
     console = Console(highlight=False, markup=False, emoji=False)
     try:
@@ -112,7 +112,7 @@ def _retry_until_answered(ask: Callable[[], T], on_unreachable: Callable[[], Non
     while True:
         try:
             return ask()
-        except NobodyServes:
+        except ControllerUnreachable:
             if time.monotonic() - since_s > UNREACHABLE_TIMEOUT_S:
                 raise
             on_unreachable()

@@ -23,7 +23,7 @@ VARIABLE, ENGINE_VARIABLE = "RIPIENO_ACCESS", "RIPIENO_ENGINE_OF"
 """Environment variables with the access file of a remote controller, and of the controller that started an engine."""
 
 
-class NobodyServes(BadInput):
+class ControllerUnreachable(BadInput):
     """The controller of an access file is unreachable, or a state folder has none."""
 
     def __init__(self, file: str) -> None:
@@ -43,7 +43,7 @@ class NobodyServes(BadInput):
         )
 
 
-class AccessFileInvalid(NobodyServes):
+class AccessFileInvalid(ControllerUnreachable):
     """An access file cannot be read or parsed."""
 
     def __init__(self, file: str, problem: str) -> None:
@@ -69,7 +69,7 @@ class Access(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, file: Path) -> Self:
-        """Read an access file. Raises AccessFileInvalid, or NobodyServes if a state folder has none."""
+        """Read an access file. Raises AccessFileInvalid, or ControllerUnreachable if a state folder has none."""
         try:
             content = read_file(file, MAX_BYTES + 1)  # unlike a spec, never from a pipe, which could block
             if len(content) > MAX_BYTES:
@@ -77,7 +77,7 @@ class Access(msgspec.Struct, frozen=True):
             access = msgspec.json.decode(content.decode("utf-8-sig"), type=cls)
         except OSError as error:
             if isinstance(error, FileNotFoundError | NotADirectoryError) and file.parent.name == FOLDER:
-                raise NobodyServes(str(file)) from None
+                raise ControllerUnreachable(str(file)) from None
             raise AccessFileInvalid(str(file), f"cannot be read: {error.strerror}") from None
         except UnicodeDecodeError:
             raise AccessFileInvalid(str(file), "is not valid UTF-8") from None

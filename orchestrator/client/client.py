@@ -14,7 +14,7 @@ from typing import Any
 
 from ripieno.orchestrator.client.access_file import (
     Access,
-    NobodyServes,
+    ControllerUnreachable,
     find_access_file,
     get_local_access_file,
 )
@@ -34,7 +34,7 @@ class Client(AdminCalls):
     """A thread-safe client of a controller.
 
     After a failed call the access file is read again, so the client follows a failover. Every method raises
-    `NobodyServes` if the controller is unreachable, and `Refused` if it rejects the request.
+    `ControllerUnreachable` if the controller is unreachable, and `Refused` if it rejects the request.
 
     Args:
         state: State folder of a local controller.
@@ -210,7 +210,7 @@ class Client(AdminCalls):
                 with self._convert_errors():
                     if not (first := next(responses)).busy:
                         return receive_output(chain([first], responses), target, write)
-            except NobodyServes:
+            except ControllerUnreachable:
                 self._connected = None
                 raise
             finally:

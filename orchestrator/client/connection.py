@@ -14,7 +14,7 @@ from urllib.parse import quote
 import grpc
 import msgspec
 
-from ripieno.orchestrator.client.access_file import Access, AccessFileInvalid, NobodyServes
+from ripieno.orchestrator.client.access_file import Access, AccessFileInvalid, ControllerUnreachable
 from ripieno.orchestrator.client.errors import NotSubmitted, Refused, TooManyRequests
 from ripieno.protos.controller_pb2_grpc import ControllerStub
 
@@ -58,7 +58,7 @@ class Connection:
         access, stub = self._connected or self._connect(self._read_access())
         try:
             return self._call(access, stub, call, message)
-        except NobodyServes:
+        except ControllerUnreachable:
             self._connected = None
             if (current := self._read_access()) == access:
                 raise
@@ -95,7 +95,7 @@ class Connection:
             if error.code() is grpc.StatusCode.UNAVAILABLE and "certificate" in (error.details() or "").lower():
                 raise AccessFileInvalid(str(self._file), "has the certificate of another controller") from None
             if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
-                raise NobodyServes(str(self._file)) from None
+                raise ControllerUnreachable(str(self._file)) from None
             if any(item.key == RATE_LIMIT_KEY for item in error.trailing_metadata() or ()):
                 raise TooManyRequests(error.details() or "") from None
             raise Refused(error.details() or error.code().name) from None

@@ -20,7 +20,7 @@ from ripieno.orchestrator.tracking.git_commit import get_git_commit
 from ripieno.protos import controller_pb2 as pb
 
 
-class OutsidePackage(BadInput):
+class PackageOutsideUpload(BadInput):
     """`environment.packages` names a file outside the uploaded folder. The arguments are the file and the folder."""
 
     def __str__(self) -> str:
@@ -66,5 +66,5 @@ def _list_required_files(spec: Spec, folder: Path) -> Sequence[str]:
     relative = [name for name in files if not Path(name).is_absolute()]
     for name in relative:
         if Path(name).parts[0] == "..":
-            raise OutsidePackage(name, folder)
+            raise PackageOutsideUpload(name, folder)
     return relative

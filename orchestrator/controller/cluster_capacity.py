@@ -97,9 +97,8 @@ def make_autoscaling(address: str, limits: Mapping[str, int]) -> Autoscaling:
         _log.info("cluster_asked", cpus=sum(need.cpu for need in needs), gpus=sum(need.gpu for need in needs))
         return True
 
-    return (
-        Autoscaling(limits, ask) if limits else Autoscaling()
-    )  # without a limit, leave other users' autoscaler requests alone
+    # Without a limit, leave other users' autoscaler requests alone.
+    return Autoscaling(limits, ask) if limits else Autoscaling()
 
 
 def check_ray_reachable(address: str) -> Mapping[str, str]:

@@ -149,7 +149,7 @@ def take_database_password(database: str) -> str:
     if password := url.password or str(url.query.get("password", "")):
         forms = [f"{before}{text}{after}" for text in (password, quote(password, safe="")) for before, after in FORMS]
         for name, value in list(os.environ.items()):
-            if (value == password and name not in KEPT) or any(form in value for form in forms):
+            if (value == password and name not in NOT_SECRET) or any(form in value for form in forms):
                 del os.environ[name]
     return url.render_as_string(hide_password=False)
 
@@ -157,5 +157,5 @@ def take_database_password(database: str) -> str:
 FORMS = ((":", "@"), ("password=", ""))
 """The text around a password in a connection string."""
 
-KEPT = ("USER", "LOGNAME", "PGUSER", "PGDATABASE", "PGHOST")
+NOT_SECRET = ("USER", "LOGNAME", "PGUSER", "PGDATABASE", "PGHOST")
 """Variables that equal a weak password only by coincidence."""

@@ -15,7 +15,7 @@ from ripieno.orchestrator.replay.run_status import find_engine
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
-WHY = "the controller is restarting"
+STOP_REASON = "the controller is restarting"
 
 
 def stop_local_engines(queue: Queue) -> int:
@@ -30,7 +30,7 @@ def stop_local_engines(queue: Queue) -> int:
             if entry.status in (Status.RUNNING, Status.STOPPING) and (engine := find_local_engine(entry)):
                 (running if entry.status is Status.RUNNING else stopping)[entry.run] = engine
         for run in running:
-            queue.change(run, status=Status.STOPPING, why=WHY, since_s=time.time())
+            queue.change(run, status=Status.STOPPING, why=STOP_REASON, since_s=time.time())
     except QueueUnusable:  # the database may be going down too
         for folder in list_run_folders(queue.state):
             with suppress(psutil.NoSuchProcess):

@@ -217,10 +217,8 @@ class _Service(AdminService, CommandService):
 
     @require_role(Role.VIEW, audited=False, metered=False)
     def Read(self, request: pb.ReadLogRequest, _: Caller) -> pb.ReadLogResponse:
-        entry, text = (
-            self._get_entry(request.run),
-            b"",
-        )  # read the status before the log, so that no final output is missed
+        # Read the status before the log, so that no final output is missed.
+        entry, text = (self._get_entry(request.run), b"")
         if (log := get_log_path(self._queue.folder, request.run)).exists():
             with log.open("rb") as file:
                 if request.last:

@@ -81,9 +81,9 @@ def _serve_once(
     ):
         notify(f"listening at {address}")
         reconciler = controller(lead.queue, heartbeats)
-        leads.callback(prometheus_metrics.LEADS.set, 0)
+        leads.callback(prometheus_metrics.IS_LEADER.set, 0)
         leads.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
-        prometheus_metrics.LEADS.set(1)
+        prometheus_metrics.IS_LEADER.set(1)
         while lead.is_leading():
             start_s = time.thread_time()
             try:

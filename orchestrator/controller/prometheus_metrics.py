@@ -23,11 +23,11 @@ RUNS = Gauge("ripieno_runs", "Unfinished runs", ["status"])
 CAPACITY = Gauge("ripieno_capacity", "CPUs and GPUs available to runs; 0 while Ray is unreachable", ["kind"])
 USED = Gauge("ripieno_used", "CPUs and GPUs allocated to runs", ["kind"])
 OLDEST_WAIT = Gauge("ripieno_oldest_wait_seconds", "Longest wait of a run that has not started yet")
-LEADS = Gauge("ripieno_leads", "1 if this controller is the leader, 0 if it is a standby")
+IS_LEADER = Gauge("ripieno_leads", "1 if this controller is the leader, 0 if it is a standby")
 WAIT = Histogram("ripieno_wait_seconds", "Time from a run's submission to its first start", buckets=SECONDS)
 DECISION = Histogram("ripieno_decision_seconds", "Duration of a scheduling decision")
 ENDED = Counter("ripieno_ended", "Finished runs", ["status"])
-DEATHS = Counter(
+ENGINE_DEATHS = Counter(
     "ripieno_engine_deaths", "Engine processes (one per run) that died without recording how their run ended"
 )
 PREEMPTIONS = Counter("ripieno_preemptions", "Preempted runs")

@@ -114,9 +114,8 @@ def count_allocated(entry: Entry, capacity: int) -> int:
 def make_job(entry: Entry, capacity: int, now_s: float, heartbeat: HeartbeatState) -> Job:
     offered, allocated = list_size_options(entry, capacity), count_allocated(entry, capacity)
     served_s = entry.served_s + allocated * (now_s - entry.changed_s)
-    holds_s = (
-        HOLD_S if heartbeat.has_progressed or entry.spec.get("command") else START_S
-    )  # a command reports no progress
+    # A command reports no progress.
+    holds_s = HOLD_S if heartbeat.has_progressed or entry.spec.get("command") else START_S
     may_lose = entry.preemptible and entry.status is Status.RUNNING and now_s - entry.since_s >= holds_s
     progress = heartbeat.latest
     return Job(

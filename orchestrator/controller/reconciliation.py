@@ -272,7 +272,7 @@ class Controller:
         """Requeue or fail a run whose engine died. Deferred while the cluster is unreachable."""
         if self._unavailable:
             return entry
-        prometheus_metrics.DEATHS.inc()
+        prometheus_metrics.ENGINE_DEATHS.inc()
         deaths = entry.deaths + 1 if now_s - entry.since_s < HEALTHY_S else 1
         last_output = f"last output: {last_error}"
         if deaths > entry.retries:
@@ -364,9 +364,7 @@ class Controller:
     def _apply_size(
         self, entry: Entry, part: str, size: int, max_workers: int | None, free: FreeCapacity, now_s: float
     ) -> tuple[Entry, bool]:
-        """Preempt, resize or start a run with at most `max_workers` workers. Return its entry and whether it was
-        started.
-        """
+        """Preempt, resize or start a run within `max_workers`. Return its entry and whether it was started."""
         capacity = self._capacity[part]
         workers = list_size_options(entry, capacity).get(size, 0) if size else 0
         workers = workers if max_workers is None else min(workers, max_workers)

@@ -14,7 +14,7 @@ from ripieno.orchestrator.workers.resources import AGGREGATOR_NEEDS, get_worker_
 
 @lru_cache(maxsize=1024)
 def count_whole(amount: float) -> int:
-    """Round CPUs or GPUs up to a whole number."""
+    """Round CPUs or GPUs up to an integer."""
     return ceil(round(amount, 4))  # rounding keeps 0.1 + 0.2 from exceeding 0.3
 
 

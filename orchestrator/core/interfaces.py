@@ -38,8 +38,9 @@ class Strategy(Protocol):
     """All mutable state, as a msgspec struct or a tuple of them. A snapshot saves this and nothing else."""
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
-        """Return new work, with ids counting up from 0. Called after every event batch and `tell`, even if no worker is
-        idle.
+        """Return new work, with ids counting up from 0.
+
+        Called after every event batch and `tell`, even if no worker is idle.
         """
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:

@@ -78,7 +78,7 @@ GRACE = "grace_s"
 OPTIONAL = "optional"
 """A parameter of work that the run can do without, so its failures never end the run."""
 
-LEAST = "least"
+THRESHOLD = "least"
 """A work parameter: the threshold that the metric must reach for the worker to return its outputs."""
 
 RESIDUAL = "residual"

@@ -18,8 +18,8 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.core.state import TAILS, Round, State
 
 ROUNDS = 50  # closed rounds whose arrival times are kept
-PATIENCE, LEAST_S = 3, 1.0
-"""The wait for partial results: PATIENCE times the longest recent wait, and at least LEAST_S seconds."""
+PATIENCE, MIN_WAIT_S = 3, 1.0
+"""The wait for partial results: PATIENCE times the longest recent wait, and at least MIN_WAIT_S seconds."""
 
 
 def accept_work(state: State, work: Work) -> None:
@@ -116,7 +116,7 @@ def _reach_quorum(round_: Round, state: State, decided: DecisionRecord) -> None:
     state.actions.cancel.extend(sorted(out))
     round_.pending, round_.rung, round_.rung_s = out, decided, state.now_s
     longest_s = max(state.history.answers_s, default=inf)
-    round_.deadline_s = state.now_s + max(PATIENCE * longest_s, LEAST_S)
+    round_.deadline_s = state.now_s + max(PATIENCE * longest_s, MIN_WAIT_S)
 
 
 def _mark_met(round_: Round, state: State, decided: DecisionRecord) -> None:

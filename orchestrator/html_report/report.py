@@ -31,7 +31,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
         summaries: Summary text of each run, by folder.
         compared: Draw the learning curves of all runs in shared charts.
 
-    Raises JournalDamaged, DecidesOtherwise or OSError. Cost: that of `explain.decisions`, and 5 MB.
+    Raises JournalDamaged, DecisionMismatch or OSError. Cost: that of `explain.decisions`, and 5 MB.
     """
     runs = {folder: read_status(folder, whole=False) for folder in summaries}
     followed = {folder: read_history(folder) for folder in summaries}

@@ -20,7 +20,7 @@ from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weig
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_classes, chart_cosines
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance, chart_policy
 
-ONE_MODEL = ("train", "federate")
+SINGLE_MODEL_VERBS = ("train", "federate")
 """Verbs that train one model and thus have learning curves. The others report through tables."""
 
 MAX_HEADLINE_METRICS = 4
@@ -48,12 +48,12 @@ def load_tables(results: Path) -> Mapping[str, pa.Table]:
 def build_run_charts(
     run: Run, history: History, tables: Mapping[str, pa.Table], *, with_learning: bool = True
 ) -> Sequence[Chart]:
-    """Return all charts of a run. `tables` are its results so far; `learnt=False` omits the learning curves."""
+    """Return all charts of a run. `tables` are its results so far; `with_learning=False` omits the learning curves."""
     _, _, waited_for, _ = history.rounds.columns
     return [
-        *(chart_learning({run.name: history}) if with_learning and run.verb in ONE_MODEL else ()),
+        *(chart_learning({run.name: history}) if with_learning and run.verb in SINGLE_MODEL_VERBS else ()),
         *(chart for name, build in TABLE_CHARTS.items() if tables.get(name) for chart in build(tables[name])),
-        *(chart_hooks(history) if run.verb in ONE_MODEL else ()),
+        *(chart_hooks(history) if run.verb in SINGLE_MODEL_VERBS else ()),
         *chart_entropy(history),
         *(chart_rounds(history.rounds) if max(waited_for, default=0) > 1 else ()),  # a search waits for single results
         *chart_workers(history),

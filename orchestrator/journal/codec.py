@@ -29,16 +29,16 @@ _EVENTS: tuple[tuple[type[Event], msgspec.msgpack.Decoder[Any]], ...] = (
 )
 
 
-class _StoredWake(msgspec.Struct, array_like=True, gc=False):
+class _StoredBatch(msgspec.Struct, array_like=True, gc=False):
     now_s: _Number
     events: list[tuple[int, msgspec.Raw]]
     decisions: str = ""  # absent in the first release
     stop: str = ""  # written only if set
 
 
-_WAKE_TAG = 0
+_BATCH_TAG = 0
 _RECORDS: tuple[tuple[type[Record], msgspec.msgpack.Decoder[Any]], ...] = (
-    (EventBatch, msgspec.msgpack.Decoder(_StoredWake)),
+    (EventBatch, msgspec.msgpack.Decoder(_StoredBatch)),
     (Started, msgspec.msgpack.Decoder(Started)),
     (Snapshot, msgspec.msgpack.Decoder(Snapshot)),
     (Resumed, msgspec.msgpack.Decoder(Resumed)),
@@ -63,7 +63,7 @@ def encode(record: Record) -> bytes:
     if isinstance(record, EventBatch):
         events = [(_EVENT_TAGS[type(event)], event) for event in record.events]
         fields = (record.now_s, events, record.decisions)
-        return _encoder.encode((_WAKE_TAG, (*fields, record.stop) if record.stop else fields))
+        return _encoder.encode((_BATCH_TAG, (*fields, record.stop) if record.stop else fields))
     return _encoder.encode((_RECORD_TAGS[type(record)], record))
 
 
@@ -78,7 +78,7 @@ def decode(data: bytes | memoryview) -> Record:
     tag, body = _envelope.decode(data)
     kind, decoder = _get_by_tag(_RECORDS, tag)
     fields = decoder.decode(body)
-    if tag == _WAKE_TAG:
+    if tag == _BATCH_TAG:
         events = tuple([_decode_event(*event) for event in fields.events])
         return EventBatch(fields.now_s, events, fields.decisions, fields.stop)
     return kind._make(fields)

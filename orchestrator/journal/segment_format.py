@@ -29,7 +29,7 @@ _SEALED = struct.Struct("<II")
 _FRAME = struct.Struct("<III")
 
 FIRST_RELEASE = b"format 1"
-"""Placeholder for `birth` in format 1, which lacks it. Only the first release (06598dc) wrote that format."""
+"""Placeholder for `journal_id` in format 1, which lacks it. Only the first release (06598dc) wrote that format."""
 
 MAX_HEADER_BYTES = _HEAD.size + 0xFFFF + _CRC.size
 

@@ -24,7 +24,7 @@ from ripieno.orchestrator.storage.atomic_write import read_file, write_durably
 
 _FORMAT = 3
 _SNAPSHOT = re.compile(r"snapshot-(\d{9,})\.json")
-_KEPT = 3  # the newest may not be journaled yet, which leaves two that are
+_FILES_KEPT = 3  # the newest may not be journaled yet, which leaves two that are
 _log = structlog.get_logger()
 
 State = TypeVar("State")
@@ -106,7 +106,7 @@ class Snapshots:
         for number, later in self._list_files():
             if number > batches:  # the journal has since lost its end
                 later.unlink()
-        for _, old in self._list_files()[:-_KEPT]:
+        for _, old in self._list_files()[:-_FILES_KEPT]:
             old.unlink()
         return Snapshot(batches, file.name, sha256(data).hexdigest(), get_code_version())
 
@@ -143,7 +143,7 @@ class Snapshots:
 
     def needed_since(self) -> int:
         """Return the journal position before which no retained snapshot needs any record."""
-        return self.find_oldest_position() if len(self._list_files()) == _KEPT else 0
+        return self.find_oldest_position() if len(self._list_files()) == _FILES_KEPT else 0
 
     def find_oldest_position(self) -> int:
         """Return the journal position from which `read` looks for the oldest snapshot's record; 0 if there is none."""

@@ -26,7 +26,7 @@ FACTOR = (HIGH / LOW) ** (1 / (STEPS - 1))
 MIN_STEPS = 5  # after this many steps, a non-finite loss is attributed to the learning rate
 
 
-class CannotTest(BadInput):
+class RangeTestUnsupported(BadInput):
     """The spec does not support a range test."""
 
     def __init__(self, reason: str) -> None:
@@ -75,16 +75,16 @@ def range_test(
         The result, or None if interrupted.
 
     Raises:
-        CannotTest: The spec is neither `train` nor `search`.
+        RangeTestUnsupported: The spec is neither `train` nor `search`.
         RunFailed: Training failed, or the loss never decreased.
     """
     if spec.searches_objective:
-        raise CannotTest("a range test needs a Task, but this spec searches a function or command.")
+        raise RangeTestUnsupported("a range test needs a Task, but this spec searches a function or command.")
     if spec.search is not None:
         spec = _build_trial_spec(spec, spec.search)
     if spec.train is None or spec.then:
         kind = "a chain" if spec.then else spec.verb
-        raise CannotTest(
+        raise RangeTestUnsupported(
             f"a range test needs a `train` or `search` spec with no further stages (`then`), but this spec is {kind}."
         )
     with TemporaryDirectory(prefix="range-test-") as folder:

@@ -9,7 +9,7 @@ from rich.text import Text
 
 from ripieno.orchestrator.lr_range_test.result import RangeTestResult
 
-ROWS, WIDE = 8, 3  # in characters: the plot's height, and the maximum width of a step
+ROWS = 8  # the plot's height in characters
 BARS = " ▁▂▃▄▅▆▇█"
 
 

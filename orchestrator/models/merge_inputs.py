@@ -52,7 +52,7 @@ REMEDY = (
 )
 
 
-class ModelsRefused(BadInput):
+class ModelsNotMergeable(BadInput):
     """The models produced by an earlier stage of a chain cannot be merged."""
 
     def __init__(self, problems: tuple[str, ...]) -> None:
@@ -124,7 +124,7 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     """Return the spec with every source resolved to a file, so that the run records what it merged.
 
     Raises:
-        ModelsRefused: An earlier stage of the chain produced models that cannot be merged.
+        ModelsNotMergeable: An earlier stage of the chain produced models that cannot be merged.
     """
     merge = _get_section(spec)
     if merge.parents is not None:
@@ -132,7 +132,7 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     models = find_merge_inputs(spec)
     problems = models.problems or list(_check_models(spec, models, None))
     if problems:
-        raise ModelsRefused(tuple(problem.message for problem in problems))
+        raise ModelsNotMergeable(tuple(problem.message for problem in problems))
     arguments = get_common_arguments(merge, models.all)
     defaults = _get_default_arguments(merge, models)
     base = None if models.base is None else _to_source_file(models.base.found, defaults)

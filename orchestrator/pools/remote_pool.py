@@ -43,7 +43,7 @@ from ripieno.orchestrator.core.records import (
     Result,
     Work,
 )
-from ripieno.orchestrator.errors import NoRoom, RipienoError
+from ripieno.orchestrator.errors import RipienoError, ValueStoreFull
 from ripieno.orchestrator.pools.faulty_gpu_detection import FaultyGpuDetector, is_assertion
 from ripieno.orchestrator.pools.gradient_audit import GradientAuditor, Verdict
 from ripieno.orchestrator.pools.outstanding_assignments import OutstandingAssignments
@@ -329,10 +329,10 @@ class RemotePool:
         return self._convert_result(notification)
 
     def _convert_result(self, notification: PeerResult) -> list[Event]:
-        """NoRoom is raised instead of reported: if journaled, it would fail every resume."""
+        """ValueStoreFull is raised instead of reported: if journaled, it would fail every resume."""
         peer, result = notification.peer, notification.result
         if result.failure is not None and result.failure.cause is Cause.NO_ROOM and not peer.site:
-            raise NoRoom(self.endpoint.run, sanitize_text(result.failure.message))
+            raise ValueStoreFull(self.endpoint.run, sanitize_text(result.failure.message))
         key = (result.work_id, result.attempt)
         if (assignment := self._outstanding.by_key.get(key)) is None:
             return []  # already timed out or failed

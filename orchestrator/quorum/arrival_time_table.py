@@ -14,7 +14,7 @@ from ripieno.orchestrator.quorum.quorum_size_grid import choose_k_grid
 from ripieno.orchestrator.quorum.round_times import RoundTimes
 
 SIDE = 24
-LEAST_ROUNDS = 8
+MIN_ROUNDS = 8
 SWEEPS = 120
 UNSEEN_WEIGHT = 1e-3
 
@@ -71,7 +71,7 @@ def fit_order_table(
     Source: Xu, Neglia, Sebastianelli 2020, arXiv:2004.14696, the estimator and its two constraints; Dykstra 1983. The
         weight of empty cells, `by_rank` and the grid above 24 are ours.
     """
-    recent = arrivals[-max(LEAST_ROUNDS, 50 * 256 // n) :]
+    recent = arrivals[-max(MIN_ROUNDS, 50 * 256 // n) :]
     rounds = [(n if h < 1 else min(h, n), _filter_offsets(offsets)[:n]) for h, offsets in recent]
     mean, counts = np.zeros(n), np.zeros(n)
     for _, offsets in rounds:

@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 Z = 4.5
 """Threshold of a change, in standard deviations; see `count_since_change`."""
 
-LEAST_BEFORE = 3
-LEAST_DEVIATION = 0.1
+MIN_BEFORE = 3
+MIN_DEVIATION = 0.1
 PASSES = 3
 PRIOR = 5.0
 NEGLIGIBLE = 1e-9
@@ -35,7 +35,7 @@ def count_since_change(durations_s: Sequence[NDArray[np.float64]]) -> NDArray[np
     """
     count = np.array([len(series) for series in durations_s], dtype=np.int64)
     longest = max((float(series.max()) for series in durations_s if len(series)), default=0.0)
-    if longest <= 0 or count.max() <= LEAST_BEFORE:
+    if longest <= 0 or count.max() <= MIN_BEFORE:
         return count
     width = int(count.max())
     logs = np.zeros((len(count), width))  # newest first
@@ -48,7 +48,7 @@ def count_since_change(durations_s: Sequence[NDArray[np.float64]]) -> NDArray[np
         n = count[:, None]
         older = n - newer
         total = np.take_along_axis(sums, np.maximum(n - 1, 0), axis=1)
-        possible = older >= LEAST_BEFORE
+        possible = older >= MIN_BEFORE
         difference = sums / newer - (total - sums) / np.where(possible, older, 1)
         z = np.where(possible, np.abs(difference) * np.sqrt(newer * np.where(possible, older, 0) / np.maximum(n, 1)), 0)
         best = z.argmax(axis=1)
@@ -66,4 +66,4 @@ def _estimate_deviation(logs: NDArray[np.float64], count: NDArray[np.int64]) -> 
     number = pairs.sum(axis=1)
     pooled = squares.sum() / max(number.sum(), 1)
     variance: NDArray[np.float64] = (squares + PRIOR * pooled) / (number + PRIOR)
-    return np.maximum(np.sqrt(variance), LEAST_DEVIATION)
+    return np.maximum(np.sqrt(variance), MIN_DEVIATION)

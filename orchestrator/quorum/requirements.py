@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-FEWEST_SITES = 3
+MIN_SITES = 3
 """Minimum for secure aggregation: with two sites, each could derive the other's update from the sum."""
 
 

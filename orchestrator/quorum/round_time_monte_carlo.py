@@ -20,7 +20,7 @@ EVERY_K_UP_TO = 64
 GRID = 16
 SAMPLE = 256
 ROUNDS, WARM_UP_ROUNDS = 8, 4
-REPLICAS, REPLICAS_OF_MANY = 48, 32
+REPLICAS, REPLICAS_FOR_MANY_WORKERS = 48, 32
 
 INTERRUPTED = 0.02
 """Above this fraction of unfinished round trips, late work is assumed to be interrupted; failures are rarer."""
@@ -102,7 +102,7 @@ def estimate_round_times(evidence: Evidence, *, current: int, overdue: float = 1
         return None
     m = len(workers.count)
     ks = choose_k_grid(n, current=current, levels=workers.mean_s(), limit=EVERY_K_UP_TO if n <= EVERY_K_UP_TO else GRID)
-    replicas = REPLICAS if n <= EVERY_K_UP_TO else REPLICAS_OF_MANY
+    replicas = REPLICAS if n <= EVERY_K_UP_TO else REPLICAS_FOR_MANY_WORKERS
     draws = workers.draw(random, (ROUNDS, replicas))
     simulate = simulate_push_and_interrupt if workers.open.mean() > INTERRUPTED else simulate_push_and_wait
     return RoundTimes.from_estimates(ks, simulate(draws, [-(-k * m // n) for k in ks], estimate_tail(evidence)))

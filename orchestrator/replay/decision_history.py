@@ -15,7 +15,7 @@ from ripieno.orchestrator.verbs.core_factory import build_core
 def replay_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
     """Yield decisions and closed rounds in order, up to the journal's end or the failure. The run may be live.
 
-    Raises JournalDamaged or DecidesOtherwise.
+    Raises JournalDamaged or DecisionMismatch.
     Cost: 30 µs per result, plus repeating each decision.
     """
     run = read_replayable(folder)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.interfaces import Journal, Observer, Values
 from ripieno.orchestrator.core.records import NO_ACTIONS, Actions, EventBatch, Json, Row
-from ripieno.orchestrator.errors import DecidesOtherwise, JournalDamaged, RunFailed
+from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.journal.snapshots import RestorePoint, from_json
@@ -46,7 +46,7 @@ def replay_actions(
 
     Raises:
         RunFailed: At the point where the run failed.
-        DecidesOtherwise: The decisions so far differ from those recorded with the next batch.
+        DecisionMismatch: The decisions so far differ from those recorded with the next batch.
     """
     for record in drop_retried_failures(records, continuing=continuing):
         if isinstance(record, Started | Resumed):
@@ -58,7 +58,7 @@ def replay_actions(
 def replay_batch(core: Core, batch: EventBatch, code: CodeVersion) -> Actions:
     """Pass one event batch, written by `code`, to the core and return its actions. Raises as `replay_actions`."""
     if batch.decisions not in ("", core.state.decisions):
-        raise DecidesOtherwise(core.state.batches_handled, str(code), str(get_code_version()))
+        raise DecisionMismatch(core.state.batches_handled, str(code), str(get_code_version()))
     try:
         return core.handle(batch)
     except RunFailed:
@@ -66,7 +66,7 @@ def replay_batch(core: Core, batch: EventBatch, code: CodeVersion) -> Actions:
     except Exception as error:
         if code.decides == get_code_version().decides:
             raise  # same code, so this is a bug
-        raise DecidesOtherwise(core.state.batches_handled, str(code), str(get_code_version())) from error
+        raise DecisionMismatch(core.state.batches_handled, str(code), str(get_code_version())) from error
 
 
 def register_checksums(records: Iterable[Record], values: Values) -> Iterator[Record]:
@@ -94,7 +94,7 @@ def restore(
 
     Raises:
         RunFailed: The run failed without recording it.
-        DecidesOtherwise: This code makes different decisions.
+        DecisionMismatch: This code makes different decisions.
     """
     lineage = Lineage()
     if point.state is not None:
@@ -120,7 +120,7 @@ def replay_metric_rows(
     Raises:
         JournalDamaged: The journal covers none of the points.
         RunFailed: At the point where the run failed.
-        DecidesOtherwise: This code makes different decisions.
+        DecisionMismatch: This code makes different decisions.
 
     Cost: one replay of the decisions.
     """
@@ -148,7 +148,7 @@ def _load(core: Core, point: RestorePoint, state: Json) -> None:
     except Exception as error:
         if point.code is None or point.code.decides == get_code_version().decides:
             raise
-        raise DecidesOtherwise(point.batches, str(point.code), str(get_code_version())) from error
+        raise DecisionMismatch(point.batches, str(point.code), str(get_code_version())) from error
 
 
 DECISIONS_DIFFER = "replaying the run's journal gave different decisions than the run recorded"

@@ -33,7 +33,7 @@ class JournalFollower(Generic[T]):
 
     Raises:
         JournalDamaged: The journal cannot be read.
-        DecidesOtherwise: `read_new_records` met a decision that this code makes differently.
+        DecisionMismatch: `read_new_records` met a decision that this code makes differently.
     """
 
     observer: T

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ripieno.orchestrator.errors import JournalDamaged, OtherRelease
+from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import Snapshots
@@ -49,7 +49,7 @@ def read_run(folder: Path) -> RecordedRun:
 
     Raises:
         JournalDamaged: The first record is missing or unreadable, or has a spec that this version cannot parse.
-        OtherRelease: A newer release wrote the run.
+        UnsupportedRelease: A newer release wrote the run.
     """
     files = RunFolder(folder.resolve())
     journal = JournalReader(files.journal, files.run)
@@ -60,7 +60,7 @@ def read_run(folder: Path) -> RecordedRun:
         spec = parse_stored(started.spec)
         _ = spec.verb  # raises if the spec has no verb
     except NewerBehavior as newer:
-        raise OtherRelease(files.run, str(newer)) from None
+        raise UnsupportedRelease(files.run, str(newer)) from None
     except ValueError as error:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"this version cannot read the run's spec: {reason}") from None
@@ -95,11 +95,11 @@ def read_replayable(folder: Path) -> RecordedRun:
     """Open a run whose journal will be replayed.
 
     Raises:
-        OtherRelease: The first release wrote it. See also `read_run`.
+        UnsupportedRelease: The first release wrote it. See also `read_run`.
     """
     run = read_run(folder)
     if run.journal.is_first_release():
-        raise OtherRelease(
+        raise UnsupportedRelease(
             run.files.run,
             "the run was written by release 06598dc, which this release cannot replay. Use release 06598dc for this "
             "command. This release can still list, show, report, export and resume the run, and load it with `start: "

@@ -24,7 +24,7 @@ from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.trainers.devices import find_accelerator, get_device_name
 
 
-class OtherDevice(RipienoError):
+class DeviceUnavailable(RipienoError):
     """The type of device that computed a run is not available. `problem` names both."""
 
     def __init__(self, problem: str) -> None:
@@ -58,11 +58,11 @@ def open_replay_executor(
     A GPU is taken from the cluster at RAY_ADDRESS, if that is set.
 
     Raises:
-        OtherDevice: There is no such device, or the run used several types.
+        DeviceUnavailable: There is no such device, or the run used several types.
     """
     used, *others = sorted(devices.names) or ["cpu"]
     if others:
-        raise OtherDevice(f"the run computed on several types of device ({', '.join([used, *others])})")
+        raise DeviceUnavailable(f"the run computed on several types of device ({', '.join([used, *others])})")
     if used == "cpu":
         local = LocalTask(spec, started.paths)
         yield local, local.execute(values)
@@ -73,7 +73,9 @@ def open_replay_executor(
         gpu = find_accelerator()
         _require_device(used, "" if gpu is None else get_device_name(gpu), "this machine")
         if spec.trainer and (ranks := count_ranks(spec.resources.per_worker)) > count_local_gpus():
-            raise OtherDevice(f"each worker of the run had {ranks} GPUs, but this machine has {count_local_gpus()}")
+            raise DeviceUnavailable(
+                f"each worker of the run had {ranks} GPUs, but this machine has {count_local_gpus()}"
+            )
         local = LocalTask(spec, started.paths, GPU)
         yield local, local.execute(values)
 
@@ -81,7 +83,7 @@ def open_replay_executor(
 def _require_device(used: str, available: str, location: str) -> None:
     if not available or used not in (GPU, available):
         name = "GPUs" if used == GPU else used
-        raise OtherDevice(f"the run computed on {name}, but {location} has {available or 'no GPU'}")
+        raise DeviceUnavailable(f"the run computed on {name}, but {location} has {available or 'no GPU'}")
 
 
 @contextmanager
@@ -94,10 +96,10 @@ def _open_on_worker(spec: Spec, started: Started, used: str, address: str, value
         try:
             worker = stack.enter_context(launch_single_worker(spec, Prestart(address), code))
         except NoPlace as error:
-            raise OtherDevice(f"the run computed on {used}, but no worker is available: {error}") from error
+            raise DeviceUnavailable(f"the run computed on {used}, but no worker is available: {error}") from error
         _require_device(used, worker.gpu, "the cluster's worker")
         if spec.trainer and spec.resources.per_worker.hosts > 1:
-            raise OtherDevice("each worker of the run spanned several hosts, but a replay uses one")
+            raise DeviceUnavailable("each worker of the run spanned several hosts, but a replay uses one")
         shared, stored = SharedValues(worker.folder), json.dumps(started.spec)
 
         def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:

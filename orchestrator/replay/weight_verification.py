@@ -19,7 +19,7 @@ from ripieno.orchestrator.replay.dataset_change_detection import find_changed_sp
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, register_checksums
 from ripieno.orchestrator.replay.recompute_lost_values import Lineage
 from ripieno.orchestrator.replay.recorded_run import read_replayable, require_folders
-from ripieno.orchestrator.replay.replay_device import DeviceLog, OtherDevice, open_replay_executor
+from ripieno.orchestrator.replay.replay_device import DeviceLog, DeviceUnavailable, open_replay_executor
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
@@ -74,7 +74,7 @@ def replay(folder: Path) -> Replayed:
                     if isinstance(core.strategy, Prediction):
                         other_rows = _compare_predictions(core.strategy, comparison.lineage, values, execute)
                 weights_sha256 = fingerprint(values.get(model.weights))
-        except OtherDevice as error:
+        except DeviceUnavailable as error:
             skip_reason, exact = str(error), False
         except (Exception, SystemExit) as error:  # for example, the task's data is not available here
             skip_reason = str(error) if isinstance(error, RipienoError) else describe_user_error(error)

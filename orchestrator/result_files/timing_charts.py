@@ -17,10 +17,8 @@ from ripieno.orchestrator.summary.outcome import WorkerStats
 from ripieno.orchestrator.summary.run_statistics import Summary
 
 MAX_POINTS, MAX_WORKERS = 400, 24
-CUT, MARGIN = (
-    0.98,
-    1.3,
-)  # the round time axis ends at MARGIN times the CUT quantile, which cuts off spikes
+# The round time axis ends at MARGIN times the CUT quantile, which cuts off spikes.
+CUT, MARGIN = (0.98, 1.3)
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 from shutil import rmtree
 
 from ripieno.cluster.shared_memory import SharedMemoryFull
-from ripieno.orchestrator.errors import BadInput, JournalDamaged, NoRoom, describe_recovery
+from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
 from ripieno.orchestrator.journal.lock import JournalLock
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.models.previous_stage import resolve_previous
@@ -33,7 +33,7 @@ STARTUP_FILES = frozenset({"spec.json", "spec.json.tmp", "journal", "kept", "sna
 """Files that a run folder may contain before the first journal record is written."""
 
 
-class FolderTaken(BadInput):
+class FolderOccupied(BadInput):
     """The path for a new run is occupied by something that is not a run."""
 
     def __init__(self, run: str, folder: str) -> None:
@@ -86,7 +86,7 @@ def has_started(files: RunFolder) -> bool:
 
     Raises:
         JournalHeld: Another engine is starting the run.
-        FolderTaken: The path holds something else.
+        FolderOccupied: The path holds something else.
         JournalDamaged: The journal cannot be read.
     """
     if not files.path.exists():
@@ -95,7 +95,7 @@ def has_started(files: RunFolder) -> bool:
         return True
     names = {path.name for path in files.path.iterdir()} if files.path.is_dir() else {""}
     if names and (not names <= STARTUP_FILES or names.isdisjoint({"spec.json", "spec.json.tmp"})):
-        raise FolderTaken(files.run, str(files.path))
+        raise FolderOccupied(files.run, str(files.path))
     files.journal.mkdir(exist_ok=True)
     lock = JournalLock(files.journal)
     try:
@@ -118,7 +118,7 @@ def clean_up_failed_start(files: RunFolder) -> Iterator[None]:
     Out-of-space errors gain a hint that says whether to restart or resume the run.
 
     Raises:
-        NoRoom: Shared memory is full.
+        ValueStoreFull: Shared memory is full.
     """
     try:
         yield
@@ -128,8 +128,10 @@ def clean_up_failed_start(files: RunFolder) -> Iterator[None]:
             started = _has_first_record(files)
         if not started:
             rmtree(files.path, ignore_errors=True)
-        if isinstance(error, SharedMemoryFull | NoRoom):
-            raise NoRoom(files.run, error.reason if isinstance(error, NoRoom) else str(error), started) from error
+        if isinstance(error, SharedMemoryFull | ValueStoreFull):
+            raise ValueStoreFull(
+                files.run, error.reason if isinstance(error, ValueStoreFull) else str(error), started
+            ) from error
         if isinstance(error, OSError):
             error.add_note(describe_recovery(files.run, started))
         raise

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE, NobodyServes
+from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE, ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.core.interfaces import Observer
@@ -80,7 +80,7 @@ class _Heartbeat:
         """Send progress to the controller and apply its reply. Called periodically on the view's thread."""
         if not self._run:
             return
-        with suppress(NobodyServes, Refused):
+        with suppress(ControllerUnreachable, Refused):
             order = self._client.beat(self._describe_progress(frame))
             while self._workers and order.workers not in (0, self._workers):
                 self._resize(order.workers)

@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import save_model
 
 from ripieno.orchestrator.core.records import Ref
-from ripieno.orchestrator.errors import OtherRelease, ValueMissing
+from ripieno.orchestrator.errors import UnsupportedRelease, ValueMissing
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_run
 from ripieno.orchestrator.running.existing_run import has_started
@@ -47,7 +47,7 @@ def plan_remainder(run: RecordedRun) -> Spec:
     """Return a spec for the remaining work of an interrupted run or chain.
 
     Raises:
-        OtherRelease: The run has snapshots, but none with readable weights that fit the task's model.
+        UnsupportedRelease: The run has snapshots, but none with readable weights that fit the task's model.
     """
     add_import_paths(*run.started.paths)
     spec = _plan_chain(run) if run.spec.then else _plan_run(run)
@@ -88,7 +88,7 @@ def _plan_run(run: RecordedRun) -> Spec:
         _log.warning("continued_as_new_run", run=run.files.run, start=str(file), **remaining, so=lost)
         return spec.model_copy(update={spec.verb: spec.section.model_copy(update={"start": str(file), **remaining})})
     if problem:
-        raise OtherRelease(
+        raise UnsupportedRelease(
             run.files.run,
             f"no snapshot's weights can be read ({problem}). Start the run again from the spec.json in its folder",
         )
@@ -131,7 +131,7 @@ def _save_weights(run: RecordedRun, value: Tensors) -> None:
     model = build_model(load_task(run.spec.task), arguments)
     sizes = [parameter.numel() for parameter in model.parameters()]
     if sum(sizes) != len(value["parameters"]):
-        raise OtherRelease(
+        raise UnsupportedRelease(
             run.files.run,
             f"the run's snapshot has {len(value['parameters']):,} parameters, but the model of {run.spec.task} now "
             f"has {sum(sizes):,}. Restore the original task code",

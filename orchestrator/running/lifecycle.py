@@ -125,7 +125,7 @@ def start(
 
     Raises:
         RunExists: A run of that name exists in the state folder.
-        RunStored: A run of that name exists in the spec's storage.
+        RunExistsInStorage: A run of that name exists in the spec's storage.
         OSError: The state folder is not writable, or the storage is not readable.
         BadInput: An input named by the spec is missing or invalid.
     """

@@ -6,10 +6,8 @@ import json
 import os
 import sys
 import time
-from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from functools import partial
 from threading import Event, Lock, Thread
 from typing import IO, Self
 
@@ -17,7 +15,7 @@ from ripieno.cluster.output import OUTPUT_ENV
 from ripieno.cluster.output.server import OutputServer
 from ripieno.cluster.sanitize_text import sanitize_text
 from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE
-from ripieno.orchestrator.progress.worker_output_filter import ENGINE_LOG, TAIL_LINES, TERMINAL, OutputEcho
+from ripieno.orchestrator.progress.worker_output_filter import ENGINE_LOG, TERMINAL, OutputEcho
 from ripieno.orchestrator.storage.output_log import FIRST, OutputLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.user_log import UserLog
@@ -35,7 +33,6 @@ class RunOutput:
     def __init__(self, files: RunFolder) -> None:
         self._log, self._user_log = OutputLog(files.path), UserLog(files.path)
         self._echo = OutputEcho(ENGINE_LOG if ENGINE_VARIABLE in os.environ else TERMINAL, str(files.path / FIRST))
-        self._last_lines: defaultdict[str, deque[str]] = defaultdict(partial(deque, maxlen=TAIL_LINES))
         self._servers: dict[str, OutputServer] = {}
         self._zero_s = time.monotonic()
         self._lock, self._closing, self._stack = Lock(), Event(), ExitStack()
@@ -60,17 +57,11 @@ class RunOutput:
             self._stack.callback(self._servers[host].close)
         return {OUTPUT_ENV: self._servers[host].address.to_json(), "PYTHONUNBUFFERED": "1"}
 
-    def get_last_lines(self, source: str) -> list[str]:
-        """Return the last lines that a process printed."""
-        with self._lock:
-            return list(self._last_lines[source])
-
     def add_lines(self, source: str, lines: Sequence[str]) -> None:
         if not lines:
             return
         prefix = f"{time.strftime('%Y-%m-%d %H:%M:%S')} ({source}) "
         with self._lock:
-            self._last_lines[source].extend(lines)
             with suppress(OSError):  # a full disk is reported by the journal
                 self._log.append("".join(f"{prefix}{line}\n" for line in lines))
             _print_lines(self._echo.add(source, lines, time.monotonic() - self._zero_s))

@@ -49,7 +49,7 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
 
     Raises:
         RunFailed: The journal leads to a failure.
-        DecidesOtherwise: This code makes different decisions than the recorded ones.
+        DecisionMismatch: This code makes different decisions than the recorded ones.
         ValueMissing: An input of the run no longer exists.
     """
     points = list(run.snapshots.points(run.journal))
@@ -140,7 +140,7 @@ def _get_first_device(run: OpenRun) -> str:
 
 
 def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
-    """Log changes to the machine, Ripieno or the task since the run started. Raises DecidesOtherwise."""
+    """Log changes to the machine, Ripieno or the task since the run started. Raises DecisionMismatch."""
     original, current = run.started.code, get_code_version()
     before, now = run.started.fingerprint, describe_this_machine(_get_first_device(run))
     if now != before:

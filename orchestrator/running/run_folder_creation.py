@@ -10,7 +10,7 @@ import msgspec
 import torch
 
 from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.errors import RunExists, RunStored
+from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
@@ -33,10 +33,10 @@ from ripieno.trainers import hash_sources, machine
 
 
 def create_run_folder(spec: Spec, name: str | None) -> RunFolder:
-    """Create a new run's folder and write its spec. Raises RunExists or RunStored."""
+    """Create a new run's folder and write its spec. Raises RunExists or RunExistsInStorage."""
     files = RunFolder(Path(spec.state).resolve() / (name or f"r-{secrets.token_hex(3)}"))
     if spec.storage and any(Storage(join_uri(spec.storage, files.run, part)).names() for part in ("journal", "values")):
-        raise RunStored(files.run, redact_credentials(spec.storage))
+        raise RunExistsInStorage(files.run, redact_credentials(spec.storage))
     files.state.mkdir(parents=True, exist_ok=True)
     if has_started(files):
         raise RunExists(files.run, str(files.path))

@@ -77,14 +77,14 @@ def _plan_task(spec: Spec, cluster: Prestart | None) -> tuple[Sequence[tuple[str
                 return worker.call(_load_and_plan, spec.model_dump(mode="json"))
             except WorkFailed as error:
                 raise RunFailed(error.failure.message, traceback=error.failure.traceback) from error
-    return _plan_here(spec)
+    return _plan_locally(spec)
 
 
 def _load_and_plan(folder: SharedFolder, spec: Json) -> tuple[Sequence[tuple[str, str]], int]:
-    return _plan_here(parse_stored(spec))
+    return _plan_locally(parse_stored(spec))
 
 
-def _plan_here(spec: Spec) -> tuple[Sequence[tuple[str, str]], int]:
+def _plan_locally(spec: Spec) -> tuple[Sequence[tuple[str, str]], int]:
     spec = get_verb(spec).resolved(spec) if spec.predict else spec  # the model's file has its arguments
     local = LocalTask(spec)
     local.set_previous(map_previous_files(spec))

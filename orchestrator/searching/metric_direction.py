@@ -21,14 +21,14 @@ NEUTRAL = frozenset((
     "rate", "score", "mean", "avg", "average", "macro", "micro", "weighted", "top", "k", "sample", "token", "epoch",
     "train", "val", "validation", "test", "",
 ))
-TURNS = frozenset((
+NEGATIONS = frozenset((
     "neg", "negative", "minus", "inverse", "non", "not",
     "std", "stddev", "sd", "var", "variance", "gap", "drop", "delta", "diff", "difference",
 ))
 # fmt: on
 """NEUTRAL words, with or without digits, may follow the deciding word. TURNS words before it may invert its meaning."""
 
-WHERE = frozenset(("at", "per", "to", "until"))
+PREPOSITIONS = frozenset(("at", "per", "to", "until"))
 """Prepositions after which the rest of a name only says where the metric was measured."""
 
 DIGITS = "0123456789"
@@ -50,7 +50,7 @@ def infer_direction(metric: str) -> Mode | None:
     loss = word in LOSSES or word.endswith(("loss", "error"))
     if not loss and not {word, word.rstrip(DIGITS)} & GAINS:
         return None
-    inverted = TURNS.intersection(before)
+    inverted = NEGATIONS.intersection(before)
     if not inverted:
         return "min" if loss else "max"
     if word == "likelihood" and inverted <= {"neg", "negative"}:
@@ -61,7 +61,7 @@ def infer_direction(metric: str) -> Mode | None:
 def _drop_qualifier(words: list[str]) -> list[str]:
     """Drop a trailing qualifier: `fpr_at_recall` is a rate, but `mean_per_class_recall` is a recall."""
     for place, word in enumerate(words):
-        if word in WHERE and not all(map(_is_neutral, words[:place])):
+        if word in PREPOSITIONS and not all(map(_is_neutral, words[:place])):
             return words[:place]
     return words
 

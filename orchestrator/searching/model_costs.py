@@ -10,7 +10,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy
 from ripieno.orchestrator.searching.policy_top_k import find_most_likely
 
-REMEMBERED = 200  # configurations within the limits that are remembered, besides as many as there are finalists
+MAX_REMEMBERED = 200  # configurations within the limits that are remembered, besides as many as there are finalists
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +38,8 @@ class ModelCosts:
         """Add a scored configuration to `within` if it keeps the limits. The least probable ones are dropped."""
         if self.limit and cell not in within and all(metrics[name] <= limit for name, limit in self.targets.items()):
             within.append(cell)
-            if len(within) > 2 * (REMEMBERED + top):
-                within[:] = nlargest(REMEMBERED + top, within, key=policy.log_probability)
+            if len(within) > 2 * (MAX_REMEMBERED + top):
+                within[:] = nlargest(MAX_REMEMBERED + top, within, key=policy.log_probability)
 
     def list_finalists(self, within: list[Cell], policy: Policy, top: int) -> list[Cell]:
         """Return the `top` most probable configurations, with limits only among `within`. Raises RunFailed."""

@@ -56,9 +56,8 @@ def _iterate_by_probability(policy: Policy) -> Iterator[RankedCell]:
         for option, cost in options:
             if cost < inf:
                 spent = partial.spent + cost
-                bound = round(
-                    spent + remaining[number + 1], 12
-                )  # rounded, so that ties do not depend on summation order
+                # Rounded, so that ties do not depend on summation order.
+                bound = round(spent + remaining[number + 1], 12)
                 heappush(queue, _Partial(bound, partial.undecided - 1, (*partial.cell, option), spent))
 
 

@@ -21,7 +21,7 @@ class Comparisons(Struct):
     sizes: dict[int, int] = {}
 
 
-class Standing(Struct):
+class PruningState(Struct):
     """A trial's bracket, the number of comparison points behind it, and its best score at any of them."""
 
     bracket: int = 0
@@ -34,13 +34,13 @@ class Pruner(Protocol):
 
     state: Comparisons
 
-    def admit(self) -> Standing:
+    def admit(self) -> PruningState:
         """Return the standing of a new trial."""
 
-    def find_next_step(self, standing: Standing) -> float:
+    def find_next_step(self, standing: PruningState) -> float:
         """Return the step of the trial's next comparison; inf if there is none."""
 
-    def compare(self, standing: Standing, step: float, score: float) -> bool:
+    def compare(self, standing: PruningState, step: float, score: float) -> bool:
         """Record a score at or after that step, update the standing, and return True if the trial continues."""
 
 
@@ -61,16 +61,16 @@ class HalvingPruner:
         self._rungs = [[*compute_rung_budgets(first, eta, min(max_step, LAST_RUNG))[:-1], inf] for first in firsts]
         self.state = Comparisons()
 
-    def admit(self) -> Standing:
+    def admit(self) -> PruningState:
         sizes = self.state.sizes
         bracket = min(range(len(self._shares)), key=lambda number: sizes.get(number, 0) / self._shares[number])
         sizes[bracket] = sizes.get(bracket, 0) + 1
-        return Standing(bracket)
+        return PruningState(bracket)
 
-    def find_next_step(self, standing: Standing) -> float:
+    def find_next_step(self, standing: PruningState) -> float:
         return self._rungs[standing.bracket][standing.passed] * (1 - BUDGET_TOLERANCE)
 
-    def compare(self, standing: Standing, step: float, score: float) -> bool:
+    def compare(self, standing: PruningState, step: float, score: float) -> bool:
         while step >= self.find_next_step(standing):
             scores = self.state.scores.setdefault(standing.passed * len(self._shares) + standing.bracket, [])
             insort(scores, score)
@@ -87,14 +87,14 @@ class MedianPruner:
         self._interval, self._compared, self._max_step = interval, compared, max_step
         self.state = Comparisons()
 
-    def admit(self) -> Standing:
-        return Standing()
+    def admit(self) -> PruningState:
+        return PruningState()
 
-    def find_next_step(self, standing: Standing) -> float:
+    def find_next_step(self, standing: PruningState) -> float:
         step = (standing.passed + 1) * self._interval
         return step * (1 - BUDGET_TOLERANCE) if step < self._max_step * (1 - BUDGET_TOLERANCE) else inf
 
-    def compare(self, standing: Standing, step: float, score: float) -> bool:
+    def compare(self, standing: PruningState, step: float, score: float) -> bool:
         standing.passed = max(standing.passed + 1, floor(min(step / self._interval + BUDGET_TOLERANCE, LAST_RUNG)))
         standing.best = score if standing.best is None else max(standing.best, score)
         bests = self.state.scores.setdefault(standing.passed, [])

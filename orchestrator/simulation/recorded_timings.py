@@ -62,7 +62,7 @@ def read_recorded_run(folder: Path, spec: Spec) -> RecordedRun:
     """Read a run that has the same task, model and batch size as `spec` and did not interrupt late gradients.
 
     Raises:
-        CannotSimulate, JournalDamaged, DecidesOtherwise.
+        CannotSimulate, JournalDamaged, DecisionMismatch.
     Cost: one replay of the run's decisions.
     """
     run = read_replayable(folder)

@@ -32,7 +32,7 @@ def simulate_quorums(
     assumptions: Assumptions,
     *,
     workers: int | None = None,
-    on_progress: ProgressCallback = lambda what, share: None,
+    on_progress: ProgressCallback = lambda label, share: None,
 ) -> Simulated:
     """Simulate a validated `train` spec once per quorum. Bit-reproducible unless timings are measured here.
 
@@ -47,30 +47,12 @@ def simulate_quorums(
             f"this spec is {label}, but only train specs can be simulated. Use a spec with `train` and without `then`."
         )
     workers, epochs = workers or spec.train.max_worker_count, spec.train.epochs
-    if spec.previous:
-        raise CannotSimulate("a spec with `previous` cannot be simulated. Simulate a task that does not need it.")
-    if spec.train.overlap:
-        raise CannotSimulate("train.overlap cannot be simulated. Remove it for the simulation.")
-    if spec.train.local_steps > 1 and not assumptions.compute:
-        raise CannotSimulate(
-            "train.local_steps is above 1, but the modeled loss curve does not support local steps. Add --compute to "
-            "use real gradients."
-        )
-    if parse_slow(assumptions.slow)[0] > workers:
-        raise CannotSimulate(
-            f"--slow {assumptions.slow} asks for more slow workers than the {workers} workers being simulated."
-        )
-    if (spec.train.min_workers or 1) > workers:
-        raise CannotSimulate(
-            f"train.min_workers is {spec.train.min_workers}, so no round would start with {workers} workers. "
-            "Lower train.min_workers or raise --workers."
-        )
+    _require_supported(spec, assumptions, workers)
     on_progress("measuring", 0.0)
     spec = replace_train_options(spec, workers=workers, start=None)  # virtual workers are given fresh weights
     scenario = build_scenario(spec, assumptions)
-    spec = replace_train_options(
-        spec, exchange="central"
-    )  # one work item stands for exchange and step, and takes their time
+    # One work item stands for the exchange and the step, and takes their time.
+    spec = replace_train_options(spec, exchange="central")
     with freeze_gc():
         simulated = _run_quorums(
             spec if assumptions.compute else strip_metric_options(spec), scenario, assumptions, on_progress
@@ -90,6 +72,29 @@ def simulate_quorums(
         for name, each in simulated.items()
     ]
     return Simulated(workers, target, sort_by_target_time(rows), scenario.descriptions)
+
+
+def _require_supported(spec: Spec, assumptions: Assumptions, workers: int) -> None:
+    """Raise CannotSimulate if an option of the training cannot be simulated with this many workers."""
+    assert spec.train is not None
+    if spec.previous:
+        raise CannotSimulate("a spec with `previous` cannot be simulated. Simulate a task that does not need it.")
+    if spec.train.overlap:
+        raise CannotSimulate("train.overlap cannot be simulated. Remove it for the simulation.")
+    if spec.train.local_steps > 1 and not assumptions.compute:
+        raise CannotSimulate(
+            "train.local_steps is above 1, but the modeled loss curve does not support local steps. Add --compute to "
+            "use real gradients."
+        )
+    if parse_slow(assumptions.slow)[0] > workers:
+        raise CannotSimulate(
+            f"--slow {assumptions.slow} asks for more slow workers than the {workers} workers being simulated."
+        )
+    if (spec.train.min_workers or 1) > workers:
+        raise CannotSimulate(
+            f"train.min_workers is {spec.train.min_workers}, so no round would start with {workers} workers. "
+            "Lower train.min_workers or raise --workers."
+        )
 
 
 def _run_quorums(

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import BeforeValidator, Field, WithJsonSchema
 
-from ripieno.orchestrator.quorum.requirements import FEWEST_SITES
+from ripieno.orchestrator.quorum.requirements import MIN_SITES
 from ripieno.orchestrator.spec.gradient_compression import Compression
 from ripieno.orchestrator.spec.performance_options import PRECISION, read_switch
 from ripieno.orchestrator.spec.quorum import Quorum
@@ -382,7 +382,7 @@ class Federate(VerbSection):
     @property
     def min_worker_count(self) -> int:
         """Number of workers below which the run pauses; at least what secure aggregation needs."""
-        return max(super().min_worker_count, FEWEST_SITES if self.secure_aggregation else 1)
+        return max(super().min_worker_count, MIN_SITES if self.secure_aggregation else 1)
 
     @property
     def population(self) -> int:

@@ -17,6 +17,5 @@ def strip_metric_options(spec: Spec) -> Spec:
     stripped = replace_train_options(
         spec, early_stopping=None, learning_rate_plateau=None, checkpoints=Checkpoints(), average=None
     )
-    return replace_train_options(
-        stripped, exchange="central"
-    )  # the simulator models an exchange as one timed work item
+    # The simulator models an exchange as one timed work item.
+    return replace_train_options(stripped, exchange="central")

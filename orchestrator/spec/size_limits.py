@@ -14,7 +14,7 @@ from ripieno.trainers.yaml_reader import MAX_VALUES
 MAX_STRING_LENGTH = 10_000
 """Maximum length of a string or key. Nonzero floats must be safe to square, and integers must fit in 64 bits."""
 
-LARGEST, LEAST = 1e30, 1e-100
+LARGEST, SMALLEST = 1e30, 1e-100
 """Magnitude limits of a nonzero float, so that it can be squared. Integers must fit into 64 bits."""
 
 
@@ -80,6 +80,6 @@ def _check_scalar(value: object) -> str:
         return "is an integer that does not fit in 64 bits."
     if isinstance(value, float) and isfinite(value) and abs(value) > LARGEST:
         return f"is {value:g}; the maximum magnitude is {LARGEST:g}."
-    if isinstance(value, float) and 0 < abs(value) < LEAST:
-        return f"is {value:g}; the minimum nonzero magnitude is {LEAST:g}."
+    if isinstance(value, float) and 0 < abs(value) < SMALLEST:
+        return f"is {value:g}; the minimum nonzero magnitude is {SMALLEST:g}."
     return ""

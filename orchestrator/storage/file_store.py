@@ -39,9 +39,8 @@ class Storage:
             write_durably(path, parts)
         else:
             data = b"".join(parts)  # join before opening: an aborted stream publishes partial data
-            stream = self._files.open_output_stream(
-                f"{self._root}/{name}", compression=None
-            )  # do not infer compression from the extension
+            # Do not infer compression from the extension.
+            stream = self._files.open_output_stream(f"{self._root}/{name}", compression=None)
             with stream:
                 stream.write(data)
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 CLOSE = 1e-9  # relative tolerance for rounding errors in epoch counts
-ENDLESS = 1 << 62
+UNBOUNDED = 1 << 62
 PATIENCE = 3  # rounds
 
 
@@ -46,7 +46,7 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
     """
 
     per_epoch: int
-    left: list[Span] = field(default_factory=lambda: [Span(0, ENDLESS)])
+    left: list[Span] = field(default_factory=lambda: [Span(0, UNBOUNDED)])
     in_flight: dict[int, list[Span]] = {}
     used: int = 0
     order: str = ""
@@ -58,13 +58,14 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
 
     def skip_blocks(self, count: int) -> None:
         """Mark the first `count` blocks as used by an earlier run."""
-        self.left, self.used = [Span(count, ENDLESS)], count
+        self.left, self.used = [Span(count, UNBOUNDED)], count
 
-    def take(self, work_id: int, count: int = 1, below: int = ENDLESS) -> Sequence[Span]:
-        """Assign up to `count` >= 1 blocks to a work item. Blocks from `below` on are used only if no lower one is
-        left.
+    def take(self, work_id: int, count: int = 1, below: int = UNBOUNDED) -> Sequence[Span]:
+        """Assign up to `count` >= 1 blocks to a work item.
+
+        Blocks from `below` on are used only if no lower one is left.
         """
-        limit = below if self.left[0].first < below else ENDLESS
+        limit = below if self.left[0].first < below else UNBOUNDED
         taken: list[Span] = []
         while count and self.left[0].first < limit:
             first, end = heappop(self.left)

@@ -18,7 +18,7 @@ SUMMARY = -1  # key of the summary among the parts, which are keyed by their fir
 EVALUATIONS = ("evaluate", "summarise")
 """The operations that an evaluation requests."""
 
-SAMPLES, WEIGHT, LIKENESS = "samples", "weight.", "likeness."
+SAMPLES, WEIGHT, FINGERPRINT = "samples", "weight.", "likeness."
 """Bookkeeping metrics of a part; see the "evaluate" operation. A bare WEIGHT key makes all metrics NaN."""
 
 
@@ -131,7 +131,7 @@ class Evaluation(
             count = float(min(PART_SAMPLES, self.samples - start))
             for name, mean in part.items():
                 weight = part.get(WEIGHT + name, count)
-                if name == SAMPLES or name.startswith((WEIGHT, LIKENESS)):
+                if name == SAMPLES or name.startswith((WEIGHT, FINGERPRINT)):
                     continue
                 if weight > 0:
                     sums[name] = sums.get(name, 0.0) + mean * weight

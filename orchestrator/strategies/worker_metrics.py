@@ -12,7 +12,7 @@ SENT, FULL = "sent_bytes", "full_bytes"
 HOOK_PREFIXES = ("hook/", "sparse/", "watch/")
 """Prefixes of the metrics that step hooks add to the result of a step."""
 
-LEAST_REACH = 1e-30
+MIN_STEP_LENGTH = 1e-30
 """The smallest effective step length by which an update can be divided to recover a gradient."""
 
 

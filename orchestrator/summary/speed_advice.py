@@ -9,7 +9,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import WorkerStats
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
 
-MUCH, SHORT_S = 0.15, 1.0
+MIN_SHARE, MIN_SECONDS = 0.15, 1.0
 """A part gets a suggestion only if it takes at least this share of the wall time, and this many seconds."""
 
 LONGER_ROUND_HINTS = {
@@ -31,7 +31,7 @@ def suggest_speedups(
 
     `uses_s` is the breakdown of `spent` plus the time after its last event batch.
     """
-    threshold_s = max(MUCH * sum(uses_s.values()), SHORT_S)
+    threshold_s = max(MIN_SHARE * sum(uses_s.values()), MIN_SECONDS)
     for use, use_s in sorted(uses_s.items(), key=lambda item: -item[1]):
         if use_s >= threshold_s and (sentence := _suggest(use, spec, spent, workers)):
             yield sentence

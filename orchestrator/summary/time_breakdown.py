@@ -49,9 +49,8 @@ class TimeBreakdown:
     _now_s: float = 0.0
     _paused_s: float = 0.0
     _workers_s: float = 0.0  # connected worker-seconds since the first round began
-    _uses_s: dict[TimeCategory, float] = field(
-        default_factory=lambda: dict.fromkeys(TimeCategory, 0.0)
-    )  # `_workers_s` by category
+    # `_workers_s` by category.
+    _uses_s: dict[TimeCategory, float] = field(default_factory=lambda: dict.fromkeys(TimeCategory, 0.0))
     _idle_since_s: float | None = None  # time since which all workers have been idle, or None
     _blocked_s: float = 0.0  # part of that idle time spent waiting for an evaluation on the aggregator
     _connected: set[str] = field(default_factory=set)

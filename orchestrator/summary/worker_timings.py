@@ -81,9 +81,7 @@ class Timings:
         return dict(sorted(times_s.items()))
 
     def remove_contention(self) -> dict[str, list[float]]:
-        """Return `collect_gradient_times` with each worker's transfers scaled down to their mean in rounds that waited
-        for all.
-        """
+        """Return the gradient times, with transfers scaled down to their mean in rounds that waited for all."""
         times_s = self.collect_gradient_times()
         for worker, full_s in self.full_transfers_s.items():
             transfers_s = self.transfers_s.get(worker, full_s)

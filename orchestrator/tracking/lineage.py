@@ -42,8 +42,7 @@ def log_inputs(
     parents: Sequence[ParentRun],
     partition_tags: Mapping[str, str],
 ) -> None:
-    """Log the datasets and parent models. Idempotent. Inputs that cannot be read here, such as a site's data, are
-    skipped.
+    """Log the datasets and parent models, except those that cannot be read here, such as a site's data. Idempotent.
 
     For `partition_tags`, see `FinalRecord`.
 

@@ -40,9 +40,8 @@ def export_traced(model: nn.Module, calls: Sequence[Call], folder: Path, logged:
     `mlflow.pytorch.save_model` writes the same files, but takes several seconds longer: it imports Lightning and scans
     all installed packages.
     """
-    call = max(
-        calls, key=lambda example: sum(tensor.numel() for _, tensor in example.tensors())
-    )  # a size of 1 would be fixed
+    # A size of 1 would be fixed.
+    call = max(calls, key=lambda example: sum(tensor.numel() for _, tensor in example.tensors()))
     dynamic = _find_dynamic([dict(example.tensors()) for example in calls], tokens=True)
     (folder / DATA).mkdir(parents=True)
     torch.export.save(_trace(model, call, dynamic), folder / DATA / GRAPH)

@@ -86,7 +86,7 @@ _log = logging.getLogger("ripieno.tracking")
 _T = TypeVar("_T")
 
 
-class GaveUp(Exception):
+class LoggingAbandoned(Exception):
     """The deadline has passed, or MLflow rejected the request permanently."""
 
 
@@ -128,7 +128,7 @@ class Writer:
                 threading.Thread(target=_sample_system_metrics, args=(self._inbox, self._zero_ms), daemon=True).start()
             records = _open_user_records(run, hello)
             goodbye = self._log_all(run, messages, hello, started.paths, records)
-        except GaveUp as error:
+        except LoggingAbandoned as error:
             while self._inbox.take():
                 pass  # drain the connection, so that the engine's buffer never fills
             return Report([f"{subject} ({error})"], "")
@@ -250,16 +250,16 @@ class Writer:
         """Retry an upload and return whether it succeeded. On failure or after the deadline, record it as missing."""
         try:
             if self._timed_out:
-                raise GaveUp(self._last_error)
+                raise LoggingAbandoned(self._last_error)
             remark = self._retry_with_backoff(attempt)
-        except GaveUp as error:
+        except LoggingAbandoned as error:
             self._missing.setdefault(str(error), []).append(description)
             return False
         self._remarks += [remark] if remark else []
         return True
 
     def _retry_with_backoff(self, attempt: Callable[[], _T]) -> _T:
-        """Retry with exponential backoff until the attempt succeeds. Raises GaveUp."""
+        """Retry with exponential backoff until the attempt succeeds. Raises LoggingAbandoned."""
         pause_s = 1.0
         while True:
             try:
@@ -271,10 +271,10 @@ class Writer:
                     _log.warning("attempt_failed", exc_info=True)
                 self._last_error = reason
                 if self._is_permanent_error(error):
-                    raise GaveUp(reason) from error
+                    raise LoggingAbandoned(reason) from error
                 if not self._inbox.pause(pause_s):
                     self._timed_out = True
-                    raise GaveUp(reason) from error
+                    raise LoggingAbandoned(reason) from error
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
     def _is_permanent_error(self, error: Exception) -> bool:

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from ripieno.orchestrator.client.access_file import NobodyServes
+from ripieno.orchestrator.client.access_file import ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.errors import RipienoError
@@ -27,13 +27,13 @@ from ripieno.orchestrator.ui.pages import NoSuchPage, OverviewPage, Page, RunPag
 from ripieno.orchestrator.ui.rendering import render_html, render_message_page, stream_events
 from ripieno.orchestrator.ui.security import SecurityMiddleware
 
-MOST_OVER, ALL = 100, 1_000_000
+MAX_FINISHED_SHOWN, ALL = 100, 1_000_000
 TOKEN_COOKIE = "ripieno-token"
 """Name of the cookie that holds the user's token."""
 
-OWN = Path(__file__).parent
-PLOTLY, KEPT_S = "plotly.js", 24 * 3600
-FILES = {"page.css": REPORT, "page.js": REPORT, PLOTLY: REPORT, "live.css": OWN, "live.js": OWN, "icon.svg": OWN}
+UI = Path(__file__).parent
+PLOTLY, CACHE_S = "plotly.js", 24 * 3600
+FILES = {"page.css": REPORT, "page.js": REPORT, PLOTLY: REPORT, "live.css": UI, "live.js": UI, "icon.svg": UI}
 MEDIA_TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 
@@ -45,67 +45,72 @@ class NotSignedIn(RipienoError):
 
 
 def create_app(source: Source, authenticator: Authenticator | None = None) -> Starlette:
-    """Create the application. `visitors=None` disables sign-in, for a server that listens only on loopback."""
-    local_client = Client(source.state)
+    """Create the application. Without an authenticator nobody signs in, for a server that listens only on loopback."""
+    endpoints = _Endpoints(source, authenticator)
+    return Starlette(
+        routes=[
+            Route("/", endpoints.show_overview),
+            Route("/runs/{run}", endpoints.show_run),
+            Route("/runs/{run}/{what}", endpoints.act_on_run, methods=["POST"]),
+            Route("/sign-in", endpoints.sign_in, methods=["POST"]),
+            Route("/{name}", _serve_asset),
+        ],
+        middleware=[Middleware(SecurityMiddleware, local=authenticator is None)],
+        exception_handlers={RipienoError: endpoints.show_error},
+    )
 
-    def client_of(request: Request) -> Client:
-        if authenticator is None:
-            return local_client
-        if (client := authenticator.client(request.cookies.get(TOKEN_COOKIE, ""))) is None:
-            raise NotSignedIn
-        return client
 
-    async def shown(request: Request, make: Callable[[Client], Page]) -> Response:
-        page = make(await run_in_threadpool(client_of, request))
-        if "text/event-stream" in request.headers.get("accept", ""):
-            return StreamingResponse(stream_events(page), media_type="text/event-stream")
-        return HTMLResponse(await run_in_threadpool(render_html, page, source.state))
+class _Endpoints:
+    """The request handlers that need the data source or the signed-in user."""
 
-    async def all_runs(request: Request) -> Response:
-        limit = ALL if "all" in request.query_params else MOST_OVER
-        return await shown(request, lambda client: OverviewPage(source, client, limit))
+    def __init__(self, source: Source, authenticator: Authenticator | None) -> None:
+        self._source, self._authenticator = source, authenticator
+        self._local_client = Client(source.state)
 
-    async def one_run(request: Request) -> Response:
-        return await shown(request, lambda client: RunPage(source, client, request.path_params["run"]))
+    async def show_overview(self, request: Request) -> Response:
+        limit = ALL if "all" in request.query_params else MAX_FINISHED_SHOWN
+        return await self._show(request, lambda client: OverviewPage(self._source, client, limit))
 
-    async def ask(request: Request) -> Response:
-        client, run = await run_in_threadpool(client_of, request), request.path_params["run"]
-        await run_in_threadpool(
-            _send_action, client, run, request.path_params["what"], await _read_form_field(request, "number")
-        )
-        return RedirectResponse(request.url_for("one_run", run=run).path, status_code=303)
+    async def show_run(self, request: Request) -> Response:
+        return await self._show(request, lambda client: RunPage(self._source, client, request.path_params["run"]))
 
-    async def sign_in(request: Request) -> Response:
+    async def act_on_run(self, request: Request) -> Response:
+        client, run = await run_in_threadpool(self._get_client, request), request.path_params["run"]
+        number = await _read_form_field(request, "number")
+        await run_in_threadpool(_send_action, client, run, request.path_params["what"], number)
+        return RedirectResponse(request.url_for("show_run", run=run).path, status_code=303)
+
+    async def sign_in(self, request: Request) -> Response:
         token = await _read_form_field(request, "token")
-        if authenticator is not None and await run_in_threadpool(authenticator.client, token) is None:
+        if self._authenticator is not None and await run_in_threadpool(self._authenticator.client, token) is None:
             raise NotSignedIn
         response = RedirectResponse("/", status_code=303)
         response.set_cookie(TOKEN_COOKIE, token, httponly=True, samesite="strict", secure=request.url.scheme == "https")
         return response
 
-    async def file(request: Request) -> Response:
-        if (name := request.path_params["name"]) not in FILES:
-            raise HTTPException(404)
-        headers = {"Content-Encoding": "gzip", "Cache-Control": f"private, max-age={KEPT_S if name == PLOTLY else 0}"}
-        return Response(_compress_asset(name), media_type=MEDIA_TYPES[Path(name).suffix], headers=headers)
+    async def show_error(self, request: Request, error: Exception) -> Response:
+        html = render_message_page(str(error), self._source.state, signs_in=isinstance(error, NotSignedIn))
+        return HTMLResponse(html, get_http_status(error))
 
-    async def refused(request: Request, error: Exception) -> Response:
-        return HTMLResponse(
-            render_message_page(str(error), source.state, signs_in=isinstance(error, NotSignedIn)),
-            get_http_status(error),
-        )
+    async def _show(self, request: Request, make_page: Callable[[Client], Page]) -> Response:
+        page = make_page(await run_in_threadpool(self._get_client, request))
+        if "text/event-stream" in request.headers.get("accept", ""):
+            return StreamingResponse(stream_events(page), media_type="text/event-stream")
+        return HTMLResponse(await run_in_threadpool(render_html, page, self._source.state))
 
-    return Starlette(
-        routes=[
-            Route("/", all_runs),
-            Route("/runs/{run}", one_run),
-            Route("/runs/{run}/{what}", ask, methods=["POST"]),
-            Route("/sign-in", sign_in, methods=["POST"]),
-            Route("/{name}", file),
-        ],
-        middleware=[Middleware(SecurityMiddleware, local=authenticator is None)],
-        exception_handlers={RipienoError: refused},
-    )
+    def _get_client(self, request: Request) -> Client:
+        if self._authenticator is None:
+            return self._local_client
+        if (client := self._authenticator.client(request.cookies.get(TOKEN_COOKIE, ""))) is None:
+            raise NotSignedIn
+        return client
+
+
+async def _serve_asset(request: Request) -> Response:
+    if (name := request.path_params["name"]) not in FILES:
+        raise HTTPException(404)
+    headers = {"Content-Encoding": "gzip", "Cache-Control": f"private, max-age={CACHE_S if name == PLOTLY else 0}"}
+    return Response(_compress_asset(name), media_type=MEDIA_TYPES[Path(name).suffix], headers=headers)
 
 
 async def _read_form_field(request: Request, name: str) -> str:
@@ -123,13 +128,13 @@ def get_http_status(error: Exception) -> int:
             return 404
         case TooManyRequests():
             return 429
-        case NobodyServes():
+        case ControllerUnreachable():
             return 503
     return 409 if isinstance(error, Refused) else 500
 
 
 def _send_action(client: Client, run: str, action: str, number: str) -> None:
-    """Send an action on a run to the controller. Raises Refused or NobodyServes."""
+    """Send an action on a run to the controller. Raises Refused or ControllerUnreachable."""
     match action:
         case "pause" | "resume" | "cancel":
             getattr(client, action)(run)

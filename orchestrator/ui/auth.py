@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from threading import Lock
 
-from ripieno.orchestrator.client.access_file import NobodyServes
+from ripieno.orchestrator.client.access_file import ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 
@@ -24,7 +24,7 @@ class Authenticator:
     def client(self, token: str) -> Client | None:
         """Return a client with the user's own role, or None if the controller rejects the token.
 
-        Raises NobodyServes if the controller is unreachable and the token is not cached.
+        Raises ControllerUnreachable if the controller is unreachable and the token is not cached.
         """
         with self._lock:
             client, until_s = self._known.get(token, (None, 0.0))
@@ -39,7 +39,7 @@ class Authenticator:
             with self._lock:
                 self._known.pop(token, None)
             return None
-        except NobodyServes:
+        except ControllerUnreachable:
             if client is None:
                 raise
             return client

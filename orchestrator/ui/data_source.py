@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from ripieno.orchestrator.client.access_file import NobodyServes, find_access_file, get_local_access_file
+from ripieno.orchestrator.client.access_file import ControllerUnreachable, find_access_file, get_local_access_file
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.records import Cluster, Submitted
 from ripieno.orchestrator.ui.journal_readers import Followers
@@ -59,5 +59,5 @@ class Source:
             return None, ""
         try:
             return request(), ""
-        except NobodyServes:
+        except ControllerUnreachable:
             return None, UNREACHABLE_MESSAGE

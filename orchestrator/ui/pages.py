@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 import yaml
 
-from ripieno.orchestrator.client.access_file import NobodyServes
+from ripieno.orchestrator.client.access_file import ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.records import Submitted
@@ -184,7 +184,7 @@ class RunPage:
 
     def _log(self, queued: Submitted | None) -> str:
         if queued is not None:
-            with suppress(Refused, NobodyServes):
+            with suppress(Refused, ControllerUnreachable):
                 text = self._client.read_end(self.title, LOG_BYTES)
                 return text[text.find(b"\n") + 1 if len(text) == LOG_BYTES else 0 :].decode(errors="replace")
         return ""

@@ -17,7 +17,7 @@ from ripieno.orchestrator.html_report.html_templates import encode_script_json, 
 from ripieno.orchestrator.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.ui.pages import Page, PageContent
 
-LOOK_EVERY_S, DRAW_EVERY_S = 1.0, 3.0
+POLL_EVERY_S, DRAW_EVERY_S = 1.0, 3.0
 IDLE_RATIO = 20.0
 """Ratio of sleep time to polling time, so that an open page uses at most 5% of a core once it has caught up."""
 
@@ -58,7 +58,7 @@ async def stream_events(page: Page) -> AsyncIterator[str]:
             draw_s = collected_s + max(DRAW_EVERY_S, IDLE_RATIO * (time.monotonic() - collected_s))
         yield await run_in_threadpool(_format_event, before, now)
         before = now
-        await sleep(max(LOOK_EVERY_S, IDLE_RATIO * (collected_s - start_s)) if content.complete else CATCH_UP_PAUSE_S)
+        await sleep(max(POLL_EVERY_S, IDLE_RATIO * (collected_s - start_s)) if content.complete else CATCH_UP_PAUSE_S)
 
 
 def _read_page(page: Page) -> PageContent:

@@ -24,7 +24,7 @@ class _Folder(NamedTuple):
     changes: tuple[Path, ...]
 
     def stamp(self) -> Stamp:
-        return tuple(_changed_s(file) for file in self.changes)
+        return tuple(_get_mtime_s(file) for file in self.changes)
 
 
 class _CachedRun(NamedTuple):
@@ -66,7 +66,7 @@ class RunCache:
         return len(self._folders)
 
     def _newest_first(self) -> Sequence[_Folder]:
-        changed_s = _changed_s(self._state)
+        changed_s = _get_mtime_s(self._state)
         if changed_s != self._changed_s or time.time() - changed_s < SETTLED_S:
             self._changed_s = changed_s
             self._folders = [
@@ -76,7 +76,7 @@ class RunCache:
         return self._folders
 
 
-def _changed_s(file: Path) -> float:
+def _get_mtime_s(file: Path) -> float:
     """Return a file's modification time, or 0 if it is missing."""
     try:
         return file.stat().st_mtime

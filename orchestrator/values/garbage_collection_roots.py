@@ -9,13 +9,13 @@ from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.records import (
     EXPORT,
     LARGE_REPLICA_BYTES,
-    LEAST,
     MISSING_INPUT,
     RESIDUAL,
     SEND,
     SENT_LATER,
     STEPS,
     STOP_AFTER,
+    THRESHOLD,
     EventBatch,
     Ref,
     Result,
@@ -43,12 +43,12 @@ def make_reproducible(work: Work, result: Result) -> Work:
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
     found = {param: int(result.metrics[metric]) for param, metric in text.items() if metric in result.metrics}
     present = {name: ref for name, ref in work.inputs.items() if MISSING_INPUT + name not in result.metrics}
-    has_outputs = LEAST in work.params and bool(
+    has_outputs = THRESHOLD in work.params and bool(
         result.outputs
     )  # force outputs, even if another machine rounds differently
     if not found and not has_outputs and len(present) == len(work.inputs):
         return work
-    params = {param: value for param, value in work.params.items() if param != LEAST or not has_outputs}
+    params = {param: value for param, value in work.params.items() if param != THRESHOLD or not has_outputs}
     return work._replace(params={**params, **found}, inputs=present)
 
 

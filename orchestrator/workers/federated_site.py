@@ -110,7 +110,7 @@ def join(site: SiteConfig, notify: Callable[[str], None]) -> None:
             with WorkerSession(credentials, identity.name, patience_s=site.patience_s, tell=notify) as session:
                 if session.welcome() is not None:
                     released = False
-                    _take_part(site, identity.name, session, notify)
+                    _serve_session(site, identity.name, session, notify)
         except Refused as refused:
             raise SiteRejected(identity.name, str(address), refused.reason) from None
         except EngineGone as gone:
@@ -156,7 +156,7 @@ def _check_config(site: SiteConfig) -> tuple[Identity, Address]:
     return identity, address
 
 
-def _take_part(site: SiteConfig, name: str, session: WorkerSession, notify: Callable[[str], None]) -> None:
+def _serve_session(site: SiteConfig, name: str, session: WorkerSession, notify: Callable[[str], None]) -> None:
     """Work for one session. On CannotJoin, send the reason to the server before raising."""
     welcome = session.welcome()
     assert welcome is not None

@@ -26,8 +26,9 @@ FAILURE_GRACE_S = 5.0
 """Time for the other ranks to answer after one has failed, before they are assumed to be blocked on it."""
 
 
-TIMES, LEAST_S = 10, 30.0
-"""Hang detection starts after `TIMES` times the longest duration so far, and at least `LEAST_S`: half the pool's
+TIMEOUT_FACTOR, MIN_TIMEOUT_S = 10, 30.0
+"""Hang detection starts after `TIMEOUT_FACTOR` times the longest duration so far, and at least `MIN_TIMEOUT_S`: half
+the pool's
 timeout, so the hung rank is identified before the pool gives up."""
 
 
@@ -50,7 +51,7 @@ class LocalRanks:
         folder: Path,
         slow_factor: float = 1.0,
         interrupted: Callable[[], bool] = lambda: False,
-        min_timeout_s: float = LEAST_S,
+        min_timeout_s: float = MIN_TIMEOUT_S,
     ) -> None:
         self._training, self._folder, self._min_timeout_s = training, folder, min_timeout_s
         self._slow_factor, self._interrupted = slow_factor, interrupted
@@ -129,7 +130,7 @@ class LocalRanks:
         notified = False
         while awaited:
             failed = any(answered.failure is not None for answered in found.values())
-            patience_s = max(TIMES * self._longest_s, self._min_timeout_s) if self._longest_s else inf
+            patience_s = max(TIMEOUT_FACTOR * self._longest_s, self._min_timeout_s) if self._longest_s else inf
             ends_s = time.monotonic() + (FAILURE_GRACE_S if failed else patience_s)
             while not (ready := wait(awaited.values(), POLL_S)) and time.monotonic() < ends_s:
                 if not notified and self._interrupted():

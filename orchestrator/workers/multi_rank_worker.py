@@ -19,7 +19,7 @@ from ripieno.orchestrator.core.records import Cause, Ref, Work
 from ripieno.orchestrator.pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_ranks import LEAST_S, GangEnded, LocalRanks
+from ripieno.orchestrator.workers.local_ranks import MIN_TIMEOUT_S, GangEnded, LocalRanks
 from ripieno.orchestrator.workers.rank_messages import LOOPBACK, HostSettings, RankRequest, Rendezvous, select_reply
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers.distributed import RANKS, SHARDED, TRAINER
@@ -40,7 +40,7 @@ class Gang:
         values: Path,
         slow_factor: float = 1.0,
         interrupted: Callable[[], bool] = lambda: False,
-        min_timeout_s: float = LEAST_S,
+        min_timeout_s: float = MIN_TIMEOUT_S,
         secret: str = "",
     ) -> None:
         self._training, self._values = training, values

@@ -58,9 +58,8 @@ def serve(argument: str) -> None:
         return (outputs if ranks.rank == 0 else {}), metrics
 
     stop = WorkerChannel(connection)
-    slowdown = Slowdown(
-        1.0 if ranks.rank else settings.slow_factor, stop.is_stop_requested
-    )  # slowing rank 0 slows all ranks
+    # Slowing rank 0 slows all ranks.
+    slowdown = Slowdown(1.0 if ranks.rank else settings.slow_factor, stop.is_stop_requested)
     execute = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.poll), run))
     with suppress(EOFError):
         while True:

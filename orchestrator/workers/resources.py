@@ -23,9 +23,10 @@ def count_worker_hosts(spec: Spec) -> int:
 def get_worker_resources(spec: Spec) -> ResourceRequest:
     """Return the resources of one worker on each of its hosts."""
     each = spec.resources.per_worker
+    # Ray's resolution is 0.0001.
     return ResourceRequest(
         round(each.cpu / each.hosts, 4), each.gpu / each.hosts, _get_labels(spec), each.memory_gb / each.hosts
-    )  # Ray's resolution is 0.0001
+    )
 
 
 def get_aggregator_resources(spec: Spec) -> ResourceRequest:

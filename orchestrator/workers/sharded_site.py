@@ -21,9 +21,7 @@ UNSHARDED_PARAMS = ("control", "proximal", "privacy")
 
 
 def make_sharded_runner(training: TaskSettings, interrupted: Callable[[], bool]) -> RunOperation:
-    """Return an operation runner that uses a gang. Work with a parameter in `UNSHARDED_PARAMS` runs in this process
-    instead.
-    """
+    """Return an operation runner that uses a gang, except for work with a parameter in `UNSHARDED_PARAMS`."""
     values = MemoryValues()
     gang = make_gang_executor(training, values, interrupted)
 

@@ -10,7 +10,7 @@ from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, Task, Tensors, run_kind
 from ripieno.trainers.aggregation import make_rule
 
-PLAIN: dict[str, Any] = {"name": "sgd", "lr": 0.1}
+PLAIN_SGD: dict[str, Any] = {"name": "sgd", "lr": 0.1}
 
 
 @dataclass
@@ -22,7 +22,7 @@ class Federation:
     architecture: str = "mlp"
     epochs: int = 1
     batch_size: int = 64
-    optimizer: Mapping[str, Any] = field(default_factory=lambda: PLAIN)
+    optimizer: Mapping[str, Any] = field(default_factory=lambda: PLAIN_SGD)
     alpha: float = 0.5
     proxy_samples: int = 50
     task: Task = field(default_factory=Digits)

@@ -22,7 +22,7 @@ from ripieno.trainers.merging.tensor_merge import TensorOrigin, merge_tensor
 ORDERED = {"slerp", "nuslerp", "lawa", "ema"}
 """Methods that depend on the order of their sources."""
 
-GIVES_COPIES_BACK: dict[str, Options] = {
+IDEMPOTENT_METHODS: dict[str, Options] = {
     "uniform": {},
     "slerp": {"t": 0.3},
     "nuslerp": {},
@@ -40,7 +40,10 @@ GIVES_COPIES_BACK: dict[str, Options] = {
 
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16]
 
-ENDS: dict[str, Sequence[Options]] = {"slerp": ({"t": 0.0}, {"t": 1.0}), "task_arithmetic": ({"alpha": 0.0},)}
+ENDPOINT_OPTIONS: dict[str, Sequence[Options]] = {
+    "slerp": ({"t": 0.0}, {"t": 1.0}),
+    "task_arithmetic": ({"alpha": 0.0},),
+}
 """Options at which a method returns one of its inputs."""
 
 SHAPES = [(), (1,), (7,), (5, 3), (3, 5), (4, 2, 3, 3)]
@@ -98,7 +101,7 @@ def test_inputs_are_neither_modified_nor_aliased(
     base, sources = cast_inputs(*generate_inputs(method, seed, shape), dtype)
     given_tensors = [*sources, *([] if base is None else [base])]
     before = [fingerprint({"": tensor}) for tensor in given_tensors]
-    for option in ({}, *ENDS.get(method.name, ())):
+    for option in ({}, *ENDPOINT_OPTIONS.get(method.name, ())):
         tensor = run_merge(method, base, sources, option)
         assert [fingerprint({"": tensor}) for tensor in given_tensors] == before
         owners = {other.untyped_storage().data_ptr() for other in given_tensors}
@@ -138,10 +141,10 @@ def test_a_frozen_tensor_comes_through_bit_for_bit(method: MergeMethod, seed: in
 
 @given(seed=st.integers(0, 2**32), shape=st.sampled_from(SHAPES))
 def test_merging_copies_of_a_model_returns_it(method: MergeMethod, seed: int, shape: tuple[int, ...]) -> None:
-    if method.name not in GIVES_COPIES_BACK:
+    if method.name not in IDEMPOTENT_METHODS:
         pytest.skip("the method sums or rescales task vectors")
     base, sources = generate_inputs(method, seed, shape)
-    tensor = run_merge(method, base, [sources[0].clone() for _ in sources], GIVES_COPIES_BACK[method.name])
+    tensor = run_merge(method, base, [sources[0].clone() for _ in sources], IDEMPOTENT_METHODS[method.name])
     torch.testing.assert_close(tensor, sources[0], rtol=1e-6, atol=1e-7)
 
 

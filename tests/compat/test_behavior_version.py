@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.errors import OtherRelease
+from ripieno.orchestrator.errors import UnsupportedRelease
 from ripieno.orchestrator.journal.file import FileJournal
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.recorded_run import read_run
@@ -50,7 +50,7 @@ def test_the_stages_of_a_stored_chain_keep_its_version() -> None:
 def test_a_newer_version_is_refused(tmp_path: Path) -> None:
     spec = digits_spec(tmp_path)
     newer = {**spec.model_dump(mode="json"), "behavior": BEHAVIOR + 1}
-    with pytest.raises(OtherRelease, match=f"behavior version {BEHAVIOR + 1}"):
+    with pytest.raises(UnsupportedRelease, match=f"behavior version {BEHAVIOR + 1}"):
         read_run(store(spec, {**newer, "unknown_key": 1}))
     with pytest.raises(SpecInvalid) as invalid:
         check(newer)

@@ -16,7 +16,7 @@ from ripieno.cluster.sessions.chunked_transfer import CHUNK_BYTES
 from ripieno.cluster.sessions.grpc_settings import TOKEN_FILE
 from ripieno.cluster.shared_memory_cleanup import OWNER
 from ripieno.orchestrator.core.records import Assignment, Cause, Joined, Left, Place, Result, Work
-from ripieno.orchestrator.errors import NoRoom
+from ripieno.orchestrator.errors import ValueStoreFull
 from ripieno.orchestrator.pools import outstanding_assignments
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 from ripieno.protos import ripieno_pb2 as pb
@@ -283,6 +283,6 @@ def test_a_worker_with_full_shared_memory_stops_the_engine_but_leaves_the_run_re
         pool.submit([Assignment(Work(0, 0, "noop", {}, {}), "raw-0", 1)])
         full = pb.Failure(cause=Cause.NO_ROOM, message="/dev/shm/r needs 9.8 kB.")
         worker.send(result=pb.Result(attempt=pb.Attempt(work_id=0, attempt=1), failure=full))
-        with pytest.raises(NoRoom, match=r"9.8 kB.*ripieno resume r-test"):
+        with pytest.raises(ValueStoreFull, match=r"9.8 kB.*ripieno resume r-test"):
             pool.wait(None)
     pool.close()

@@ -21,7 +21,7 @@ from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.testing.search_spaces import TRAINING
 from tests.support.resumable_scenario import MANY_FAULTS, RUN, CrashInjector, Scenario, replay_outcome, run_to_end
@@ -49,7 +49,7 @@ def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
 
 def make_core(method: str, trials: int) -> Core:
     settings = SearchSettings(PLAN, trials, epochs=9.0, top=0, seeds=0)
-    return Core(Trials(settings, SEARCHERS[method](Scope(TRAINING, 0, trials, 9.0))), First(), independent=True)
+    return Core(TrialSearch(settings, SEARCHERS[method](Scope(TRAINING, 0, trials, 9.0))), First(), independent=True)
 
 
 @dataclass
@@ -69,8 +69,8 @@ class Run:
         return self
 
     @property
-    def trials(self) -> Trials:
-        assert isinstance(self.core.strategy, Trials)
+    def trials(self) -> TrialSearch:
+        assert isinstance(self.core.strategy, TrialSearch)
         return self.core.strategy
 
 

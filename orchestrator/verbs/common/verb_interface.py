@@ -15,6 +15,7 @@ from ripieno.orchestrator.spec.shared_sections import ByMetric
 from ripieno.orchestrator.spec.trainer import count_ranks
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation
 from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -24,11 +25,11 @@ if TYPE_CHECKING:
     from ripieno.trainers.dry_run import DryRunPlan
 
 
-def _nothing(finished: FinishedRun) -> Results:
+def _no_results(finished: FinishedRun) -> Results:
     return Results()
 
 
-def _as_it_is(spec: Spec) -> Spec:
+def _unchanged(spec: Spec) -> Spec:
     return spec
 
 
@@ -48,7 +49,7 @@ def _no_warnings(strategy: Strategy) -> Sequence[str]:
     return ()
 
 
-def _none_given(spec: Spec) -> Mapping[str, Path | Tensors]:
+def _no_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
     return {}
 
 
@@ -105,15 +106,21 @@ class Verb:
     goal: Callable[[Spec], Goal]
     plan: Callable[[Spec, LocalTask], Pairs]
     describe: Callable[[Spec], Pairs]
-    load_inputs: Callable[[Spec], Mapping[str, Path | Tensors]] = _none_given
-    results: Callable[[FinishedRun], Results] = _nothing
+    load_inputs: Callable[[Spec], Mapping[str, Path | Tensors]] = _no_inputs
+    results: Callable[[FinishedRun], Results] = _no_results
     preparation: Callable[[Spec], Mapping[str, Mapping[str, Json]]] = _no_preparation
     checkpoints: Callable[[Strategy], Mapping[str, Model]] = _no_checkpoints
     detects_stragglers: bool = False
     tables: Callable[[Spec, Strategy], Mapping[str, pa.Table]] = _no_tables
-    resolved: Callable[[Spec], Spec] = _as_it_is
+    resolved: Callable[[Spec], Spec] = _unchanged
     warnings: Callable[[Strategy], Sequence[str]] = _no_warnings
     _: KW_ONLY
     validate: Callable[[Spec], Iterator[Violation]]
     preflight: Callable[[Spec, Context | None], Iterator[Violation]]
     dry_run: Callable[[Spec], StageDryRun | None]
+
+
+def plan_evaluation(spec: Spec, local: LocalTask) -> Pairs:
+    """Return the plan of a verb that only evaluates models: the sizes of the validation and test splits."""
+    parts = [f"{local.samples(split):,} {split}" for split in (Split.VALIDATION, Split.TEST)]
+    return [("evaluated on", f"{' and '.join(parts)} samples")]

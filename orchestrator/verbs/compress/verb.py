@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.records import WORKER, Json
 from ripieno.orchestrator.quorum import Full
@@ -12,7 +11,7 @@ from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pair
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.strategies.progress_target import Goal
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
-from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.compress.checks import (
     check_compress,
     get_section,
@@ -22,9 +21,6 @@ from ripieno.orchestrator.verbs.compress.checks import (
 )
 from ripieno.orchestrator.verbs.compress.strategy import Compression, CompressionSettings
 from ripieno.trainers.tasks.dataset_splits import Split
-
-if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 
 def _build_strategy(spec: Spec) -> Compression:
@@ -44,11 +40,6 @@ def _build_strategy(spec: Spec) -> Compression:
 
 def _get_goal(spec: Spec) -> Goal:
     return Goal("progress", 1 + get_section(spec).count_candidates(), "models evaluated")
-
-
-def _plan(spec: Spec, local: LocalTask) -> Pairs:
-    parts = [f"{local.samples(split):,} {split}" for split in (Split.VALIDATION, Split.TEST)]
-    return [("evaluated on", f"{' and '.join(parts)} samples")]
 
 
 def _describe(spec: Spec) -> Pairs:
@@ -80,7 +71,7 @@ COMPRESS = Verb(
     _build_strategy,
     lambda spec: Full(),
     _get_goal,
-    _plan,
+    plan_evaluation,
     _describe,
     load_inputs=_load_inputs,
     results=_write_results,

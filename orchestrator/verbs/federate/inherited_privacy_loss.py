@@ -1,6 +1,6 @@
 """The privacy loss already incurred by the models that a run starts from, however they are named.
 
-A model's history is read from its file. If the file has no record but lies in a run's folder, as checkpoints and the
+A model's history is read from its file. If the file has no record but is in a run's folder, as checkpoints and the
 models of earlier releases do, the history is derived from that run's spec. Anything else is listed as not counted.
 """
 

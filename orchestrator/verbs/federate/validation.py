@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ripieno.orchestrator.quorum import Need
-from ripieno.orchestrator.quorum.requirements import FEWEST_SITES
+from ripieno.orchestrator.quorum.requirements import MIN_SITES
 from ripieno.orchestrator.spec.federate import Draw, Federate
 from ripieno.orchestrator.spec.quorum import list_quorums_without
 from ripieno.orchestrator.spec.top_level import Spec
@@ -56,6 +56,15 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
             "clients (sites). Remove federate.prefetch."
         )
         yield reject(("federate", "prefetch"), why, ("federate", "clients"))
+    yield from _validate_rule(federate)
+    if federate.aggregation.rule.is_buffered:
+        yield from _validate_buffered(federate)
+    else:
+        yield from _validate_quorum(federate)
+
+
+def _validate_rule(federate: Federate) -> Iterator[Violation]:
+    """Reject the options that the aggregation rule cannot honor."""
     rule = federate.aggregation.rule
     if rule.control and rule.is_buffered:
         why = (
@@ -76,14 +85,9 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
     if rule.control and federate.compression is not None:
         why = (
             f"is {federate.compression.name}, but {federate.aggregation.name} also sends per-client state of the "
-            "model's size "
+            "model's size that must not be compressed. Change federate.aggregation, or remove federate.compression."
         )
-        why += "that must not be compressed. Change federate.aggregation, or remove federate.compression."
         yield reject(("federate", "compression"), why, ("federate", "aggregation"))
-    if federate.aggregation.rule.is_buffered:
-        yield from _validate_buffered(federate)
-    else:
-        yield from _validate_quorum(federate)
 
 
 def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
@@ -160,8 +164,8 @@ def _validate_secure(federate: Federate) -> Iterator[Violation]:
             "federate.secure_aggregation."
         )
         yield reject(keys, why, ("federate", "clients"))
-    elif federate.updates_per_round < FEWEST_SITES:
-        why = f"needs at least {FEWEST_SITES} sites per round to hide each update from the others, but a round has "
+    elif federate.updates_per_round < MIN_SITES:
+        why = f"needs at least {MIN_SITES} sites per round to hide each update from the others, but a round has "
         yield reject(
             keys,
             f"{why}{federate.updates_per_round}. Raise federate.clients_per_round, and add sites if needed.",

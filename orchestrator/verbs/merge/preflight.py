@@ -10,7 +10,7 @@ from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import DATA_DEPENDENT_METHODS
+from ripieno.orchestrator.verbs.merge.strategy.candidate import DATA_DEPENDENT_METHODS
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

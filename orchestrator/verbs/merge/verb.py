@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.core.records import WORKER, Json
 from ripieno.orchestrator.formatting import format_count
 from ripieno.orchestrator.quorum import Full
@@ -15,11 +14,11 @@ from ripieno.orchestrator.spec import Merge, Spec
 from ripieno.orchestrator.spec.merge import Parents as ParentsSection
 from ripieno.orchestrator.spec.merge import SourceFile
 from ripieno.orchestrator.strategies.progress_target import Goal
-from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.merge.preflight import check_merge, plan_dry_run
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.settings import (
-    MergingSettings,
+    MergeSettings,
     MethodChoice,
     Parents,
     format_method_label,
@@ -28,22 +27,19 @@ from ripieno.orchestrator.verbs.merge.validation import validate_merge
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.options import LoopOptions, encode_options
 
-if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.in_process_task import LocalTask
-
 
 def _get_section(spec: Spec) -> Merge:
     assert spec.merge is not None
     return spec.merge
 
 
-def _build_strategy(spec: Spec) -> Merging:
+def _build_strategy(spec: Spec) -> MergeStrategy:
     """Build the strategy from a resolved spec, in which every source is a file."""
     merge = _get_section(spec)
     files = [source for source in merge.sources if isinstance(source, SourceFile)]
     assert len(files) == len(merge.sources), "a resolved spec has only file sources"
-    return Merging(
-        MergingSettings(
+    return MergeStrategy(
+        MergeSettings(
             methods=[MethodChoice(name, options) for name, options in merge.grid],
             sources=[(file.name, file.model or {}) for file in files],
             with_base=merge.base is not None,
@@ -69,10 +65,6 @@ def _build_parents(parents: ParentsSection) -> Parents:
     return Parents(parents.count, parents.start_epochs, parents.epochs, training)
 
 
-def _build_quorum(spec: Spec) -> Quorum:
-    return Full()
-
-
 def _get_goal(spec: Spec) -> Goal:
     merge = _get_section(spec)
     if spec.of_files:
@@ -83,11 +75,6 @@ def _get_goal(spec: Spec) -> Goal:
     return Goal(
         "progress", trained + sources + candidates, "models trained and evaluated" if trained else "models evaluated"
     )
-
-
-def _plan(spec: Spec, local: LocalTask) -> Pairs:
-    parts = [f"{local.samples(split):,} {split}" for split in (Split.VALIDATION, Split.TEST)]
-    return [("evaluated on", f"{' and '.join(parts)} samples")]
 
 
 def _describe(spec: Spec) -> Pairs:
@@ -156,9 +143,9 @@ def _write_results(finished: FinishedRun) -> Results:
 
 MERGE = Verb(
     _build_strategy,
-    _build_quorum,
+    lambda spec: Full(),
     _get_goal,
-    _plan,
+    plan_evaluation,
     _describe,
     load_inputs=_load_inputs,
     results=_write_results,

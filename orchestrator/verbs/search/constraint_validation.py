@@ -14,7 +14,7 @@ from ripieno.orchestrator.searching.space_parsing import walk_parameters
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 
-DRAWS, FEWEST = 1000, 10
+DRAWS, MIN_FEASIBLE = 1000, 10
 UNSUPPORTED_METHODS = ("pbt", "autohas")  # these methods mutate configurations instead of only sampling them
 
 
@@ -42,7 +42,7 @@ def validate_constraints(spec: Spec, space: Space) -> Iterator[Violation]:
             valid = False
             yield reject(keys, f"is {text!r}, which {why}")
     found = sum(map(space.allows, configs)) if valid else DRAWS
-    if configs and found < FEWEST:
+    if configs and found < MIN_FEASIBLE:
         alternative = (
             "Narrow the ranges in search.space instead."
             if found

@@ -21,7 +21,7 @@ from ripieno.orchestrator.verbs.search.results.trial_rows import (
 )
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_search import Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_search import TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.orchestrator.verbs.search.strategy.trial_table import TrialTable
 
@@ -100,7 +100,7 @@ def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[
 
 def build_live_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
     """Return the current trial table, in the format of `write_trials`."""
-    assert isinstance(strategy, Trials | Autohas | SupernetSearch)
+    assert isinstance(strategy, TrialSearch | Autohas | SupernetSearch)
     search = get_search_section(spec)
     table = build_trial_table(build_trial_rows(strategy.table, search.keep, build_trial_settings(spec)))
     return {TRIALS: table.replace_schema_metadata({"metric": search.metric, "mode": search.direction})}

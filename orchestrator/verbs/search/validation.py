@@ -249,7 +249,7 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
 
 
 def _validate_supernet(search: Search, options: AutohasOptions, decisions: tuple[Category, ...]) -> Iterator[Violation]:
-    """Reject the options and parameters that one lasting training cannot honor."""
+    """Reject the options and parameters that one continuous training cannot honor."""
     weights = (*AUTOHAS, "weights")
     for name in SHORT_RUN_OPTIONS:
         if getattr(options, name) != AutohasOptions.model_fields[name].default:

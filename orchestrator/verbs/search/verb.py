@@ -38,7 +38,7 @@ from ripieno.orchestrator.verbs.search.settings_and_results import (
     summarize_front,
     write_trials,
 )
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.supernet_verb import SUPERNET
 from ripieno.orchestrator.verbs.search.validation import validate_search
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -72,7 +72,7 @@ def build_searcher(spec: Spec) -> Searcher:
     return SEARCHERS[method.name](build_scope(spec), **method.options.model_dump())
 
 
-def _build_trials(spec: Spec) -> Trials:
+def _build_trials(spec: Spec) -> TrialSearch:
     search, searcher = get_search_section(spec), build_searcher(spec)
     top, seeds = search.retraining
     settings = SearchSettings(
@@ -92,7 +92,7 @@ def _build_trials(spec: Spec) -> Trials:
         stops=not isinstance(searcher, FullBudgetSearcher | Pbt),
         on_workers=spec.builds_on_workers,
     )
-    return Trials(settings, searcher)
+    return TrialSearch(settings, searcher)
 
 
 def _build_quorum(spec: Spec) -> First:
@@ -117,7 +117,7 @@ def _write_results(finished: FinishedRun) -> Results:
     from ripieno.orchestrator.verbs.search.results.tables import write_importance
 
     trials = finished.strategy
-    assert isinstance(trials, Trials)
+    assert isinstance(trials, TrialSearch)
     rows = build_trial_rows(trials.table, trials.settings.keep, trials.settings.plan)
     chosen = trials.chosen
     kept = write_trials(finished, trials.table, rows, chosen.trial)
@@ -137,7 +137,7 @@ def _write_results(finished: FinishedRun) -> Results:
     )
 
 
-def _summarize_trials(trials: Trials, rows: Sequence[TrialRow]) -> Pairs:
+def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
     """Summarize the trials as (label, text) rows."""
     statuses: dict[str, int] = {}
     for row in rows:
@@ -172,9 +172,8 @@ def _plan_trials(spec: Spec, local: LocalTask) -> Pairs:
     epochs, confirming = build_searcher(spec).epochs, _count_confirmation_epochs(search)
     confirm_note = f", and {format_amount(confirming)} to confirm the best" if confirming else ""
     possible = Proposals(build_scope(spec), sample_uniform).trials
-    exhausts_space = (
-        possible < search.trials and search.method.name != "pbt"
-    )  # pbt members may have equal configurations
+    # pbt members may have equal configurations.
+    exhausts_space = possible < search.trials and search.method.name != "pbt"
     trials = f"{possible} (all configurations of the space)" if exhausts_space else f"{search.trials}"
     return [
         ("data", f"{samples:,} samples"),

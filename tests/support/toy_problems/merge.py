@@ -10,8 +10,8 @@ import torch
 
 from ripieno.orchestrator.pools.latency_models import hash_to_uniform
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice, Parents
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice, Parents
 from tests.support.toy_problems.toy_problem import Answer, Case, Kinds
 from tests.support.toy_problems.train import SIZE, evaluate, init
 
@@ -66,7 +66,7 @@ KINDS: Kinds = {
 SEARCHED = MethodChoice("task_arithmetic", {"alpha": {"float": [0.0, 1.0]}})
 
 
-def strategy(*recipes: str, count: int = 5, start_epochs: float = 1.0) -> Merging:
+def strategy(*recipes: str, count: int = 5, start_epochs: float = 1.0) -> MergeStrategy:
     """Return a merge of parents trained in the run, chosen by loss.
 
     Task arithmetic uses a grid of three, or a range if `searched`.
@@ -77,7 +77,7 @@ def strategy(*recipes: str, count: int = 5, start_epochs: float = 1.0) -> Mergin
     if "task_arithmetic" in recipes:
         wanted.extend(MethodChoice("task_arithmetic", {"alpha": alpha}) for alpha in (0.0, 0.5, 1.0))
     parents = Parents(count, start_epochs, 1.0, {"batch_size": 10})
-    return Merging(MergingSettings(wanted, parents=parents, metric="loss", mode="min", trials=10))
+    return MergeStrategy(MergeSettings(wanted, parents=parents, metric="loss", mode="min", trials=10))
 
 
 CASES: Mapping[str, Case] = {

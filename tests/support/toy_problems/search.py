@@ -13,7 +13,7 @@ from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Float, Parameter, Space
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from tests.support.toy_problems.toy_problem import Answer, Case
 from tests.support.toy_problems.train import CURVATURE, evaluate, init
@@ -38,12 +38,12 @@ def trial(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> An
     return {"weights": {"w": w}, "optimizer": {"step": count + steps}}, metrics
 
 
-def strategy(name: str, trials: int = 9) -> Trials:
+def strategy(name: str, trials: int = 9) -> TrialSearch:
     training = TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10)
     plan = TrialPlan(training, "loss", "min", every=0.5, epochs=2.0)
     settings = SearchSettings(plan, trials=trials, epochs=2.0, top=2, seeds=2, keep=3)
     options = {"startup": 3} if name == "tpe" else {}
-    return Trials(settings, SEARCHERS[name](Scope(SPACE, 3, trials, 2.0), **options))
+    return TrialSearch(settings, SEARCHERS[name](Scope(SPACE, 3, trials, 2.0), **options))
 
 
 KINDS = {"trial": trial, "init": init, "evaluate": evaluate}

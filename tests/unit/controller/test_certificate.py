@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from ripieno.cluster.sessions import self_signed_certificate
-from ripieno.orchestrator.client.access_file import FILE, Access, NobodyServes
+from ripieno.orchestrator.client.access_file import FILE, Access, ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.connection import SERVER_NAME
 from tests.unit.controller.test_grpc_service import Controlled
@@ -50,5 +50,5 @@ def test_old_and_new_access_files_work(aged, tmp_path):
 def test_a_controller_with_another_key_is_not_trusted(aged, tmp_path):
     _, other = self_signed_certificate.make_certificate(SERVER_NAME)
     structs.replace(aged[1], certificate=other.decode()).write(tmp_path / "other.json")
-    with pytest.raises(NobodyServes):
+    with pytest.raises(ControllerUnreachable):
         Client(access=tmp_path / "other.json").runs()

@@ -14,7 +14,7 @@ import pytest
 from msgspec import structs
 
 from ripieno.orchestrator.cli.doctor import Finding, run_checks
-from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE, FILE, VARIABLE, Access, NobodyServes
+from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE, FILE, VARIABLE, Access, ControllerUnreachable
 from ripieno.orchestrator.client.client import Client
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller import prometheus_metrics
@@ -319,7 +319,7 @@ def test_an_engine_follows_orders_despite_controller_failures(
             controlled.beats.order("a", workers)
             wait_until(lambda: controlled.beats.get_confirmed_workers("a") is not None)
             controlled.goes()
-            with pytest.raises(NobodyServes):
+            with pytest.raises(ControllerUnreachable):
                 controlled.client.runs()
             controlled.comes()
         assert not stop()

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from ripieno.orchestrator.core.records import Decision, EventBatch, Evidence, Work, WorkerAvailability
-from ripieno.orchestrator.errors import DecidesOtherwise
+from ripieno.orchestrator.errors import DecisionMismatch
 from ripieno.orchestrator.journal import snapshots
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
@@ -68,7 +68,7 @@ def test_a_resume_that_would_decide_otherwise_is_refused_with_both_versions_and_
     before = list(JournalReader(run.folder / "journal").records())
     with monkeypatch.context() as otherwise:
         otherwise.setattr(Static, "decide", other_decision)
-        with pytest.raises(DecidesOtherwise) as refused:
+        with pytest.raises(DecisionMismatch) as refused:
             resume(run.folder, open_pool=open_inline_pool)
         assert refused.value.exit_code == 2
         assert str(OLD) in str(refused.value)
@@ -89,7 +89,7 @@ def test_decisions_since_the_last_snapshot_are_compared_too(
     if snapshot:  # same code, so earlier decisions are trusted
         assert resume(run.folder, open_pool=open_inline_pool).outcome == "done"
     else:
-        with pytest.raises(DecidesOtherwise):
+        with pytest.raises(DecisionMismatch):
             resume(run.folder, open_pool=open_inline_pool)
 
 
@@ -104,7 +104,7 @@ def test_a_changed_work_request_counts_as_a_changed_decision(
         return [work._replace(params={**work.params, "new": 1}) for work in original_ask(self, idle)]
 
     monkeypatch.setattr(SyncTraining, "ask", other_work)
-    with pytest.raises(DecidesOtherwise):
+    with pytest.raises(DecisionMismatch):
         resume(run.folder, open_pool=open_inline_pool)
 
 
@@ -135,7 +135,7 @@ def test_a_replay_that_differs_names_the_code_that_it_needs(
     again = replay(run.folder)
     assert not again.same
     assert str(OLD) in again.needs[0]
-    with pytest.raises(DecidesOtherwise, match="0\\.0\\.9"):
+    with pytest.raises(DecisionMismatch, match="0\\.0\\.9"):
         list(replay_decisions(run.folder))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from ripieno.orchestrator.errors import JournalHeld
 from ripieno.orchestrator.journal.file import FileJournal
-from ripieno.orchestrator.running.existing_run import FolderTaken, SpecMismatch, find_existing_run
+from ripieno.orchestrator.running.existing_run import FolderOccupied, SpecMismatch, find_existing_run
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.run_folder_creation import create_run_folder
 from ripieno.orchestrator.spec import Spec
@@ -70,7 +70,7 @@ def test_a_folder_that_is_not_a_run_is_left_unchanged(tmp_path: Path, file: str)
     (tmp_path / "src" / file).touch()
     (tmp_path / "src" / "task.py").write_text("pass")
     for attempt in (find_existing_run, lambda spec, name: start(spec, open_pool=open_inline_pool, name=name)):
-        with pytest.raises(FolderTaken):
+        with pytest.raises(FolderOccupied):
             attempt(digits_spec(tmp_path), "src")
     assert {path.name for path in (tmp_path / "src").iterdir()} == {file, "task.py"}
 

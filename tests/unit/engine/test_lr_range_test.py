@@ -11,7 +11,7 @@ import pytest
 
 from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.lr_range_test import CannotTest, range_test
+from ripieno.orchestrator.lr_range_test import RangeTestUnsupported, range_test
 from ripieno.orchestrator.lr_range_test.measure import FACTOR, LOW, CurveRecorder
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.stop_signal import NeverStop
@@ -72,7 +72,7 @@ def test_the_curve_is_drawn_over_the_learning_rates_that_the_steps_had(tmp_path:
 
 
 def test_no_range_is_reported_if_nothing_trains(tmp_path: Path) -> None:
-    with pytest.raises(CannotTest, match="this spec is merge"):
+    with pytest.raises(RangeTestUnsupported, match="this spec is merge"):
         range_test(Spec.model_validate({"task": "a:B", "merge": {"workers": 1, "sources": ["run:x"]}}), do, NeverStop())
     broken = digits_spec(tmp_path).model_copy(update={"task": "tests.support.invalid_tasks:NotANumber"})
     with pytest.raises(RunFailed, match="before the first step"):

@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 from ripieno import load
-from ripieno.orchestrator.models.merge_inputs import ModelsRefused
+from ripieno.orchestrator.models.merge_inputs import ModelsNotMergeable
 from ripieno.orchestrator.models.model_references import SourceMissing, find_models
 from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.preflight import check
@@ -263,7 +263,7 @@ def test_incompatible_sources_are_rejected_before_start(tmp_path: Path) -> None:
 def test_files_corrupted_after_validation_are_rejected_too(tmp_path: Path) -> None:
     trained(tmp_path, "one")
     spec = Spec.model_validate(merge_spec(tmp_path, sources=["run:one", "run:gone"]))
-    with pytest.raises(ModelsRefused, match="run:gone"):
+    with pytest.raises(ModelsNotMergeable, match="run:gone"):
         start(spec, open_pool=open_inline_pool, name="merge")
     assert not (tmp_path / "merge").exists()
 

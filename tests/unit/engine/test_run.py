@@ -16,7 +16,7 @@ from torch.nn import functional
 from ripieno.cluster.shared_memory import SharedFolder, SharedMemoryFull
 from ripieno.orchestrator.core.interfaces import Pool
 from ripieno.orchestrator.core.records import DecisionRecord, Ref, Work
-from ripieno.orchestrator.errors import CopyConflict, JournalDamaged, NoRoom, RunExists, RunStored
+from ripieno.orchestrator.errors import CopyConflict, JournalDamaged, RunExists, RunExistsInStorage, ValueStoreFull
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Resumed, Started
 from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
@@ -267,7 +267,7 @@ def test_a_run_that_lost_its_disk_resumes_from_its_backup(tmp_path: Path) -> Non
 def test_a_run_whose_name_is_taken_in_its_storage_is_refused_before_anything_is_written(tmp_path: Path) -> None:
     storage = {"storage": str(tmp_path / "elsewhere")}
     start(digits_spec(tmp_path / "lost").model_copy(update=storage), open_pool=open_inline_pool, name="mine")
-    with pytest.raises(RunStored, match="ripieno restore mine --storage"):
+    with pytest.raises(RunExistsInStorage, match="ripieno restore mine --storage"):
         start(digits_spec(tmp_path / "runs").model_copy(update=storage), open_pool=open_inline_pool, name="mine")
     assert not (tmp_path / "runs" / "mine").exists()
 
@@ -307,7 +307,7 @@ def test_full_shared_memory_leaves_the_run_resumable(tmp_path: Path) -> None:
         return make_deterministic_pool(4, or_full)
 
     spec = digits_spec(tmp_path, epochs=1)
-    with pytest.raises(NoRoom, match=r"9.8 kB.*4.1 kB.*ripieno resume full"):
+    with pytest.raises(ValueStoreFull, match=r"9.8 kB.*4.1 kB.*ripieno resume full"):
         start(spec, open_pool=full_at_work_20, name="full")
     done = resume(tmp_path / "full", open_pool=open_inline_pool)
     assert (done.outcome, replay(done.folder).same) == ("done", True)

@@ -12,7 +12,7 @@ from torch import nn
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.searching.metric_direction import GAINS, LOSSES, NEUTRAL, infer_direction
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining
 from tests.support.digits_task import Digits
@@ -56,7 +56,7 @@ def direction_in(spec: Spec) -> str:
     if isinstance(strategy, SyncTraining):
         assert strategy.settings.best is not None
         return strategy.settings.best[1]
-    if isinstance(strategy, Merging):
+    if isinstance(strategy, MergeStrategy):
         return strategy.settings.mode
     plan = strategy.settings.final.plan if hasattr(strategy.settings, "final") else strategy.settings.plan
     return str(plan.mode)

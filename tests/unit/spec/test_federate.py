@@ -22,7 +22,7 @@ from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Problem
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.preflight import check_federate
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import Versions
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 from ripieno.orchestrator.verbs.federate.validation import validate_federate
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.trainers import Context, Split, run_kind
@@ -401,7 +401,7 @@ def test_a_server_of_sites_needs_no_training_split() -> None:
     spec = Spec.model_validate({"task": f"{__name__}:ServerOnly", "federate": {"workers": 3, "clients": "sites"}})
     context = Context(ServerOnly(), seed=0)
     assert list(check_federate(spec, context)) == list(dry_run_stages(spec, {spec.task: context})) == []
-    (first,) = Versions().take_requests(get_verb(spec).strategy(spec).settings)  # type: ignore[attr-defined]
+    (first,) = GlobalModel().take_requests(get_verb(spec).strategy(spec).settings)  # type: ignore[attr-defined]
     outputs, metrics = run_kind(first.kind, {}, {"model": {}, **first.params}, context)
     assert outputs.keys() == {"weights"}
     assert metrics["test_samples"] == 397

@@ -32,7 +32,7 @@ from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import Deadline, make_quorum
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import Versions
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     ClientUpdate,
     build_local_params,
@@ -401,7 +401,7 @@ def test_a_model_that_was_given_is_held_until_it_was_taken_over(
 
 
 def test_three_consecutive_versions_without_a_usable_update_fail_the_run() -> None:
-    versions, chosen = Versions(samples={"validation": 0, "test": 0}), federate.settings("fedlaw", rounds=99)
+    versions, chosen = GlobalModel(samples={"validation": 0, "test": 0}), federate.settings("fedlaw", rounds=99)
 
     def check_rounds(counted: float) -> None:
         work = Work(1, 1, "combine", {}, {})

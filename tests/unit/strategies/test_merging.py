@@ -17,9 +17,10 @@ from ripieno.orchestrator.core.records import Cause, Counts, Failure, Result, Ro
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.searching.merge_options import build_option_space
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import DATA_DEPENDENT_METHODS, Merging
+from ripieno.orchestrator.verbs.merge.strategy.candidate import DATA_DEPENDENT_METHODS
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.option_search import OptionSearch
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice
+from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice
 from ripieno.trainers.merging import RECIPES
 from tests.support.toy_problems.merge import KINDS, strategy
 from tests.support.toy_problems.toy_problem import Kinds
@@ -38,7 +39,7 @@ def test_data_dependent_recipes_are_operations_of_the_same_name() -> None:
 class MergeDriver:
     """Executes a strategy's work on the toy problem in a seeded order, `workers` items at a time."""
 
-    def __init__(self, merging: Merging, seed: int = 0, workers: int = 3, kinds: Kinds = KINDS) -> None:
+    def __init__(self, merging: MergeStrategy, seed: int = 0, workers: int = 3, kinds: Kinds = KINDS) -> None:
         self.merging, self.draw, self.workers, self.kinds = merging, random.Random(seed), workers, kinds
         self.values: dict[str, Any] = {}
         self.works: list[Work] = []
@@ -74,7 +75,7 @@ class MergeDriver:
         return WorkResult(work, Result(work.id, 1, "w", refs, metrics, 0.0, 0.0), 0.0)  # type: ignore[arg-type]
 
 
-def get_report(merging: Merging) -> Any:
+def get_report(merging: MergeStrategy) -> Any:
     """Return everything that is reported at the end."""
     return [
         (entry.label, entry.members, entry.metrics, entry.note)
@@ -152,7 +153,7 @@ def test_the_best_candidate_within_the_negative_flip_limit_is_chosen(most: float
         return outputs, {**metrics, "negative_flips": far / (1 + far)}
 
     settings = replace(strategy(*ALL).settings, negative_flips=most)
-    merging = MergeDriver(Merging(settings), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
+    merging = MergeDriver(MergeStrategy(settings), kinds={**KINDS, "evaluate": evaluate}).to_end().merging
     values = [entry.metrics["validation"] for entry in merging.candidates if entry.is_evaluated]
     assert merging.chosen is not None
     assert merging.chosen.metrics["validation"]["loss"] == min(
@@ -231,7 +232,7 @@ def test_a_merge_that_fails_for_good_ends_the_run() -> None:
 
 def test_an_unknown_metric_fails_the_run_and_lists_the_known_ones() -> None:
     merging = strategy("uniform")
-    merging.settings = MergingSettings([MethodChoice("uniform")], parents=merging.settings.parents, metric="accuracy")
+    merging.settings = MergeSettings([MethodChoice("uniform")], parents=merging.settings.parents, metric="accuracy")
     with pytest.raises(RunFailed, match=r"merge.metric.*'accuracy'.* loss"):
         MergeDriver(merging).to_end()
 
@@ -256,8 +257,8 @@ def test_without_test_data_the_run_reports_validation_metrics() -> None:
 
 def test_given_sources_are_held_until_loaded_and_keep_their_own_arguments() -> None:
     arguments: list[Mapping[str, Any]] = [{"width": 1}, {"width": 2}]
-    merging = Merging(
-        MergingSettings(
+    merging = MergeStrategy(
+        MergeSettings(
             [MethodChoice("ensemble")],
             sources=[("one", arguments[0]), ("two", arguments[1])],
             with_base=True,

@@ -28,7 +28,7 @@ from ripieno.orchestrator.verbs.train.strategy import (
     LocalSteps,
     SyncTraining,
 )
-from ripieno.orchestrator.verbs.train.strategy.early_stopping import Best
+from ripieno.orchestrator.verbs.train.strategy.early_stopping import BestVersion
 from ripieno.orchestrator.verbs.train.strategy.learning_rate import (
     compute_lr_exponent,
     compute_lr_factor,
@@ -207,7 +207,7 @@ def test_the_newest_checkpoints_at_intervals_are_kept() -> None:
     values=st.lists(st.floats(allow_nan=True, allow_infinity=True), min_size=1), mode=st.sampled_from(["max", "min"])
 )
 def test_the_best_ignores_non_finite_values(values: list[float], mode: Any) -> None:
-    best = Best()
+    best = BestVersion()
     for step, value in enumerate(values):
         best.observe(value, step, Ref(f"{step}.weights"), mode, 0.0)
     finite = [value for value in values if abs(value) < float("inf")]
@@ -224,7 +224,7 @@ def test_small_improvements_count_once_they_add_up_to_more_than_min_delta(
     values: list[int], mode: Any, min_delta: int
 ) -> None:
     """As in Keras and Lightning."""
-    best, sign = Best(), 1 if mode == "max" else -1
+    best, sign = BestVersion(), 1 if mode == "max" else -1
     bar, waited = -inf, 0
     for step, value in enumerate(values):
         best.observe(value, step, Ref(f"{step}.weights"), mode, min_delta)

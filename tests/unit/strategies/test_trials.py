@@ -21,7 +21,7 @@ from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import SegmentQueue, TrainingSegment, TrialPlan
 from ripieno.orchestrator.verbs.search.strategy.trial_table import Status
 from tests.support.invariant_checking_core import CheckedCore
@@ -62,7 +62,7 @@ class Run:
 
     def __post_init__(self) -> None:
         scope = Scope(SPACE, 1, self.settings.trials, self.settings.epochs)
-        self.trials = Trials(self.settings, SEARCHERS[self.method](scope))
+        self.trials = TrialSearch(self.settings, SEARCHERS[self.method](scope))
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         self.done.append(work)

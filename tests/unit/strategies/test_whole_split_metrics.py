@@ -23,9 +23,9 @@ from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, MethodChoice, Parents
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, Trials
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice, Parents
+from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.workers.work_execution import make_executor
@@ -68,12 +68,12 @@ STRATEGIES: Mapping[str, Strategy] = {
             proxy={"split": "validation", "samples": 2},
         )
     ),
-    "search": Trials(
+    "search": TrialSearch(
         SearchSettings(TrialPlan(TrialSettings(SGD, 10), "auc"), trials=2, epochs=1.0, top=0),
         SEARCHERS["random"](Scope(Space((Parameter("optimizer.lr", Float(0.01, 0.1)),)), 3, 2, 1.0)),
     ),
-    "merge": Merging(
-        MergingSettings(
+    "merge": MergeStrategy(
+        MergeSettings(
             [MethodChoice("uniform")],
             parents=Parents(2, 0.0, 1.0, {**TrialSettings(SGD, 10).build_params({}), "validation": None}),
             metric="auc",

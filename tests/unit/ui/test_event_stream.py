@@ -38,7 +38,7 @@ async def first(count: int, events: AsyncIterator[str]) -> Sequence[str]:
 
 
 def test_each_event_has_only_the_changes_since_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rendering, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(rendering, "POLL_EVERY_S", 0.0)
     monkeypatch.setattr(rendering, "DRAW_EVERY_S", 0.0)
     monkeypatch.setattr(rendering, "IDLE_RATIO", 0.0)
     unchanged = PageContent({"problem": "", "log": "a"}, lambda: [Chart("loss", "", [Series([1], [1.0])])])

@@ -1,9 +1,9 @@
 """Recomputed work items reproduce their original results."""
 
-from ripieno.orchestrator.core.records import LEAST, Ref, Result, Work
+from ripieno.orchestrator.core.records import THRESHOLD, Ref, Result, Work
 from ripieno.orchestrator.values.garbage_collection_roots import make_reproducible
 
-WORK = Work(7, 0, "trial", {}, {"number": 3, LEAST: 0.9, "mode": "max"})
+WORK = Work(7, 0, "trial", {}, {"number": 3, THRESHOLD: 0.9, "mode": "max"})
 
 
 def test_accepted_weights_are_recomputed_even_if_another_machine_would_reject_them() -> None:

@@ -16,7 +16,7 @@ from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pair
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients, chart_evaluations
 from ripieno.orchestrator.verbs.federate.results.partition_plot import draw_histogram
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import METRIC
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import Versions
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 
 if TYPE_CHECKING:
     from ripieno.trainers import Tensors
@@ -104,7 +104,7 @@ def _build_label_columns(labels: Tensor, histogram: Tensor) -> dict[str, Sequenc
     return {f"label.{label}": histogram[:, column].tolist() for column, label in enumerate(labels.tolist())}
 
 
-def write_client_metrics(versions: Versions, folder: Path) -> Pairs:
+def write_client_metrics(versions: GlobalModel, folder: Path) -> Pairs:
     """Write client_metrics.arrow, with one row per client that answered, and return rows for the summary."""
     if (evaluation := versions.on_clients) is None:
         return ()

@@ -51,8 +51,9 @@ class ClientSampling:
         return hour < self.day[(round_ - 1) % len(self.day)]
 
     def rounds_from(self, round_: int) -> Iterator[int]:
-        """Yield enough rounds to find any client that ever becomes available: one cycle from `round_` and from each
-        later trace range.
+        """Yield enough rounds to find any client that ever becomes available.
+
+        That is one cycle from `round_`, and one from each later range of the trace.
         """
         day = max(1, len(self.day))
         yield from range(round_, round_ + day)

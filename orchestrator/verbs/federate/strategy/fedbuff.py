@@ -24,7 +24,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, Phase, Versions
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, GlobalModel, Phase
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     RECOVERABLE_CAUSES,
     ClientUpdate,
@@ -35,7 +35,7 @@ from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     require_usable_client,
 )
 
-ENDLESS = 1  # the round of all local updates; version n is aggregated in round ENDLESS + n
+UPDATE_ROUND = 1  # the round of all local updates; version n is aggregated in round UPDATE_ROUND + n
 CROWDED = 16
 FAILURES = 12  # consecutive client failures that end the run
 
@@ -53,7 +53,7 @@ class State(
 ):
     """The state of `BufferedFederation`."""
 
-    versions: Versions = field(default_factory=Versions)
+    versions: GlobalModel = field(default_factory=GlobalModel)
     next_id: int = 0
     num_sampled: int = 0  # clients drawn so far
     failures: int = 0  # client failures since the last update
@@ -93,9 +93,9 @@ class BufferedFederation(FederatedStrategy):
         works = [self._make_work(request, 0) for request in state.versions.take_requests(self.settings, idle.ready)]
         if state.versions.phase is Phase.OPEN:
             if not state.aggregating and self._is_buffer_ready(idle):
-                works.append(self._make_work(self._combine(), ENDLESS + state.versions.number + 1))
+                works.append(self._make_work(self._combine(), UPDATE_ROUND + state.versions.number + 1))
             works.extend(
-                self._make_work(self._request_update(client), ENDLESS) for client in self._sample_clients(idle)
+                self._make_work(self._request_update(client), UPDATE_ROUND) for client in self._sample_clients(idle)
             )
         return works
 
@@ -157,7 +157,7 @@ class BufferedFederation(FederatedStrategy):
     def _free(self, idle: WorkerAvailability, count: int) -> Sequence[str]:
         """Sample up to `count` clients that are neither training nor buffered.
 
-        Cost: O(wanted) if at least 1/CROWDED of the simulated clients remain free, else O(clients).
+        Cost: O(count) if at least 1/CROWDED of the simulated clients remain free, else O(clients).
         """
         state, settings = self.state, self.settings
         random = Random(f"{settings.seed} clients from draw {state.num_sampled}")

@@ -34,7 +34,7 @@ class Phase(StrEnum):
     DONE = "done"
 
 
-class Versions(Struct, rename={"requested": "asked", "private_steps": "exposed", "empty_versions": "wasted"}):
+class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "exposed", "empty_versions": "wasted"}):
     """The global model's state, shared by the federated strategies.
 
     Attributes:
@@ -202,7 +202,7 @@ class Versions(Struct, rename={"requested": "asked", "private_steps": "exposed",
 class FederatedState(Protocol):
     """The state fields common to the federated strategies."""
 
-    versions: Versions
+    versions: GlobalModel
     excluded: ExcludedClients
 
 

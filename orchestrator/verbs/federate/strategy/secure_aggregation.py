@@ -23,11 +23,11 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import MIN_RESULTS
-from ripieno.orchestrator.quorum.requirements import FEWEST_SITES
+from ripieno.orchestrator.quorum.requirements import MIN_SITES
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, Phase, Versions
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, GlobalModel, Phase
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     RECOVERABLE_CAUSES,
     ClientUpdate,
@@ -58,7 +58,7 @@ OUTPUTS = ("keys", "sealed", "masked", "opened")
 class State(Struct, rename={"requested": "asked", "in_flight": "out", "stage_outputs": "told", "excluded": "left_out"}):
     """The state of `SecureFederation`. `stage_outputs` holds each site's output per stage."""
 
-    versions: Versions = field(default_factory=Versions)
+    versions: GlobalModel = field(default_factory=GlobalModel)
     next_id: int = 0
     attempt: int = 0
     server: Ref = NONE  # the server optimizer's state
@@ -169,7 +169,7 @@ class SecureFederation(FederatedStrategy):
     def _sample_clients(self, idle: WorkerAvailability) -> Sequence[str]:
         """Sample idle sites until enough are asked."""
         state, settings = self.state, self.settings
-        if not state.requested and len(idle.free) < max(FEWEST_SITES, settings.min_workers):
+        if not state.requested and len(idle.free) < max(MIN_SITES, settings.min_workers):
             return ()
         free = sorted(worker for worker in idle.free if worker not in state.requested)
         random = Random(f"{settings.seed} sites of round {state.versions.number + 1}, attempt {state.attempt}")
@@ -221,7 +221,7 @@ class SecureFederation(FederatedStrategy):
     @property
     def _min_sites(self) -> int:
         """The number of sites that must respond in each stage."""
-        return max(FEWEST_SITES, self._threshold)
+        return max(MIN_SITES, self._threshold)
 
     # -- results ------------------------------------------------------------------------------------------------------
 

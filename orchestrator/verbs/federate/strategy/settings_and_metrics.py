@@ -13,18 +13,18 @@ from msgspec import Struct
 from ripieno.orchestrator.core.records import AGGREGATOR, NONE, STOP_AFTER, WORKER, Cause, Failure, Json, Place, Ref
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.metric_direction import infer_direction
-from ripieno.orchestrator.strategies.worker_metrics import LEAST_REACH, weighted_mean
+from ripieno.orchestrator.strategies.worker_metrics import MIN_STEP_LENGTH, weighted_mean
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
 from ripieno.orchestrator.verbs.federate.strategy.privacy_spent import CLIPPED
 
-TENTH = 10
+DECILES = 10
 
 
 RECOVERABLE_CAUSES = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED)
 """Failure causes after which a site may be asked again before the next version."""
 
-OWN = "own_"
+PERSONAL_PREFIX = "own_"
 """Prefix of the metrics of a client's personalized model."""
 
 NOT_SHOWN = ("sum_norm2", "mean_norm2")
@@ -281,7 +281,7 @@ def summarize_round(version: int, updates: Sequence[ClientUpdate], combined: Map
     """
     losses = [update.metrics["loss"] for update in updates]
     mean = sum(losses) / len(losses)
-    custom = {name for update in updates for name in update.metrics if name.startswith(OWN)}
+    custom = {name for update in updates for name in update.metrics if name.startswith(PERSONAL_PREFIX)}
     return {
         "round": float(version),
         "loss": weighted_mean(zip(losses, (update.weight for update in updates), strict=True)),
@@ -318,7 +318,7 @@ def compute_gradient_signals(updates: Sequence[ClientUpdate], combined: Mapping[
     is negligible, or unknown because clients do not use SGD.
     """
     reach = sum(update.metrics.get("reach", -inf) for update in updates) / len(updates)
-    if reach < LEAST_REACH:
+    if reach < MIN_STEP_LENGTH:
         return {}
     return {
         "loss": weighted_mean((update.metrics["first_loss"], update.weight) for update in updates),
@@ -335,11 +335,11 @@ def compute_client_quantiles(name: str, values: Sequence[float]) -> dict[str, fl
     `values` has one finite value per client; with fewer than ten the result is empty. `_worst` is omitted if the name
     does not imply whether higher is better.
     """
-    if len(values) < TENTH:
+    if len(values) < DECILES:
         return {}
-    cuts, better = quantiles(values, n=TENTH, method="inclusive"), infer_direction(name)
+    cuts, better = quantiles(values, n=DECILES, method="inclusive"), infer_direction(name)
     found = {f"{name}_q{10 * decile}": cuts[decile - 1] for decile in (1, 5, 9)}
     if better is not None:
-        worst = sorted(values, reverse=better == "min")[: len(values) // TENTH]
+        worst = sorted(values, reverse=better == "min")[: len(values) // DECILES]
         found[f"{name}_worst"] = sum(worst) / len(worst)
     return found

@@ -31,7 +31,7 @@ from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
     select_fastest,
 )
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
-from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, Phase, Versions
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, GlobalModel, Phase
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     RECOVERABLE_CAUSES,
     ClientUpdate,
@@ -44,7 +44,7 @@ from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     require_usable_client,
 )
 
-ALONE, TOGETHER, AVERAGED = "local_update", "local_updates", "mean_update"
+SINGLE_UPDATE, GROUP_UPDATE, MEAN_UPDATE = "local_update", "local_updates", "mean_update"
 """The operations that train one client, a vectorized group, and a group one by one."""
 
 
@@ -67,7 +67,7 @@ class State(
 ):
     """The state of `Federation`."""
 
-    versions: Versions = field(default_factory=Versions)
+    versions: GlobalModel = field(default_factory=GlobalModel)
     next_id: int = 0
     saved_ids: int = 0  # work ids saved by training clients in groups
     attempt: int = 0  # times that all sampled clients, or all connected sites, failed in this round
@@ -120,7 +120,7 @@ class Federation(FederatedStrategy):
         rows: list[Row] = []
         counted: list[WorkResult] = []
         for completed in results:
-            if completed.work.kind in (ALONE, TOGETHER, AVERAGED):
+            if completed.work.kind in (SINGLE_UPDATE, GROUP_UPDATE, MEAN_UPDATE):
                 if completed.result.failure is None:
                     counted.append(completed)
                 else:
@@ -214,11 +214,11 @@ class Federation(FederatedStrategy):
         first_id = state.next_id + state.saved_ids
         state.saved_ids += len(clients) - 1
         if settings.group_size > 1:
-            kind, params = TOGETHER, build_group_params(settings, clients, state.versions.number)
+            kind, params = GROUP_UPDATE, build_group_params(settings, clients, state.versions.number)
         else:
             local = state.versions.build_local_params(clients[0], settings)
             kind, params = (
-                AVERAGED,
+                MEAN_UPDATE,
                 {"clients": [*map(int, clients)], "local": local, "equal": settings.draw.by_samples},
             )
         inputs = {"weights": state.versions.weights}
@@ -233,7 +233,7 @@ class Federation(FederatedStrategy):
         state.in_flight[state.next_id] = client
         place = Place(prefer=state.last_worker.get(client, "")) if settings.simulated else Place(worker=client)
         params = state.versions.build_local_params(client, settings)
-        return WorkRequest(ALONE, {k: ref for k, ref in inputs.items() if ref}, params, place, Counts.QUORUM)
+        return WorkRequest(SINGLE_UPDATE, {k: ref for k, ref in inputs.items() if ref}, params, place, Counts.QUORUM)
 
     def _combine(self) -> WorkRequest:
         state = self.state
@@ -251,9 +251,8 @@ class Federation(FederatedStrategy):
             return  # its round is over
         for client in clients:
             self._exclude_client(client, failure)
-        all_failed = (
-            self.settings.simulated or clients[0] in state.failing_sites
-        )  # sites that have not failed are asked first
+        # Sites that have not failed are asked first.
+        all_failed = self.settings.simulated or clients[0] in state.failing_sites
         if not self.settings.simulated:
             state.failing_sites.pop(clients[0], None)
             state.failing_sites[clients[0]] = None
@@ -282,7 +281,7 @@ class Federation(FederatedStrategy):
         state, latest = self.state, None
         state.in_flight.clear()
         for completed in sorted(counted, key=lambda completed: completed.work.id):
-            if completed.work.kind != ALONE:
+            if completed.work.kind != SINGLE_UPDATE:
                 latest = self._count_each(completed) or latest
             else:
                 self._count(completed)

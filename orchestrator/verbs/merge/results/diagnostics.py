@@ -12,7 +12,7 @@ from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.verbs.merge.results.charts import chart_cosines
 from ripieno.orchestrator.verbs.merge.strategy.diagnostics import AFTER, BEFORE, COSINES
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 
 
 class Flips(NamedTuple):
@@ -25,7 +25,7 @@ class Flips(NamedTuple):
     gained: float
 
 
-def write_classes(strategy: Merging, values: Values, file: Path) -> Flips | None:
+def write_classes(strategy: MergeStrategy, values: Values, file: Path) -> Flips | None:
     """Write the per-class test accuracy of the best source and of the merge.
 
     Return the flips, or None if the task is not classification or has no test data.
@@ -50,7 +50,7 @@ def write_classes(strategy: Merging, values: Values, file: Path) -> Flips | None
     return Flips(float((before & ~after).double().mean()), float((after & ~before).double().mean()))
 
 
-def write_cosines(strategy: Merging, values: Values, folder: Path) -> None:
+def write_cosines(strategy: MergeStrategy, values: Values, folder: Path) -> None:
     """Write cosines.arrow, one row per pair of sources, and cosines.png, unless the architectures differ."""
     if COSINES not in strategy.diagnostic_outputs:
         return

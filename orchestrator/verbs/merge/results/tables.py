@@ -24,8 +24,9 @@ from ripieno.orchestrator.spec.merge import SourceFile
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates
 from ripieno.orchestrator.verbs.merge.results.diagnostics import Flips, write_classes, write_cosines
-from ripieno.orchestrator.verbs.merge.strategy.candidate import NEGATIVE_FLIPS, MergeEntry
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import Merging
+from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry
+from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.settings import NEGATIVE_FLIPS
 from ripieno.trainers import fingerprint
 
 MAX_CANDIDATES_SHOWN = 12
@@ -50,7 +51,7 @@ class SelectionMetric:
 def write_results(finished: FinishedRun) -> Results:
     """Write merge.json, and tables and plots of the candidates, per-class accuracy and source similarity."""
     strategy, merge = finished.strategy, finished.spec.merge
-    assert isinstance(strategy, Merging)
+    assert isinstance(strategy, MergeStrategy)
     assert merge is not None
     chosen, source = strategy.chosen, strategy.best_source
     assert chosen is not None
@@ -85,7 +86,7 @@ def find_source_lineage(run: LocatedRun) -> Lineage:
     return build_lineage(run, [(file.run, file.name) for file in files if file.run], external)
 
 
-def _compute_barrier(strategy: Merging, entry: MergeEntry) -> Mapping[str, float]:
+def _compute_barrier(strategy: MergeStrategy, entry: MergeEntry) -> Mapping[str, float]:
     """Return the loss barrier: the averaged model's loss minus the mean loss of its sources.
 
     A negative barrier means that the sources share a basin.
@@ -110,7 +111,9 @@ def _build_row(
     )
 
 
-def _summarize(rows: Sequence[MergeRow], strategy: Merging, selection: SelectionMetric, flips: Flips | None) -> Pairs:
+def _summarize(
+    rows: Sequence[MergeRow], strategy: MergeStrategy, selection: SelectionMetric, flips: Flips | None
+) -> Pairs:
     """Return summary rows: the best candidates, then the metrics before and after merging."""
     chosen, source = strategy.chosen, strategy.best_source
     assert chosen is not None
@@ -151,7 +154,7 @@ def _format_metrics(entry: MergeEntry) -> str:
     return ", ".join(format_metric(name, value) for name, value in sorted(entry.split_metrics.items(), reverse=True))
 
 
-def _build_manifest(finished: FinishedRun, strategy: Merging, chosen: MergeEntry) -> Mapping[str, Any]:
+def _build_manifest(finished: FinishedRun, strategy: MergeStrategy, chosen: MergeEntry) -> Mapping[str, Any]:
     """Describe how the model was made, with the hashes of its sources."""
     merge = finished.spec.merge
     assert merge is not None

@@ -9,15 +9,20 @@ from typing import Any
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import NONE, Ref, WorkResult
+from ripieno.orchestrator.searching.merge_options import resolve_options
 from ripieno.orchestrator.strategies.evaluation import Evaluation
+from ripieno.orchestrator.verbs.merge.strategy.settings import NEGATIVE_FLIPS, MergeSettings, format_method_label
 
 CROSS_FITTED = "cross_fitted."
 
-NEGATIVE_FLIPS = "negative_flips"
-"""The fraction of samples that the base model gets right and this model gets wrong; see the "evaluate" operation."""
-
 ENSEMBLE = "ensemble."
 """Prefix of the "ensemble" operation's metrics that are arguments of the resulting model."""
+
+MEMBERS = "ensemble.members"
+"""The argument that makes a model an ensemble; see `trainers.models.building`."""
+
+DATA_DEPENDENT_METHODS = frozenset({"atlas", "fisher", "git_re_basin", "regmean", "regmean_plusplus"})
+"""Merge methods that use training data. Each is an operation of the same name."""
 
 
 class MergeEntry(Struct, rename={"requested": "asked"}):
@@ -111,3 +116,44 @@ def make_entry(
     members: Sequence[int] = (),
 ) -> MergeEntry:
     return MergeEntry(label, dict(arguments), recipe, dict(options or {}), members=list(members))
+
+
+def make_candidate(
+    settings: MergeSettings,
+    sources: Sequence[MergeEntry],
+    place: int,
+    members: list[int],
+    searched: Mapping[str, Any] | None = None,
+    *,
+    speculative: bool = False,
+) -> MergeEntry:
+    """Create a candidate for the method at index `place`, with the options that a search chose, if any."""
+    choice = settings.methods[place]
+    options = resolve_options(choice.options, searched or {})
+    arguments: Mapping[str, Any] = settings.model
+    if choice.recipe == "ensemble":
+        arguments = {MEMBERS: [sources[member].arguments for member in members]}
+    label = format_method_label(choice.recipe, options)
+    if choice.recipe == "greedy_soup":
+        label += f" of {len(members)}"
+    entry = make_entry(label, arguments, recipe=choice.recipe, options=options, members=members)
+    entry.place, entry.searched, entry.speculative = place, dict(searched or {}), speculative
+    return entry
+
+
+def build_merge_request(
+    entry: MergeEntry, sources: Sequence[MergeEntry], base: Ref
+) -> tuple[str, Mapping[str, Ref], Mapping[str, Any]]:
+    """Return the operation that builds a candidate from the run's sources, with its inputs and parameters."""
+    members = [sources[member] for member in entry.members]
+    inputs = {f"source.{number}": source.weights for number, source in enumerate(members)}
+    if entry.recipe == "ensemble":
+        inputs |= {f"predictions.{number}": source.predictions for number, source in enumerate(members)}
+        return "ensemble", inputs, {"members": entry.arguments[MEMBERS], "options": entry.options, "cross_fit": True}
+    if base:
+        inputs["base"] = base
+    params = {"options": entry.options, "sources": len(members), "model": entry.arguments}
+    if entry.recipe in DATA_DEPENDENT_METHODS:
+        return entry.recipe, inputs, params
+    method = "uniform" if entry.recipe == "greedy_soup" else entry.recipe
+    return "merge", inputs, {**params, "method": method}

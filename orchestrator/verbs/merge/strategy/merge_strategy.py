@@ -5,28 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from itertools import islice
-from math import isnan, nan
+from math import isnan
 from typing import Any
 
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Counts, Model, Place, Ref, Row, Work, WorkerAvailability, WorkResult
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.merge_options import build_option_space, resolve_options
-from ripieno.orchestrator.searching.trial_score import WORST, to_score
+from ripieno.orchestrator.searching.merge_options import build_option_space
 from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation
-from ripieno.orchestrator.verbs.merge.strategy.candidate import NEGATIVE_FLIPS, MergeEntry, make_entry
+from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry, build_merge_request, make_candidate
 from ripieno.orchestrator.verbs.merge.strategy.diagnostics import AFTER, BEFORE, COSINES, MergeDiagnostics
 from ripieno.orchestrator.verbs.merge.strategy.greedy_soup import GreedySoup
 from ripieno.orchestrator.verbs.merge.strategy.option_search import OptionSearch
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings, format_method_label
+from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings
 from ripieno.orchestrator.verbs.merge.strategy.source_models import Sources
-
-MEMBERS = "ensemble.members"
-"""The argument that makes a model an ensemble; see `trainers.models.building`."""
-
-DATA_DEPENDENT_METHODS = frozenset({"atlas", "fisher", "git_re_basin", "regmean", "regmean_plusplus"})
-"""Merge methods that use training data. Each is an operation of the same name."""
 
 
 class Phase(StrEnum):
@@ -47,7 +40,7 @@ class State(
         "diagnostics": "looks",
     },
 ):
-    """The state of `Merging`.
+    """The state of `MergeStrategy`.
 
     Attributes:
         candidates: In request order, including a greedy soup's speculative ones.
@@ -73,7 +66,7 @@ class State(
     best_source: int = -1
 
 
-class Merging:
+class MergeStrategy:
     """The `merge` strategy: evaluates all sources and candidates in parallel on validation data and picks the best.
 
     Each merge and each parent's training is its own round, and evaluations are ASIDE, so no work waits for unrelated
@@ -84,7 +77,7 @@ class Merging:
     fitted to validation data are scored out of fold.
     """
 
-    def __init__(self, settings: MergingSettings) -> None:
+    def __init__(self, settings: MergeSettings) -> None:
         self.settings = settings
         self.state = State()
         recipes = [choice.recipe for choice in settings.methods]
@@ -202,7 +195,7 @@ class Merging:
             state.phase, all_sources = Phase.CANDIDATES, list(range(len(self.sources)))
             places = range(len(self.settings.methods))
             fixed = [place for place in places if place != self._soup_place and place not in self._searches]
-            state.candidates = [self._make_candidate(place, all_sources) for place in fixed]
+            state.candidates = [make_candidate(self.settings, self.sources, place, all_sources) for place in fixed]
             state.num_candidates = len(fixed)
             state.pending = [*map("candidate.{}".format, range(len(fixed))), *map("source.{}".format, all_sources)]
             for place in self._searches:
@@ -218,31 +211,17 @@ class Merging:
         """Start all candidates of a searched method that can start now."""
         state, search = self.state, self._searches[place]
         while True:
-            if (options := search.next(self._list_method_candidates(place), self._score_metrics)) is None:
+            if (options := search.next(self._list_method_candidates(place), self.settings.score)) is None:
                 return
             state.pending.append(f"candidate.{len(state.candidates)}")
-            state.candidates.append(self._make_candidate(place, list(range(len(self.sources))), options))
+            state.candidates.append(
+                make_candidate(self.settings, self.sources, place, list(range(len(self.sources))), options)
+            )
             state.num_candidates += 1
 
     def _list_method_candidates(self, place: int) -> Sequence[MergeEntry]:
         """Return a method's candidates in order of creation."""
         return [entry for entry in self.state.candidates if entry.place == place]
-
-    def _make_candidate(
-        self, place: int, members: list[int], searched: Mapping[str, Any] | None = None, *, speculative: bool = False
-    ) -> MergeEntry:
-        """Create a candidate for the method at index `place`, with the options that a search chose, if any."""
-        choice = self.settings.methods[place]
-        options = resolve_options(choice.options, searched or {})
-        arguments: Mapping[str, Any] = self.settings.model
-        if choice.recipe == "ensemble":
-            arguments = {MEMBERS: [self.sources[member].arguments for member in members]}
-        label = format_method_label(choice.recipe, options)
-        if choice.recipe == "greedy_soup":
-            label += f" of {len(members)}"
-        entry = make_entry(label, arguments, recipe=choice.recipe, options=options, members=members)
-        entry.place, entry.searched, entry.speculative = place, dict(searched or {}), speculative
-        return entry
 
     def _request_entry_work(self, name: str) -> Iterable[Work]:
         """Return an entry's next work: its merge, the predictions that the merge needs, or its evaluation."""
@@ -256,7 +235,7 @@ class Merging:
         if entry.recipe == "ensemble" and not all(source.predictions for source in self.sources):
             return self._request_predictions()
         entry.requested = True
-        return [self._make(name, entry)]
+        return [self._request_merge(name, entry)]
 
     def _request_speculative_work(self) -> Iterator[Work]:
         """Yield, for each soup that may be needed next, its merge or one part of its evaluation."""
@@ -265,7 +244,7 @@ class Merging:
                 continue
             if not entry.requested:
                 entry.requested = True
-                yield self._make(f"candidate.{number}", entry)
+                yield self._request_merge(f"candidate.{number}", entry)
             elif entry.weights:
                 yield from self._request_evaluation(f"candidate.{number}", entry, "validation", all_at_once=False)
 
@@ -292,20 +271,8 @@ class Merging:
                 params = {**span, "model": source.arguments}
                 yield self._make_work(f"source.{number}", "predict", {"weights": source.weights}, params)
 
-    def _make(self, name: str, entry: MergeEntry) -> Work:
-        sources = [self.sources[member] for member in entry.members]
-        inputs = {f"source.{number}": source.weights for number, source in enumerate(sources)}
-        if entry.recipe == "ensemble":
-            inputs |= {f"predictions.{number}": source.predictions for number, source in enumerate(sources)}
-            members = {"members": entry.arguments[MEMBERS], "options": entry.options, "cross_fit": True}
-            return self._make_work(name, "ensemble", inputs, members)
-        if self.state.sources.base:
-            inputs["base"] = self.state.sources.base
-        params = {"options": entry.options, "sources": len(sources), "model": entry.arguments}
-        if entry.recipe in DATA_DEPENDENT_METHODS:
-            return self._make_work(name, entry.recipe, inputs, params)
-        method = "uniform" if entry.recipe == "greedy_soup" else entry.recipe
-        return self._make_work(name, "merge", inputs, {**params, "method": method})
+    def _request_merge(self, name: str, entry: MergeEntry) -> Work:
+        return self._make_work(name, *build_merge_request(entry, self.sources, self.state.sources.base))
 
     def _grow_soup(self) -> None:
         """Advance the greedy soup through the evaluated candidates, and create the next one."""
@@ -344,7 +311,9 @@ class Merging:
                     state.pending.append(name(number))
                 return number
         assert self._soup_place is not None
-        state.candidates.append(self._make_candidate(self._soup_place, list(members), speculative=speculative))
+        state.candidates.append(
+            make_candidate(self.settings, self.sources, self._soup_place, list(members), speculative=speculative)
+        )
         number = len(state.candidates) - 1
         if not speculative:
             state.num_candidates += 1
@@ -398,7 +367,7 @@ class Merging:
         """Handle an evaluation on a subset: eliminate candidates, and advance the rest once the rung is complete."""
         state, search, round_ = self.state, self._searches[entry.place], len(entry.rounds) - 1
         for last in list(
-            search.find_eliminated(self._list_method_candidates(entry.place), round_, self._score_metrics)
+            search.find_eliminated(self._list_method_candidates(entry.place), round_, self.settings.score)
         ):
             last.weights, last.note = NONE, f"eliminated after {samples:,} samples"
             state.num_evaluated += 1
@@ -492,17 +461,7 @@ class Merging:
             raise RunFailed(f"merge.metric is {self.settings.metric!r}, but the task's metrics are {known or 'none'}")
 
     def _score(self, entry: MergeEntry) -> float:
-        return self._score_metrics(entry.selection_metrics)
-
-    def _score_metrics(self, metrics: Mapping[str, float]) -> float:
-        """Return the score of these metrics; WORST if the metric is missing or not finite.
-
-        A model over the negative-flip limit scores below all models within it, and lower with more flips.
-        """
-        flips, limit = metrics.get(NEGATIVE_FLIPS, 0.0), self.settings.negative_flips
-        if limit is not None and flips > limit:
-            return WORST * (0.5 + flips / 2)
-        return to_score(metrics.get(self.settings.metric, nan), self.settings.mode)
+        return self.settings.score(entry.selection_metrics)
 
     # -- work items ---------------------------------------------------------------------------------------------------
 

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from math import nan
 from typing import Any
 
 from ripieno.orchestrator.searching.merge_options import EACH, MATCH
 from ripieno.orchestrator.searching.metric_direction import Mode
+from ripieno.orchestrator.searching.trial_score import WORST, to_score
+
+NEGATIVE_FLIPS = "negative_flips"
+"""The fraction of samples that the base model gets right and this model gets wrong; see the "evaluate" operation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +55,7 @@ def _format_option(value: object) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class MergingSettings:
+class MergeSettings:
     """Settings of a merge.
 
     Attributes:
@@ -75,3 +80,13 @@ class MergingSettings:
     trials: int = 0
     seed: int = 0
     negative_flips: float | None = None
+
+    def score(self, metrics: Mapping[str, float]) -> float:
+        """Return the score of these metrics; WORST if the metric is missing or not finite.
+
+        A model over the negative-flip limit scores below all models within it, and lower with more flips.
+        """
+        flips = metrics.get(NEGATIVE_FLIPS, 0.0)
+        if self.negative_flips is not None and flips > self.negative_flips:
+            return WORST * (0.5 + flips / 2)
+        return to_score(metrics.get(self.metric, nan), self.mode)

@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.records import GIVEN, NONE, Ref, WorkResult
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.evaluation import read_split_sizes
 from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry, make_entry
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergingSettings
+from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import NON_FINITE_DATA_HINT, has_stepped
 
 
@@ -60,7 +60,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
     def ready(self) -> bool:
         return self.step is Step.READY
 
-    def take_requests(self, settings: MergingSettings, free_slots: int) -> Sequence[MergeRequest]:
+    def take_requests(self, settings: MergeSettings, free_slots: int) -> Sequence[MergeRequest]:
         """Return up to `free_slots` new work requests of the current step."""
         if self.ready:
             return ()
@@ -69,7 +69,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
         first, self.requested = self.requested, min(self.requested + free_slots, self.num_work_items)
         return [self._make_work(settings, number) for number in range(first, self.requested)]
 
-    def record_result(self, settings: MergingSettings, name: str, completed: WorkResult) -> None:
+    def record_result(self, settings: MergeSettings, name: str, completed: WorkResult) -> None:
         """Record a result, and advance after the step's last one. Raise RunFailed if too few models remain."""
         weights = completed.result.outputs.get("weights", NONE)
         if completed.work.kind == "init":
@@ -87,7 +87,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
         if self.done == self.num_work_items:
             self._advance_step(settings)
 
-    def list_live_refs(self, settings: MergingSettings) -> Iterable[Ref]:
+    def list_live_refs(self, settings: MergeSettings) -> Iterable[Ref]:
         """Return the base and the references needed only to prepare the sources."""
         yield from (self.base, self.start)
         if self.step is Step.TAKE and settings.parents is None:
@@ -99,7 +99,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
         """The hint for diverged training."""
         return "a smaller learning rate may help" if self.stepped else NON_FINITE_DATA_HINT
 
-    def _begin(self, settings: MergingSettings) -> int:
+    def _begin(self, settings: MergeSettings) -> int:
         """Start a step and return its number of work items."""
         parents = settings.parents
         if parents is None:
@@ -110,7 +110,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
         self.entries = [make_entry(f"parent {number}", settings.model) for number in range(parents.count)]
         return parents.count
 
-    def _make_work(self, settings: MergingSettings, number: int) -> MergeRequest:
+    def _make_work(self, settings: MergeSettings, number: int) -> MergeRequest:
         """Return the current step's work request with this index. The base comes first."""
         parents = settings.parents
         if parents is None:
@@ -127,7 +127,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
             return _request_training("base", 0, self.start, settings, parents.start_epochs)
         return _request_training(f"source.{number}", number + 1, self.base, settings, parents.epochs)
 
-    def _advance_step(self, settings: MergingSettings) -> None:
+    def _advance_step(self, settings: MergeSettings) -> None:
         self.num_work_items = self.requested = self.done = 0
         if settings.parents is None or self.step is Step.PARENTS:
             self._end()
@@ -151,7 +151,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
             raise RunFailed("a merge needs validation data to compare the merged models, but Task.data returned none")
 
 
-def _request_training(name: str, number: int, weights: Ref, settings: MergingSettings, epochs: float) -> MergeRequest:
+def _request_training(name: str, number: int, weights: Ref, settings: MergeSettings, epochs: float) -> MergeRequest:
     """Request training from these weights, with its own data order."""
     assert settings.parents is not None
     span = {"number": number, "start": 0.0, "end": epochs}

@@ -60,7 +60,7 @@ class AutohasSettings:
 
     Attributes:
         decisions: The search space as categorical decisions.
-        final: Settings of the final retraining. Candidates use its `course` too, except for training length and
+        final: Settings of the final retraining. Candidates use its `plan` too, except for training length and
             validation samples. The shared weights train with its base settings. A metric to minimize gives the reward
             exp(-metric).
         candidates: Candidates per policy update, >= 1.

@@ -36,12 +36,12 @@ from ripieno.orchestrator.searching.objective_work_items import (
     thin_points,
 )
 from ripieno.orchestrator.searching.pareto import Scores, add_to_front
-from ripieno.orchestrator.searching.pruners import Comparisons, Pruner, Standing
+from ripieno.orchestrator.searching.pruners import Comparisons, Pruner, PruningState
 from ripieno.orchestrator.searching.searcher import Searcher, Segment
 from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_resources import Allocation, TrialResources
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import LEAST_S, PATIENCE
+from ripieno.orchestrator.verbs.search.strategy.trial_segments import MIN_TIMEOUT_S, PATIENCE
 from ripieno.orchestrator.verbs.search.strategy.trial_table import Status, Trial, count_causes
 
 PROGRESS_S = 5.0
@@ -49,7 +49,7 @@ PROGRESS_S = 5.0
 
 WORKER_SLACK_S = 900.0  # a worker enforces timeouts itself, and may have to import the objective first
 MAX_LOSSES = 3  # workers that a trial may lose before it fails
-HOPELESS_TRIALS = 10  # trials that cannot start or lack the metric, before any has a value, fail the search
+MAX_UNUSABLE_TRIALS = 10  # trials that cannot start or lack the metric, before any has a value, fail the search
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class ActiveTrial(Struct):
     """
 
     end: float | None
-    standing: Standing | None = None
+    standing: PruningState | None = None
     allocation: Allocation | None = None
     worker: str = ANY
     seconds: float = 0.0
@@ -289,7 +289,9 @@ class ObjectiveTrials:
             # a worker with a queue would start its next trial as soon as this work item ends
             queues = settings.resources is None and settings.per_worker > 1
             learned = state.longest_s is not None or queues
-            timeout_s = settings.timeout_s or (max(LEAST_S, PATIENCE * (state.longest_s or 0.0)) if learned else 0.0)
+            timeout_s = settings.timeout_s or (
+                max(MIN_TIMEOUT_S, PATIENCE * (state.longest_s or 0.0)) if learned else 0.0
+            )
             wait_s = timeout_s if queues else PROGRESS_S
             params |= {"until": until if until < inf else None, "wait_s": wait_s, "timeout_s": timeout_s or None}
             if start:
@@ -420,7 +422,7 @@ class ObjectiveTrials:
         if state.failed > may_fail:
             reason = f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}"
             raise RunFailed(f"{reason}; trial {number}: {failure.message}", traceback=failure.traceback)
-        if state.best < 0 and state.unusable >= HOPELESS_TRIALS:
+        if state.best < 0 and state.unusable >= MAX_UNUSABLE_TRIALS:
             self._fail_unusable()
 
     def _check_limits(self) -> None:

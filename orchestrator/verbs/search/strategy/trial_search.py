@@ -102,7 +102,7 @@ class ChosenTrial(Struct):
 
 
 class State(Struct, rename={"requested": "asked", "best_found_at": "better", "metric_error": "lacks"}):
-    """The state of `Trials`, apart from its searcher."""
+    """The state of `TrialSearch`, apart from its searcher."""
 
     phase: Phase = Phase.INIT
     next_id: int = 0
@@ -130,7 +130,7 @@ class State(Struct, rename={"requested": "asked", "best_found_at": "better", "me
     stepped: bool = False  # some trial has taken a step
 
 
-class Trials:
+class TrialSearch:
     """The `search` strategy for any searcher. It is asynchronous: results are processed as they arrive.
 
     Results that arrive together give one row, with the latest trial's metrics and the samples of all.

@@ -8,7 +8,7 @@ from math import isfinite, nan
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import ANY, LEAST, NONE, Json, Late, Place, Ref, Work, WorkResult
+from ripieno.orchestrator.core.records import ANY, NONE, THRESHOLD, Json, Late, Place, Ref, Work, WorkResult
 from ripieno.orchestrator.searching.metric_direction import Mode
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
@@ -18,7 +18,7 @@ VALIDATION = "validation_"
 COSTS, SECONDS = ("parameters", "flops", "latency_s"), "seconds"
 """Objectives that are not task metrics: model costs (see `trainers.training.inference_costs`) and training time."""
 
-PATIENCE, LEAST_S = 100.0, 600.0  # timeout: this multiple of the slowest epoch so far, and at least LEAST_S
+PATIENCE, MIN_TIMEOUT_S = 100.0, 600.0  # timeout: this multiple of the slowest epoch so far, and at least MIN_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,9 +180,9 @@ class SegmentQueue(Struct, rename={"in_flight": "out"}):
             end == chain.end
             and (min_score := min_score if end == plan.epochs else min(min_score, chain.min_score)) > WORST
         ):
-            params |= {LEAST: plan.to_metric(min_score), "mode": plan.mode}
+            params |= {THRESHOLD: plan.to_metric(min_score), "mode": plan.mode}
         inputs = {name: ref for name, ref in (("weights", chain.weights), ("optimizer", chain.optimizer)) if ref}
-        estimated_s = max(LEAST_S, PATIENCE * self.epoch_s * (end - chain.at))
+        estimated_s = max(MIN_TIMEOUT_S, PATIENCE * self.epoch_s * (end - chain.at))
         timeout_s = estimated_s if plan.deadline and self.epoch_s else None
         place = Place(prefer=chain.worker)
         return Work(work_id, 0, "trial", inputs, params, place, late=Late.KEEP, timeout_s=timeout_s)

@@ -28,7 +28,7 @@ class Status(StrEnum):
     FAILED = "failed"
 
 
-EARLY = Status.WAITING, Status.STOPPED
+STOPPED_EARLY = Status.WAITING, Status.STOPPED
 
 
 class Trial(Struct):
@@ -138,7 +138,7 @@ class TrialTable(
         """
         trial = self.trials[chain.key]
         self.num_evaluated += trial.segments == 0
-        self.num_stopped_early += status in EARLY
+        self.num_stopped_early += status in STOPPED_EARLY
         trial.status, trial.score, trial.segments = status, max(trial.score, score), trial.segments + 1
         if chain.weights:
             kept = TrialCheckpoint(
@@ -155,8 +155,9 @@ class TrialTable(
         return False
 
     def keep(self, needed: Iterable[Checkpoint], count: int, distinct: int = 0) -> None:
-        """Release all checkpoints except `needed` and the best of the top `count` >= 1 trials and `distinct`
-        configurations.
+        """Release the checkpoints that are no longer useful.
+
+        Kept are `needed`, and the best ones of the top `count` >= 1 trials and of `distinct` configurations.
 
         Pruning runs, and `needed` is iterated, only when the number of checkpoints has grown by more than an eighth.
         """

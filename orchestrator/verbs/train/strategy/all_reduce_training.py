@@ -58,7 +58,7 @@ STEP_ERRORS = 3
 FAILURES = 6
 """Failed batches without a step between them, after which the run ends."""
 
-FIRST_TIMEOUT_S, LEAST_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
+FIRST_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
 
 
 class CollectiveTraining(ReplicaGradients):
@@ -164,7 +164,7 @@ class CollectiveTraining(ReplicaGradients):
         self, kind: str, worker: str, counts: Counts, params: Mapping[str, Json] = {}, inputs: Mapping[str, Ref] = {}
     ) -> Work:
         exchange = self._exchange
-        timeout_s = max(LEAST_TIMEOUT_S, TIMEOUT_FACTOR * exchange.longest_s)
+        timeout_s = max(MIN_TIMEOUT_S, TIMEOUT_FACTOR * exchange.longest_s)
         if not exchange.exchange_s or kind not in BLOCKING:
             timeout_s = max(timeout_s, FIRST_TIMEOUT_S if kind != "connect" else FIRST_TIMEOUT_S / 10)
         params = {**params, "version": self._version, "timeout_s": timeout_s}

@@ -10,7 +10,7 @@ from ripieno.orchestrator.core.records import NONE, Ref
 from ripieno.orchestrator.searching.metric_direction import Mode
 
 
-class Best(Struct):
+class BestVersion(Struct):
     """The best version so far.
 
     Attributes:

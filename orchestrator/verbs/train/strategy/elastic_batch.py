@@ -41,8 +41,9 @@ class NoiseScale(Struct):
         self.norm2 += share * (estimate_gradient_norm2(step, variance) - self.norm2)
 
     def gain(self, gradients: int, baseline: int) -> float:
-        """Return how many steps of `baseline` gradients one step of `gradients` is worth: (V/than + N) / (V/gradients +
-        N).
+        """Return how many steps of `baseline` gradients one step of `gradients` is worth.
+
+        That is (V/baseline + N) / (V/gradients + N).
 
         Invariant: between 1 and gradients / than; 1 before any observation.
         Source: Johnson et al. 2020, AdaScale SGD, arXiv:2007.05105, section 3; the statistical efficiency of Qiao et

@@ -77,7 +77,7 @@ class LoggedStep(Struct):
     errors: int = 0  # attempts in which a hook or the optimizer raised an exception
 
 
-class Inner(Struct):
+class InnerState(Struct):
     """An inner optimizer's state, and the worker it is resident on; "" if the engine has it."""
 
     ref: Ref
@@ -85,8 +85,9 @@ class Inner(Struct):
 
 
 class Snapshot(Struct, rename={"in_flight": "out"}):
-    """The values from which a replica can be loaded. While it is being taken, `steps` is the number of log entries it
-    replaces.
+    """The values from which a replica can be loaded.
+
+    While the snapshot is being taken, `steps` is the number of log entries that it replaces.
     """
 
     inputs: dict[str, Ref] = {}
@@ -110,7 +111,7 @@ class Exchange(Struct, rename={"requested": "asked"}):
     applied: int = 0
     weights: Ref = NONE  # the two resident values that stand for the replica
     rest: Ref = NONE
-    inner: dict[str, Inner] = {}  # by owner
+    inner: dict[str, InnerState] = {}  # by owner
     distributing: bool = False  # the replica was loaded, and not all members have it yet
     unverified: bool = False  # the checksums after the latest step have not been compared
     reduced: bool = False  # all members hold the mean of the next step

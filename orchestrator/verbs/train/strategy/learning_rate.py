@@ -14,8 +14,9 @@ SGD_LIKE = ("sgd", "asgd")
 
 
 def compute_lr_exponent(rule: str, knees: Mapping[int, float]) -> float:
-    """Return p in η(k) = η·(k/n)^p: 0 for constant, 1 for proportional, and for "knee" the log-log slope clipped to [0,
-    1].
+    """Return p in η(k) = η·(k/n)^p.
+
+    It is 0 for "constant", 1 for "proportional", and for "knee" the log-log slope clipped to [0, 1].
 
     Args:
         knees: The largest stable learning rate by k. With fewer than two entries, p is 0.

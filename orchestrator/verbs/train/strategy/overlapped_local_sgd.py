@@ -16,7 +16,7 @@ from ripieno.orchestrator.verbs.train.strategy import work_items
 from ripieno.orchestrator.verbs.train.strategy.state import NextRound, PendingSend, Phase
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 
-OVER = (Phase.CHOICE, Phase.TEST, Phase.DONE)
+AFTER_TRAINING = (Phase.CHOICE, Phase.TEST, Phase.DONE)
 
 
 class OverlappedTraining(SyncTraining):
@@ -46,7 +46,7 @@ class OverlappedTraining(SyncTraining):
 
     @property
     def _stepping(self) -> bool:
-        return self.state.next_round.open and self.state.phase not in OVER
+        return self.state.next_round.open and self.state.phase not in AFTER_TRAINING
 
     def _request_gradients(self, idle: WorkerAvailability) -> list[Work]:
         state = self.state

@@ -22,7 +22,7 @@ from ripieno.orchestrator.verbs.train.strategy import step_log
 from ripieno.orchestrator.verbs.train.strategy.exchange_state import (
     Contribution,
     Exchange,
-    Inner,
+    InnerState,
     LoggedStep,
     Snapshot,
 )
@@ -70,9 +70,7 @@ class ReplicaGradients(SyncTraining):
         return super()._handle_init(completed)
 
     def _switch_if_useful(self, idle: WorkerAvailability) -> None:
-        """Switch to the collective exchange if due. Called between rounds, when the engine has the whole training
-        state.
-        """
+        """Switch to the collective exchange if due. Called between rounds, when the engine has the whole state."""
         state, exchange = self.state, self._exchange
         remote = (REMOTE in idle.joined[worker].labels for worker in idle.free)
         if not (self.collective.always or exchange.alone or any(remote)):
@@ -151,7 +149,7 @@ class ReplicaGradients(SyncTraining):
         overlap = worthwhile and last and worker not in state.suspects  # a suspect's failure must come before its count
         return self._on_replica(request._replace(params=params), inner, overlap)
 
-    def _on_replica(self, request: WorkRequest, inner: Inner | None, overlap: bool = False) -> Work:
+    def _on_replica(self, request: WorkRequest, inner: InnerState | None, overlap: bool = False) -> Work:
         """Make a gradient or local steps use the worker's replica, and leave their outputs there."""
         inputs, options = {"weights": self._exchange.weights}, {"version": self._version, "overlap": overlap}
         if inner is not None and inner.worker in ("", request.place.worker):

@@ -68,9 +68,7 @@ class GlobalBatch:
 
 @dataclass(frozen=True, slots=True)
 class Lawa:
-    """Latest weight averaging: the model is the mean of the last `checkpoints` >= 2 versions, taken at the interval
-    `every`.
-    """
+    """Latest weight averaging: the mean of the last `checkpoints` >= 2 versions, taken at the interval `every`."""
 
     checkpoints: int
     every: Interval

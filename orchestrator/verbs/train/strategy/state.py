@@ -12,7 +12,7 @@ from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
 from ripieno.orchestrator.strategies.evaluation import Evaluation
 from ripieno.orchestrator.strategies.final_metrics import FinalEvaluation
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
-from ripieno.orchestrator.verbs.train.strategy.early_stopping import Best
+from ripieno.orchestrator.verbs.train.strategy.early_stopping import BestVersion
 from ripieno.orchestrator.verbs.train.strategy.elastic_batch import BatchProgress
 from ripieno.orchestrator.verbs.train.strategy.exchange_state import Exchange
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import Plateau
@@ -150,7 +150,7 @@ class State(
     evaluations: int = 0  # started so far
     evaluating_epoch: float = 0.0  # epoch of the version under evaluation
     newest: EvaluatedVersion = field(default_factory=EvaluatedVersion)
-    best: Best = field(default_factory=Best)
+    best: BestVersion = field(default_factory=BestVersion)
     best_version: EvaluatedVersion = field(default_factory=EvaluatedVersion)
     plateau: Plateau = field(default_factory=Plateau)
     final: FinalEvaluation | None = None

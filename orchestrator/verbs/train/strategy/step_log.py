@@ -1,5 +1,4 @@
-"""The log of steps since the last replica snapshot: the members' requests for each step, and the snapshots that
-truncate it.
+"""The log of steps since the last replica snapshot: each step's requests, and the snapshots that truncate it.
 
 The current step is `exchange.log[exchange.applied]`.
 """
@@ -9,7 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from ripieno.orchestrator.core.records import RESIDENT, STEPS, STOP_AFTER, Json, Ref, WorkResult, make_resident_ref
-from ripieno.orchestrator.verbs.train.strategy.exchange_state import Answer, Contribution, Exchange, Inner, Snapshot
+from ripieno.orchestrator.verbs.train.strategy.exchange_state import (
+    Answer,
+    Contribution,
+    Exchange,
+    InnerState,
+    Snapshot,
+)
 from ripieno.orchestrator.verbs.train.strategy.process_group_membership import Requests
 
 SNAPSHOT_S, SNAPSHOT_SHARE, SNAPSHOT_STEPS = 30.0, 0.03, 2000
@@ -53,7 +58,7 @@ def combine_statistics(first: Answer, answers: Sequence[Answer]) -> dict[str, fl
 
 def assign(
     exchange: Exchange, missing: Sequence[Contribution], *, by_owner: bool
-) -> Iterator[tuple[Contribution, str, Inner | None]]:
+) -> Iterator[tuple[Contribution, str, InnerState | None]]:
     """Yield each lost gradient with the member that will recompute it, and its inner optimizer's state."""
     load = dict.fromkeys(exchange.members.hosts, 0)
     for contribution in sorted(missing, key=lambda contribution: contribution.owner not in load):
@@ -96,12 +101,14 @@ def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:
     return requests, inputs
 
 
-def find_inner_after(exchange: Exchange) -> dict[str, Inner]:
+def find_inner_after(exchange: Exchange) -> dict[str, InnerState]:
     """Return the inner optimizer states that are current once the step is taken."""
     inner = dict(exchange.inner)
     for contribution in exchange.log[exchange.applied].contributions:
         if STOP_AFTER in contribution.params and contribution.worker:
-            inner[contribution.owner] = Inner(make_resident_ref(contribution.work_id, "inner"), contribution.worker)
+            inner[contribution.owner] = InnerState(
+                make_resident_ref(contribution.work_id, "inner"), contribution.worker
+            )
         else:
             inner.pop(contribution.owner, None)
     return inner
@@ -112,7 +119,7 @@ def rewind(exchange: Exchange) -> None:
     exchange.members.holders.clear()
     exchange.requested.clear()
     exchange.applied, exchange.distributing, exchange.next_snapshot = 0, True, None
-    exchange.inner = {owner: Inner(ref) for owner, ref in exchange.snapshot.inner.items()}
+    exchange.inner = {owner: InnerState(ref) for owner, ref in exchange.snapshot.inner.items()}
     for step in exchange.log:
         for contribution in step.contributions:
             contribution.worker = ""

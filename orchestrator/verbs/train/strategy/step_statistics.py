@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ripieno.orchestrator.strategies.worker_metrics import LEAST_REACH, weighted_mean
+from ripieno.orchestrator.strategies.worker_metrics import MIN_STEP_LENGTH, weighted_mean
 from ripieno.orchestrator.verbs.train.strategy.settings import SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.state import State
 
@@ -53,7 +53,7 @@ def compute_signals(state: State, settings: SyncTrainingSettings, metrics: Mappi
     if not settings.gradient_statistics:
         return signals
     reach = 1.0 if settings.local is None else sum(gradient.reach for gradient in gradients) / len(gradients)
-    if reach < LEAST_REACH:
+    if reach < MIN_STEP_LENGTH:
         return signals
     rate = metrics.get("effective_learning_rate", state.lr_ratio * metrics["learning_rate"])
     signals |= {"sum_norm2": sum(gradient.norm2 for gradient in gradients) / reach**2, "learning_rate": rate * reach}

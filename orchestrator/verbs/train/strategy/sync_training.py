@@ -27,7 +27,7 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.batch_assignment import ENDLESS, Blocks, count_blocks_per_epoch
+from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.evaluation import read_split_sizes
 from ripieno.orchestrator.strategies.work_request import FINAL_CHECKPOINT, START, WorkRequest
 from ripieno.orchestrator.strategies.worker_metrics import select_hook_metrics
@@ -199,7 +199,7 @@ class SyncTraining:
         if self.settings.local or self.settings.compression:  # workers have state, so the assignment of blocks matters
             candidates = sorted(candidates, key=lambda worker: (worker not in state.in_time, worker))
         if state.reserved:  # so that gradients are summed in the order of their blocks
-            candidates = sorted(candidates, key=lambda worker: state.reserved.get(worker, [ENDLESS])[0])
+            candidates = sorted(candidates, key=lambda worker: state.reserved.get(worker, [UNBOUNDED])[0])
         # so that a failed block goes to a healthy worker
         trusted_first = sorted(candidates, key=state.suspects.__contains__)
         state.weights_changed = False
@@ -267,9 +267,8 @@ class SyncTraining:
             state.phase, state.phase_requested = Phase.RANGE, False
             return ()
         self._publish()
-        return (
-            self._evaluations.evaluate_or_end() if "evaluations" in completed.result.metrics else ()
-        )  # as after the last step
+        # As after the last step.
+        return self._evaluations.evaluate_or_end() if "evaluations" in completed.result.metrics else ()
 
     def _handle_range_test(self, completed: WorkResult) -> None:
         state, settings = self.state, self.settings

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from ripieno.testing.example_tasks import ARCHITECTURES, Digits
-from ripieno.testing.federated_rounds import PLAIN
+from ripieno.testing.federated_rounds import PLAIN_SGD
 from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.errors import ClientTooSmall
 from ripieno.trainers.operations.federate.local_update import CLIPPED
@@ -78,7 +78,7 @@ def test_a_client_that_has_spent_its_budget_stops_participating() -> None:
         "simulated": None,
         "epochs": 1,
         "batch_size": 600,
-        "optimizer": PLAIN,
+        "optimizer": PLAIN_SGD,
         "model": MODEL,
         "privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0, "epsilon": 9.0, "taken": 3.0},
     }
@@ -98,7 +98,7 @@ def test_the_budget_is_checked_against_all_planned_steps() -> None:
         "simulated": None,
         "epochs": 1,
         "batch_size": samples - 1,
-        "optimizer": PLAIN,
+        "optimizer": PLAIN_SGD,
         "model": MODEL,
         "privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0, "epsilon": 1.01 * compute_epsilon(rate, 1, 1.0, 1e-5)},
     }
@@ -132,7 +132,7 @@ def test_a_client_returns_its_buffers_unchanged() -> None:
         "simulated": None,
         "epochs": 1,
         "batch_size": 500,
-        "optimizer": PLAIN,
+        "optimizer": PLAIN_SGD,
         "model": {},
         "privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0},
     }

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from ripieno.testing.example_tasks import ADAMW, ARCHITECTURES, SGD, Digits
-from ripieno.testing.federated_rounds import PLAIN, Federation
+from ripieno.testing.federated_rounds import PLAIN_SGD, Federation
 from ripieno.trainers import Context, Split, decode, encode, fingerprint, run_kind, unflatten
 from ripieno.trainers.data.client_partition import Dirichlet
 from ripieno.trainers.errors import ClientDiverged, OptimizerInvalid, PartitionImpossible
@@ -31,7 +31,7 @@ def own_samples(federation: Federation, client: int) -> torch.Tensor:
     return federation.context.clients(Dirichlet(federation.clients, 1, federation.alpha, 5))[client]
 
 
-@pytest.mark.parametrize("optimizer", [PLAIN, SGD, ADAMW], ids=["plain", "momentum", "adamw"])
+@pytest.mark.parametrize("optimizer", [PLAIN_SGD, SGD, ADAMW], ids=["plain", "momentum", "adamw"])
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
 def test_a_local_update_equals_the_plain_loop_bit_for_bit(architecture: str, optimizer: dict[str, Any]) -> None:
     federation = Federation(FEDAVG, architecture=architecture, optimizer=optimizer, epochs=3)
@@ -83,7 +83,7 @@ def test_federated_averaging_over_one_client_is_its_local_training_bit_for_bit()
 def test_a_site_trains_on_all_its_data_and_matches_the_declared_schema(control: str) -> None:
     federation = Federation(FEDAVG)
     params = {
-        "client": "ann", "simulated": None, "epochs": 1, "batch_size": 64, "optimizer": PLAIN, "control": control,
+        "client": "ann", "simulated": None, "epochs": 1, "batch_size": 64, "optimizer": PLAIN_SGD, "control": control,
     }  # fmt: skip
     outputs, metrics = federation.run("local_update", {"weights": federation.weights}, params)
     declared = get_update_schema(params)
