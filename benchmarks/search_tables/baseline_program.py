@@ -16,8 +16,8 @@ from math import ceil
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from benchmarks.search_tables.compared_searchers import CURVES, WHOLE, Method, Methods
 from benchmarks.search_tables.lcbench_surrogate import Surrogate
-from benchmarks.search_tables.methods import CURVES, WHOLE, Method, Methods
 from benchmarks.search_tables.search_problem import SearchProblem, TrainingSegment
 from benchmarks.search_tables.suite_interface import Suite
 from benchmarks.search_tables.tabular_suites import Tables

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 from benchmarks.baseline_environments import ensure_environment
 from benchmarks.harness import Report, Target
 from benchmarks.search_tables.baseline_program import METHODS
-from benchmarks.search_tables.methods import POLICY
+from benchmarks.search_tables.compared_searchers import POLICY
 from ripieno.orchestrator.journal.code_version import hash_sources
 
 REQUIREMENTS = (
@@ -51,7 +51,6 @@ PAIRS = (
 MEASURED = (
     "orchestrator/searching/**/*.py",
     "benchmarks/search_tables/[!m]*.py",
-    "benchmarks/search_tables/methods.py",
 )
 
 Search: TypeAlias = Mapping[str, Mapping[str, Any]]
