@@ -27,7 +27,7 @@ from ripieno.orchestrator.core.records import (
     Work,
 )
 from ripieno.orchestrator.journal.codec import encode
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.pools.event_loop import run_event_loop
 from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponential
 from ripieno.orchestrator.pools.simulated_pool import VirtualPool

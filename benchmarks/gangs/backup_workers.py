@@ -19,7 +19,7 @@ from benchmarks.harness import Report, Target
 from ripieno import run
 from ripieno.orchestrator.core.records import EventBatch
 from ripieno.orchestrator.replay.recorded_run import read_run
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 WORKERS, SLOWER = 3, 5
 MODEL = {"width": 64, "layers": 2, "heads": 4}

@@ -17,7 +17,7 @@ from benchmarks.goodput.task import FOLDER
 from benchmarks.goodput.worker_kills import run_with_kills
 from ripieno.orchestrator.core.records import EventBatch, Result
 from ripieno.orchestrator.replay.recorded_run import read_run
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 ROOT = Path(__file__).parents[2]
 

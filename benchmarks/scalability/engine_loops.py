@@ -11,7 +11,7 @@ from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.records import EventBatch, Json, Ref, Work
-from ripieno.orchestrator.journal.memory import MemoryJournal
+from ripieno.orchestrator.journal.memory_journal import MemoryJournal
 from ripieno.orchestrator.journal.records import Snapshot
 from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponential, hash_to_uniform
 from ripieno.orchestrator.pools.simulated_pool import VirtualPool

@@ -14,8 +14,8 @@ from ripieno.orchestrator.pools.in_process_pool import InlinePool
 from ripieno.orchestrator.searching.space import Config
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.search.preflight import get_trial_defaults
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, Split, load_task, run_kind
 

@@ -450,9 +450,8 @@ def sync(run: RunName, state: State = RUNS) -> None:
 
     folder = find_run_anywhere(run, state).resolve()
     complete = True
-    for each in dict.fromkeys(
-        [folder, *list_stage_folders(folder)]
-    ):  # the chain first: its stages are nested MLflow runs
+    # The chain first: its stages are nested MLflow runs.
+    for each in dict.fromkeys([folder, *list_stage_folders(folder)]):
         report = sync_tracking(each)
         complete = complete and report.complete
         print(report.message)

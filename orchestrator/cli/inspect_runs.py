@@ -286,7 +286,7 @@ def show(
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:
     from ripieno.orchestrator.cli.show_quorum_decisions import HEADER, encode_span, format_span, group_rounds
     from ripieno.orchestrator.replay.chain_stages import list_stage_folders
-    from ripieno.orchestrator.replay.decision_history import replay_decisions
+    from ripieno.orchestrator.replay.journal_replay import replay_decisions
 
     parts = list_stage_folders(folder)
     for part in parts:

@@ -65,9 +65,8 @@ class AdmissionRules:
             ]
             why += f", only {' and '.join(known)}" if known else ""
         for needed in (resources, resources.cpu_request) if self.counts_cpus else (resources,):
-            if not why and (
-                largest := get_largest_pool_size(needed.kind, max_capacity)
-            ):  # an empty pool may get nodes later
+            # An empty pool may get nodes later.
+            if not why and (largest := get_largest_pool_size(needed.kind, max_capacity)):
                 scope = " in one node pool" if len(match_pools(needed.kind, max_capacity)) > 1 else ""
                 why = explain_excess(
                     needed, largest, f"the cluster {'can grow to' if self.grows_to else 'has'} {largest}{scope}"

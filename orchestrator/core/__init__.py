@@ -1,5 +1,5 @@
 """The pure state machine that drives every run, and its interfaces."""
 
-from ripieno.orchestrator.core.core import Core
+from ripieno.orchestrator.core.state_machine import Core
 
 __all__ = ["Core"]

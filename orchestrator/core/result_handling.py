@@ -81,9 +81,8 @@ def _handle_failure(state: State, attempt: Attempt, result: Result, failure: Fai
         raise state.failed(reason, failure.traceback)
     if work.kind == PREPARE:
         mark_ready(state, worker)
-    elif (
-        work.counts is not Counts.QUORUM or work.late is Late.KEEP or state.find_awaiting_round(work)
-    ):  # else no round needs it
+    elif work.counts is not Counts.QUORUM or work.late is Late.KEEP or state.find_awaiting_round(work):
+        # A failed item that no round waits for is dropped instead.
         _retry_or_give_up(state, attempt, WorkResult(work, result, attempt.dispatched_s), failure)
 
 

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.interfaces import Journal, Observer, Values
-from ripieno.orchestrator.core.records import NO_ACTIONS, Actions, EventBatch, Json, Row
+from ripieno.orchestrator.core.records import NO_ACTIONS, Actions, ClosedRound, DecisionRecord, EventBatch, Json, Row
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.journal.snapshots import RestorePoint, from_json
 from ripieno.orchestrator.replay.recompute_lost_values import Lineage
+from ripieno.orchestrator.replay.recorded_run import read_replayable
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.values.garbage_collection_roots import iter_unfinished_work
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 
 def drop_retried_failures(records: Iterable[Record], *, continuing: bool = False) -> Iterator[Record]:
@@ -223,3 +225,18 @@ class ReplayCheck:
     def _show(self, batch: EventBatch, actions: Actions) -> None:
         for observer in self.observers:
             observer.observe(batch, actions)
+
+
+def replay_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
+    """Yield decisions and closed rounds in order, up to the journal's end or the failure. The run may be live.
+
+    Raises JournalDamaged or DecisionMismatch.
+    Cost: 30 µs per result, plus repeating each decision.
+    """
+    run = read_replayable(folder)
+    try:
+        for _, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
+            yield from actions.decided
+            yield from actions.closed
+    except RunFailed:
+        return

@@ -14,8 +14,8 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.replay.journal_replay import replay_batch
 from ripieno.orchestrator.replay.recorded_run import RecordedRun
-from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 if TYPE_CHECKING:
     import pyarrow as pa

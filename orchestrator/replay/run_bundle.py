@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 from ripieno.orchestrator.core.records import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
 from ripieno.orchestrator.replay.chain_stages import list_stage_folders
 from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_replayable

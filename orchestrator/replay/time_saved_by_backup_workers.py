@@ -19,7 +19,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.simulation_variants import replace_train_options, strip_metric_options
 from ripieno.orchestrator.summary.outcome import TimeSaved
 from ripieno.orchestrator.summary.worker_timings import Timings
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 MAX_SIMULATED_STEPS = 10_000
 

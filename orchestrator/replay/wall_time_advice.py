@@ -13,7 +13,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.summary.speed_advice import suggest_speedups
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 
 class RunAdvice(NamedTuple):

@@ -27,8 +27,8 @@ from ripieno.orchestrator.summary.outcome import Replayed
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import PersistedValues
-from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.predict.strategy import Prediction
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.working_folder import use_original_directory
 from ripieno.trainers import find_changed_sources, fingerprint

@@ -9,7 +9,7 @@ from typing import Self
 import structlog
 
 from ripieno.orchestrator.journal.backup import JournalBackup
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.file_store import Storage

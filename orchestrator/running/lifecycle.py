@@ -13,11 +13,11 @@ import structlog
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.interfaces import Observer, Pool
-from ripieno.orchestrator.core.records import DEVICE, EventBatch
+from ripieno.orchestrator.core.interfaces import Observer, Pool, Strategy
+from ripieno.orchestrator.core.records import DEVICE, Actions, EventBatch
 from ripieno.orchestrator.errors import JournalDamaged, RunFailed
 from ripieno.orchestrator.journal.code_version import get_code_version
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.models.previous_stage import resolve_previous
 from ripieno.orchestrator.pools.remote_pool import RemotePool
@@ -61,7 +61,6 @@ from ripieno.orchestrator.running.run_folder_creation import (
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
 from ripieno.orchestrator.running.streaming_merge_run import merge_files
 from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
-from ripieno.orchestrator.running.warning_log import WarningLog
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_specs import parse_stored
@@ -76,8 +75,8 @@ from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.tracking.mlflow_preflight import warn_of_deleted_experiment
 from ripieno.orchestrator.user_callback_api import Callback
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs, find_root_refs
-from ripieno.orchestrator.verbs.core_factory import build_core
-from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.verbs.registry import Verb, get_verb
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.pool_interface import OpenPool
 from ripieno.orchestrator.workers.working_folder import use_original_directory
 from ripieno.trainers import hash_sources, make_deterministic
@@ -384,3 +383,17 @@ class SnapshotInterval:
         self._due_s = now_s + interval_s
         if duration_s > SLOW_S:
             _log.info("snapshot_written", took_s=round(duration_s, 1), next_in_s=round(interval_s))
+
+
+class WarningLog:
+    """An observer that logs each new warning of the strategy once."""
+
+    def __init__(self, verb: Verb, strategy: Strategy) -> None:
+        self._verb, self._strategy = verb, strategy
+        self._logged = set(verb.warnings(strategy))
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        for warning in self._verb.warnings(self._strategy):
+            if warning not in self._logged:
+                self._logged.add(warning)
+                _log.warning("training_warning", message=warning)

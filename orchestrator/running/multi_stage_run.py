@@ -9,7 +9,7 @@ from typing import Protocol
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.formatting import format_metric
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.previous_stage import resolve_previous
 from ripieno.orchestrator.replay.recorded_run import read_replayable

@@ -26,7 +26,7 @@ from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
 from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import PersistedValues
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.working_folder import use_original_directory
 from ripieno.trainers import Tensors
 

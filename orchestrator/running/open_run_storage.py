@@ -11,7 +11,7 @@ from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.orchestrator.core.records import GIVEN, Ref
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.models.previous_stage import map_previous_files

@@ -22,7 +22,7 @@ from ripieno.orchestrator.running.run_folder_creation import describe_this_machi
 from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.trainers import find_changed_sources
 

@@ -12,7 +12,7 @@ import torch
 from ripieno.orchestrator.core.records import Json
 from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
 from ripieno.orchestrator.journal.code_version import get_code_version
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
 from ripieno.orchestrator.running.existing_run import clean_up_failed_start, has_started
 from ripieno.orchestrator.spec import Spec

@@ -14,7 +14,7 @@ from ripieno.orchestrator.simulation.assumptions import CannotSimulate
 from ripieno.orchestrator.simulation.observed_steps import Step, StepRecorder
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.trainers.training.options import StepOptions, encode_options
 
 

@@ -20,7 +20,7 @@ from ripieno.orchestrator.spec import Quorum, Spec
 from ripieno.orchestrator.spec.shared_sections import EveryRounds
 from ripieno.orchestrator.spec.simulation_variants import replace_train_options, strip_metric_options
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 
 STEPS, GRADIENTS = 12, 8

@@ -17,7 +17,7 @@ from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.simulation.work_executors import Learner
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 
 class Point(NamedTuple):

@@ -145,9 +145,8 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
             f"{format_keys(keys)}: {value} has {len(error['input'])} keys, but these are alternatives; give exactly "
             "one."
         )
-    if (
-        kind == "extra_forbidden" and error["loc"][-1] not in keys[-1:]
-    ):  # a bare name, which `OneOf` expanded to a mapping
+    # A bare name, which `OneOf` expanded to a mapping.
+    if kind == "extra_forbidden" and error["loc"][-1] not in keys[-1:]:
         unknown, known = str(error["loc"][-1]), list_child_keys(keys)
         return (
             keys,

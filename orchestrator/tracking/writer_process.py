@@ -181,7 +181,7 @@ class Writer:
         return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._registered)
 
     def _register(self, run: MlflowRun, name: str, our_run: str) -> None:
-        from ripieno.orchestrator.tracking.model_registry import register
+        from ripieno.orchestrator.tracking.logged_model import register
 
         self._registered = register(run, name, our_run)
 

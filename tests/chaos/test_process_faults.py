@@ -21,7 +21,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.spec import load
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.tracking.metric_points import Point
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from tests.support.chaos.fault_injection import INJECTORS
 from tests.support.chaos.fault_schedules import OF_MLFLOW, SCHEDULES, draw_schedule
 from tests.support.chaos.faulty_run import FaultyRun

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.errors import UnsupportedRelease
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.running.existing_run import find_existing_run

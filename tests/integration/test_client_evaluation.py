@@ -14,7 +14,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.site_result_validation import make_result_validator
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, run_kind

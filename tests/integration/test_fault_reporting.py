@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start

@@ -29,7 +29,7 @@ from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.replay.recompute_lost_values import Lineage
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import fingerprint
 from tests.support.digits_runs import digits_spec

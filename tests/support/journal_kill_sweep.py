@@ -18,7 +18,7 @@ from typing import Any
 
 import ripieno.orchestrator.journal
 from ripieno.orchestrator.core.records import EventBatch
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
 
 _CODE = str(Path(ripieno.orchestrator.journal.__file__).parent)

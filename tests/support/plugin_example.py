@@ -10,7 +10,7 @@ from typing import Any
 from ripieno import simulate
 from ripieno.orchestrator.core.records import DecisionRecord
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.decision_history import replay_decisions
+from ripieno.orchestrator.replay.journal_replay import replay_decisions
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec, SpecInvalid

@@ -9,7 +9,7 @@ from ripieno.orchestrator.pools.event_loop import run_event_loop
 from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 SAMPLES = {"train_samples": 6400.0, "validation_samples": 640.0, "test_samples": 1000.0, "parameters": 1000.0}
 

@@ -30,7 +30,7 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.codec import encode
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader, get_segment_path, list_segments
 from ripieno.orchestrator.journal.records import Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.journal.segment_format import SegmentReader, encode_frame

@@ -14,7 +14,7 @@ import pytest
 from ripieno.orchestrator.core.interfaces import Observer
 from ripieno.orchestrator.core.records import Actions, Cause, EventBatch, Left, Result
 from ripieno.orchestrator.errors import JournalHeld
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.pools.simulated_pool import Faults

@@ -14,7 +14,7 @@ from benchmarks.code_hash import collect_sources
 def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> None:
     behind = collect_sources("benchmarks.backup_workers.simulated_training")
     assert {
-        "ripieno.orchestrator.core.core",
+        "ripieno.orchestrator.core.state_machine",
         "ripieno.orchestrator.core.work_placement",
         "ripieno.orchestrator.verbs.train.strategy.sync_training",
         "ripieno.orchestrator.pools.simulated_pool",

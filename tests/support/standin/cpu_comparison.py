@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.records import AGGREGATOR, Ref, Work
 from ripieno.orchestrator.pools.event_loop import run_event_loop
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, Task, Tensors, make_deterministic
 from tests.support.digits_runs import make_deterministic_pool

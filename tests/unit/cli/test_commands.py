@@ -225,7 +225,7 @@ finally:
 
 def test_decisions_are_replayed_and_shown_without_torch() -> None:
     program = (
-        "import sys, ripieno.orchestrator.cli.foreground_run, ripieno.orchestrator.replay.decision_history; "
+        "import sys, ripieno.orchestrator.cli.foreground_run, ripieno.orchestrator.replay.journal_replay; "
         "sys.exit('torch' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

@@ -14,7 +14,7 @@ from shutil import rmtree
 import pytest
 
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
 from ripieno.orchestrator.replay.run_listing import list_all_runs
 from ripieno.orchestrator.replay.run_status import read_status

@@ -16,7 +16,7 @@ from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_vers
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Resumed, Snapshot, Started
 from ripieno.orchestrator.quorum.fixed_backup_workers import Static
-from ripieno.orchestrator.replay.decision_history import replay_decisions
+from ripieno.orchestrator.replay.journal_replay import replay_decisions
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running import lifecycle
 from ripieno.orchestrator.running import run_folder_creation as record

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.errors import JournalHeld
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.running.existing_run import FolderOccupied, SpecMismatch, find_existing_run
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.run_folder_creation import create_run_folder

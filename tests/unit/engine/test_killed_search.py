@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.core.records import Actions, EventBatch
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Snapshot, Started
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.open_run_storage import open_run

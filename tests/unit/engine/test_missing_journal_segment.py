@@ -9,7 +9,7 @@ from shutil import copyfile
 import pytest
 
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.running import lifecycle
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 

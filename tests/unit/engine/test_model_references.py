@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.model_references import SourceMissing, find_model_file, find_models, load_model_tensors
 from ripieno.orchestrator.storage.run_folder import RunFolder

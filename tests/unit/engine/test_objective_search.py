@@ -18,8 +18,8 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.run_folder_creation import build_start_record
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.objective_worker import build_objective_settings
 from tests.support.search_objectives import compute_loss, iterative
 

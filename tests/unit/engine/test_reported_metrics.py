@@ -27,7 +27,7 @@ from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
 from ripieno.trainers import Split, build_model
 from tests.support.digits_runs import StopAfter, open_inline_pool

@@ -22,15 +22,14 @@ from ripieno.orchestrator.journal.records import Ended, Resumed, Started
 from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
 from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.decision_history import replay_decisions
-from ripieno.orchestrator.replay.journal_replay import ReplayCheck
+from ripieno.orchestrator.replay.journal_replay import ReplayCheck, replay_decisions
 from ripieno.orchestrator.replay.restore_backup import fetch_run
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.training.epoch_batches import make_permutation

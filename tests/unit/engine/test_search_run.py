@@ -23,8 +23,8 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import FinishedRun, get_verb
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask, read_model_arguments
 from ripieno.trainers import Split
 from tests.support.digits_runs import StopAfter, make_virtual_opener

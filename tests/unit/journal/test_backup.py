@@ -8,7 +8,7 @@ import pytest
 from ripieno.orchestrator.core.records import EventBatch
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged
 from ripieno.orchestrator.journal.backup import JournalBackup
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import Snapshots

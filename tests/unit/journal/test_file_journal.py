@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.core.records import EventBatch, Ref, Result
 from ripieno.orchestrator.errors import JournalDamaged, JournalHeld, JournalLost
 from ripieno.orchestrator.journal.codec import encode
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Record, Started
 from ripieno.orchestrator.journal.segment_format import SegmentReader
@@ -206,7 +206,8 @@ class TestDamage:
 class TestLock:
     def test_a_second_engine_gets_an_error_that_names_the_writer(self, tmp_path: Path) -> None:
         program = (
-            "import sys, signal; from pathlib import Path; from ripieno.orchestrator.journal.file import FileJournal\n"
+            "import sys, "
+            "signal; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
             f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}); print('open', flush=True); signal.pause()"
         )
         holder = subprocess.Popen([sys.executable, "-c", program, str(tmp_path)], stdout=subprocess.PIPE, text=True)
@@ -410,7 +411,7 @@ class TestStraySegments:
 
 def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
     program = (
-        "import sys; from pathlib import Path; from ripieno.orchestrator.journal.file import FileJournal\n"
+        "import sys; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
         "from ripieno.orchestrator.core.records import EventBatch as Wake\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}, segment_bytes=2000)\n"
         "for number in range(10**9):\n"
@@ -434,7 +435,8 @@ def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
 def test_a_full_disk_is_an_error_and_leaves_the_journal_whole(tmp_path: Path) -> None:
     """The file size limit simulates the full disk, since it also cuts a write short."""
     program = (
-        "import resource, sys; from pathlib import Path; from ripieno.orchestrator.journal.file import FileJournal\n"
+        "import resource, "
+        "sys; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
         "from ripieno.orchestrator.core.records import EventBatch as Wake\n"
         "import signal; signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}); number = 0\n"

@@ -18,7 +18,7 @@ from ripieno.orchestrator.simulation.virtual_run import run_virtually
 from ripieno.orchestrator.simulation.work_executors import QuadraticLearner
 from ripieno.orchestrator.spec import Quorum, Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from tests.support.digits_runs import digits_spec
 

@@ -20,8 +20,8 @@ from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stages import extract_stage
 from ripieno.orchestrator.spec.top_level import MULTI_PROCESS_VERBS, VERBS
 from ripieno.orchestrator.spec.yaml_loading import Source
-from ripieno.orchestrator.verbs.core_factory import build_core
 from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.resources import list_initial_resources
 from tests.support.message_assertions import Mentions
 

@@ -16,7 +16,7 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.command.strategy import MAX_LOSSES
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 
 class Gang:

@@ -19,7 +19,7 @@ from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.pools.latency_models import Constant, Latency
 from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.verbs.core_factory import build_core
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.trainers import Context, Split
 from ripieno.trainers.weights.flat_layout import PARAMETERS

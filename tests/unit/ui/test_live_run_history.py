@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.html_report.chart_data import History, read_history
 from ripieno.orchestrator.html_report.worker_timeline import CELLS, Timeline
-from ripieno.orchestrator.journal.file import FileJournal
+from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Started
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.recorded_run import read_run
