@@ -62,7 +62,7 @@ def measure(*, quick: bool) -> Report:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # discard the engine's logs
     environment = build_base_environment(1, get_hash_seed())
     servers = Servers(ForkServer.new(WORKER_MODULES, environment), ForkServer.new(DDP_MODULES, environment))
-    with servers.ours.acquire(), servers.ddp.held():
+    with servers.ours.acquire(), servers.ddp.acquire():
         for processes in PROCESSES:
             for size in WIDTHS:
                 windows, difference = _side_by_side(size, processes, steps[size], repetitions, servers)
