@@ -411,7 +411,7 @@ class Member:
             gradient.timeout_s = params["timeout_s"] / 2  # expire before the peers do, to identify the slow worker
         layout, samples = self._context.model(_get_model_arguments(work)).layout, params["samples"]
         reduce = partial(average, layout, weights, gradients, params["weights"], samples, wire_dtype=params["dtype"])
-        reduce, self._room = partial(reduce, room=self._room), None
+        reduce, self._room = partial(reduce, out=self._room), None
         if self._context.device.type != "cpu":
             reduce = partial(reduce, measure=replica.measure)
         single = self._group.size == 1
