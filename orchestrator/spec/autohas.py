@@ -55,7 +55,7 @@ class AutohasOptions(Section):
         gt=1,
         le=1e6,
         description="budget of a supernet search, including rewards and retraining, as a multiple of the cost of one "
-        "training. Default: 2, unless search.budget_steps or search.budget_gpu_s is set",
+        "training. Default: one training for the search, but at least 8,000 steps, and all runs of search.confirm",
     )
     updates: int = Field(default=100, ge=1, le=1_000_000_000, description="maximum number of policy updates")
     candidates: int | None = Field(
@@ -100,8 +100,8 @@ class AutohasOptions(Section):
         description="the weights that each candidate starts from. `supernet` trains shared weights once, as `train` "
         "would, and scores candidates along the way. The other values make short runs: `fresh` from new "
         "weights, `kept` from one set of shared weights, and `young` from shared weights that are reset "
-        "periodically. `auto` means `supernet` if a budget is set, else `kept` if only the architecture is "
-        "searched, and `fresh` otherwise",
+        "periodically. `auto` means `supernet` if a budget is set, or if it fits the space and no other option but "
+        "`cost` is set; else `kept` if only the architecture is searched, and `fresh` otherwise",
     )
     renew: int = Field(
         default=5,

@@ -286,11 +286,15 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
 
     @property
     def has_supernet(self) -> bool:
-        """True if AutoHAS trains one supernet, instead of short runs of each candidate."""
+        """True if the options of AutoHAS ask for one supernet, instead of short runs of each candidate."""
         if (options := self.autohas) is None:
             return False
-        has_budget = options.trainings or self.budget_steps or self.budget_gpu_s
-        return options.weights == "supernet" or (options.weights == "auto" and bool(has_budget))
+        return options.weights == "supernet" or (options.weights == "auto" and self.has_autohas_budget)
+
+    @property
+    def has_autohas_budget(self) -> bool:
+        """True if AutoHAS has a budget in trainings, steps or GPU-seconds."""
+        return bool(self.autohas and (self.autohas.trainings or self.budget_steps or self.budget_gpu_s))
 
     @field_validator("space", mode="before")
     @classmethod

@@ -17,6 +17,8 @@ from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.searching.autohas_policy import Policy, rank
 from ripieno.orchestrator.searching.space_discretization import Category
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.verbs.search.strategy import supernet_search
+from ripieno.orchestrator.verbs.search.verb import SEARCH
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.randomness import derive_seed
@@ -130,6 +132,47 @@ def test_removing_a_lead_keeps_worse_options_behind(before, after):
 
 def test_ranks_ignore_the_size_of_differences_and_share_ties():
     assert rank([0.9, -100.0, 0.91, 0.9, 0.95]) == [0.375, 0.0, 0.75, 0.375, 1.0]
+
+
+@pytest.mark.parametrize(
+    ("autohas", "space", "behavior", "expected"),
+    [
+        ({}, SPACE, 2, True),
+        ({"cost": {"parameters": 9}}, SPACE, 2, True),
+        ({}, SPACE, 1, False),
+        ({"updates": 5}, SPACE, 2, False),
+        ({}, {**SPACE, "batch_size": {"choice": [8, 16]}}, 2, False),
+        ({}, {"optimizer.lr": {"log": [0.01, 0.1]}}, 2, False),
+    ],
+)
+def test_a_supernet_is_the_default_of_new_searches_that_it_fits(autohas, space, behavior, expected, tmp_path):
+    spec = make_spec(tmp_path, autohas, {"behavior": behavior}, space=space)
+    for one in (spec, Spec.model_validate_json(spec.model_dump_json())):
+        assert isinstance(SEARCH.strategy(one), supernet_search.SupernetSearch) == expected
+
+
+def test_without_a_budget_all_finalists_are_retrained(tmp_path, monkeypatch):
+    monkeypatch.setattr(supernet_search, "DEFAULT_STEPS", 100)
+    _, recorder = search(make_spec(tmp_path, {}, epochs=0.2))
+    assert len(recorder.list_params("trial")) == 6
+    assert recorder.count_steps() == pytest.approx(100 + 6 * (20 + 128 / 48), rel=0.03)
+
+
+def test_a_layer_that_the_supernet_lacks_stays_untrained_with_a_warning():
+    def build(arguments):
+        return nn.Sequential(*(nn.Linear(2, 2) for _ in range(arguments["depth"])))
+
+    supernet = Supernet(build, [{"depth": 1}])
+    supernet.select({"depth": 2})
+    with pytest.warns(UserWarning, match=r"1\.(weight|bias)"):
+        model = supernet.bind()
+    assert [layer.weight.requires_grad for layer in model] == [True, False]
+
+
+def test_a_scripted_model_trains_the_shared_weights():
+    supernet, inputs = Supernet(lambda _: torch.jit.script(nn.Linear(2, 1)), [{}]), torch.tensor([3.0, 4.0])
+    supernet.bind()(inputs).backward()
+    assert torch.equal(supernet.get_parameter("weight").grad, inputs[None])
 
 
 def test_a_cost_target_outweighs_the_metric(tmp_path):

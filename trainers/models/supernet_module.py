@@ -6,6 +6,7 @@ Each architecture is built by `Task.model`, and its parameters are replaced by s
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -13,7 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.models.supernet import find_region, is_kernel, make_sharing_key
 from ripieno.trainers.randomness import seed_rngs
 
@@ -56,7 +56,8 @@ class Supernet(nn.Module):
             model = self._build(arguments)
         uses = list(_list_uses(model))
         for use in uses:
-            use.owner._parameters[use.name.rpartition(".")[2]] = None
+            if not isinstance(use.owner, torch.jit.ScriptModule):  # where None would remove the parameter
+                use.owner._parameters[use.name.rpartition(".")[2]] = None
         for norm in (child for child in model.modules() if isinstance(child, _BatchNorm)):
             norm.track_running_stats, norm.running_mean, norm.running_var = False, None, None
         device = next(self.parameters()).device
@@ -66,9 +67,6 @@ class Supernet(nn.Module):
         """Return the selected architecture, by default the largest, with the current shared weights.
 
         With `copy`, it gets parameters of its own, and training it leaves the shared weights unchanged.
-
-        Raises:
-            ModelUnsupported: The shared weights do not cover the architecture.
         """
         if not self._selected:
             self.select(self._largest)
@@ -87,10 +85,13 @@ class Supernet(nn.Module):
         if whole is not None and all(map(int.__le__, shape, whole.shape)):
             kernel = is_kernel(use.name, use.owner)
             return whole if whole.shape == shape else whole[find_region(shape, whole.shape, kernel)]
-        raise ModelUnsupported(
+        warnings.warn(
             f"the supernet has no weights for {use.name} of shape {list(shape)}, which arises only from a combination "
-            "of options. Give each option's layers their own names, or set search.method.autohas.weights to kept"
+            "of options. It stays untrained during the search, which lowers that combination's rewards. Give each "
+            "option's layers their own names, or set search.method.autohas.weights to kept",
+            stacklevel=1,
         )
+        return use.parameter.detach().to(next(self.parameters()).device)
 
     def _register(self, name: str, parameter: nn.Parameter) -> None:
         """Register a parameter under a dotted name, so that the patterns of parameter groups match it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import prod
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
@@ -11,7 +12,12 @@ from ripieno.orchestrator.spec import Search, Spec, Train
 from ripieno.orchestrator.strategies.progress_target import Goal
 from ripieno.orchestrator.verbs.search import autohas_verb
 from ripieno.orchestrator.verbs.search.settings_and_results import Method, get_search_section
-from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch, SupernetSettings, split_decisions
+from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
+    DEFAULT_STEPS,
+    SupernetSearch,
+    SupernetSettings,
+    split_decisions,
+)
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from ripieno.orchestrator.verbs.train.verb import TRAIN
 from ripieno.trainers.models.reserved_arguments import COVERING
@@ -74,11 +80,14 @@ def _format_budget(search: Search) -> str:
         "steps": search.budget_steps,
         "GPU-seconds": search.budget_gpu_s,
     }
-    return " and ".join(f"{value:,g} {unit}" for unit, value in limits.items() if value) or "2 trainings"
+    return " and ".join(f"{value:,g} {unit}" for unit, value in limits.items() if value) or "no budget"
 
 
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
-    budget = f"at most {_format_budget(get_search_section(spec))}, including rewards and retraining"
+    search = get_search_section(spec)
+    budget = f"at most {_format_budget(search)}, including rewards and retraining"
+    if not search.has_autohas_budget:
+        budget = f"one training (at least {DEFAULT_STEPS:,} steps) for the search, and {prod(search.retraining)} more"
     return [("data", f"{local.samples(Split.TRAIN):,} samples"), ("cost", budget)]
 
 

@@ -248,6 +248,16 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
     yield from _validate_groups(search, options)
 
 
+def uses_supernet(spec: Spec) -> bool:
+    """Return True if a search asks for a supernet, or leaves AutoHAS at its defaults in a space that one can search."""
+    search = spec.search
+    if search is None or (options := search.autohas) is None:
+        return False
+    if search.has_supernet or spec.behavior < 2 or options.model_dump(exclude_defaults=True, exclude={"cost"}):
+        return search.has_supernet
+    return not any(_validate_supernet(search, options, discretize(read_space(search.space)[0], options.values)))
+
+
 def _validate_supernet(search: Search, options: AutohasOptions, decisions: tuple[Category, ...]) -> Iterator[Violation]:
     """Reject the options and parameters that one continuous training cannot honor."""
     weights = (*AUTOHAS, "weights")

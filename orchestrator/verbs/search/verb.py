@@ -40,7 +40,7 @@ from ripieno.orchestrator.verbs.search.settings_and_results import (
 )
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.supernet_verb import SUPERNET
-from ripieno.orchestrator.verbs.search.validation import validate_search
+from ripieno.orchestrator.verbs.search.validation import uses_supernet, validate_search
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
@@ -253,7 +253,7 @@ METHODS: Mapping[str, Method] = {
 
 def get_search_method(spec: Spec) -> Method:
     search = get_search_section(spec)
-    return SUPERNET if search.has_supernet else METHODS[search.method.name]
+    return SUPERNET if uses_supernet(spec) else METHODS[search.method.name]
 
 
 SEARCH = Verb(

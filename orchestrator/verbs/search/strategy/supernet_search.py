@@ -31,6 +31,7 @@ EXPLORATION = 0.3  # default floor of that policy, so that options that are behi
 POLICY_DISTANCE = 24.0  # its learning rate times its number of updates
 TUNING_DISTANCE = 2.0  # the same for the policy of the optimizer's values
 TUNING_SHARE, TUNING_UPDATES = 0.3, 40  # its share of the search's cost, and its maximum number of updates
+DEFAULT_STEPS = 8000  # without a budget, the search costs one training or, like short runs, this many steps
 TIMED_GRADIENTS = 20  # gradients whose mean time converts GPU-seconds to steps
 
 
@@ -218,7 +219,7 @@ class SupernetSearch(PolicySearch):
         return FORWARD_COST * samples / self._base.batch_size
 
     def _make_plan(self) -> Plan:
-        """Divide the budget. Until gradients have been timed, GPU-seconds count as the default of two trainings."""
+        """Divide the budget. Until gradients have been timed, GPU-seconds count as no budget."""
         settings, state, training = self.settings, self._state, self._training.state
         final, plan = settings.final, settings.final.plan
         if not training.samples["validation"]:
@@ -227,8 +228,9 @@ class SupernetSearch(PolicySearch):
         whole = training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
         timed = settings.gpu_s and state.timed and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)
         limits = settings.trainings and settings.trainings * whole, settings.steps, timed
-        budget = min(filter(None, limits), default=2 * whole)
-        runs = min(final.top * final.seeds, max(1, int(budget / whole / 3)))
+        runs = final.top * final.seeds
+        budget = min(filter(None, limits), default=max(whole, DEFAULT_STEPS) + runs * whole)
+        runs = min(runs, max(1, int(budget / whole / 3))) if any(limits) else runs
         top = min(final.top, runs)
         search = budget - top * (runs // top) * whole
         scoring = self._count_forward(self.validation_samples)
