@@ -45,7 +45,10 @@ class CompileOptions(Struct, frozen=True, kw_only=True):
         | None
     ) = None
     dynamic: (
-        Annotated[bool, Meta(description="compile for variable shapes. Default: once a shape has changed")] | None
+        Annotated[
+            bool, Meta(description="compile for variable shapes. Default: recompile for them when a shape changes")
+        ]
+        | None
     ) = None
     fullgraph: Annotated[bool, Meta(description="fail at a graph break")] = False
 

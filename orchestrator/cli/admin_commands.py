@@ -50,7 +50,10 @@ def usage(
 def delete(
     runs: Annotated[list[str], typer.Argument(metavar="RUN…", help="Full names of runs that have ended.")],
     without_mlflow: Annotated[
-        bool, typer.Option("--without-mlflow", help="Do not check for registered models, if MLflow no longer exists.")
+        bool,
+        typer.Option(
+            "--without-mlflow", help="Skip the check for registered models. Use this if the MLflow server is gone."
+        ),
     ] = False,
     state: State = RUNS,
 ) -> None:

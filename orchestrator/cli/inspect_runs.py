@@ -299,7 +299,7 @@ def _print_decisions(folder: Path, every: bool, json: bool) -> None:
 def _print_advice(folder: Path, json: bool) -> None:
     from ripieno.orchestrator.cli.show_advice import render_advice
     from ripieno.orchestrator.replay.chain_stages import list_stage_folders
-    from ripieno.orchestrator.replay.wall_time_advice import analyze_run
+    from ripieno.orchestrator.replay.speedup_advice import analyze_run
 
     for part in list_stage_folders(folder):
         found = analyze_run(part)

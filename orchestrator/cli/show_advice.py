@@ -7,7 +7,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ripieno.orchestrator.formatting import format_duration
-from ripieno.orchestrator.replay.wall_time_advice import RunAdvice
+from ripieno.orchestrator.replay.speedup_advice import RunAdvice
 from ripieno.orchestrator.summary.time_breakdown import TimeCategory
 
 LABELS = {

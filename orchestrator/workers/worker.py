@@ -251,8 +251,8 @@ def prepare(
 
     from ripieno.orchestrator.values.shared_memory_store import SharedValues
     from ripieno.orchestrator.workers.all_reduce_member import Member
-    from ripieno.orchestrator.workers.multi_rank_all_reduce import GangMember
     from ripieno.orchestrator.workers.multi_rank_worker import Gang, route_to_gang
+    from ripieno.orchestrator.workers.sharded_worker_all_reduce import GangMember
     from ripieno.orchestrator.workers.work_execution import classify_error, make_executor
     from ripieno.trainers.exit_guard import is_shutdown_request
 

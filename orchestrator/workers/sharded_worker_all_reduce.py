@@ -1,4 +1,4 @@
-"""A gang as a member of the collective exchange."""
+"""A sharded worker (a gang of ranks) as a member of the collective exchange."""
 
 from __future__ import annotations
 
