@@ -163,6 +163,7 @@ class ClientFrames:
 
     def __init__(self, path: str, receive: Callable[[pb.ToWorker], None]) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
+        self._socket.settimeout(None)  # the task may have called `socket.setdefaulttimeout`
         try:
             self._socket.connect(path)
             self._poll = select.epoll()
