@@ -9,12 +9,14 @@ import socket
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from threading import Event, Thread, active_count, current_thread, main_thread
 from typing import Self
 
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
+from ripieno.cluster.run_environment import ENVIRONMENT_ENV
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stages import extract_stage
 from ripieno.orchestrator.workers.hash_seed import HASH_SEED, forget_command, get_hash_seed, is_command
@@ -106,6 +108,8 @@ def _fork_from_command(server: ForkServer, threads: int) -> socket.socket | None
     """
     if not (is_command() and server.modules) or active_count() > 1 or NOT_FORKABLE & sys.modules.keys():
         return None
+    if not _has_started_with_environment():
+        return None
     from threadpoolctl import threadpool_limits
 
     # NumPy is already imported, so OMP_NUM_THREADS comes too late for it. Its own variable takes precedence.
@@ -113,6 +117,18 @@ def _fork_from_command(server: ForkServer, threads: int) -> socket.socket | None
     with suppress(ImportError, OSError), threadpool_limits(limit, "blas"):  # reported where the module is needed
         return server.start_from_this_process(WORKER_MODULES, _reset_command_settings)
     return None
+
+
+def _has_started_with_environment() -> bool:
+    """Return whether the hash seed and the spec's `environment` were in effect when this interpreter started.
+
+    They were not under `python -E`, or if the spec came from a pipe, which prevents a restart.
+    """
+    if sys.flags.ignore_environment:
+        return False
+    if (active := os.environ.get(ENVIRONMENT_ENV)) is None:
+        return True
+    return os.fsencode(f"{ENVIRONMENT_ENV}={active}") in Path("/proc/self/environ").read_bytes().split(b"\0")
 
 
 def _reset_command_settings() -> None:

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import psutil
+import pytest
 import torch
 from threadpoolctl import threadpool_info
 
@@ -23,6 +24,21 @@ assert "pandas" not in sys.modules
 import_for_models()
 from mlflow.data import from_pandas
 from mlflow.models import ModelSignature
+"""
+
+COMMAND = """
+import sys
+from ripieno.orchestrator.workers.hash_seed import get_hash_seed, init_command
+init_command()
+from ripieno.cluster.forkserver import ForkServer
+from ripieno.cluster.run_environment import RunEnvironment
+from ripieno.orchestrator.workers import ray_prestart
+if sys.argv[1:]:  # as for a spec from a pipe, which rules out a restart
+    RunEnvironment({"PYTHONHASHSEED": sys.argv[1]}, key="key").activate()
+ray_prestart.WORKER_MODULES = ()
+server = ForkServer.new(["json"], ray_prestart.build_base_environment(1, get_hash_seed()))
+with ray_prestart._fork_from_command(server, 1) or server.acquire():
+    server.fork("builtins:exec", "print(hash('text'))").wait(60)
 """
 
 
@@ -44,6 +60,16 @@ def test_workers_are_forks_of_the_command_with_their_own_thread_limits(tmp_path)
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
     assert json.loads(ended.stdout.splitlines()[-1])["outcome"] == "done"
+
+
+@pytest.mark.parametrize(("flags", "arguments", "seed"), [(["-E"], [], "0"), ([], ["7"], "7")])
+def test_workers_get_start_up_settings_that_the_command_lacks(flags, arguments, seed):
+    def run_python(seed, *words):
+        environment = os.environ | make_pythonpath_env() | {"PYTHONHASHSEED": seed}
+        return subprocess.check_output([sys.executable, *words], env=environment, text=True)
+
+    program = f"import sys; sys.path[:] = {sys.path!r}{COMMAND}"  # -E ignores PYTHONPATH
+    assert run_python("0", *flags, "-c", program, *arguments) == run_python(seed, "-c", "print(hash('text'))")
 
 
 def test_the_mlflow_writer_imports_pandas_only_for_models():
