@@ -73,18 +73,18 @@ class Draft:
 
     Attributes:
         buffer: Writable and uninitialized.
-        aside: The temporary file that backs the buffer, or None for private memory.
+        temporary_path: The temporary file that backs the buffer, or None for private memory.
     """
 
     def __init__(self, buffer: memoryview, temporary: str | None) -> None:
-        self.buffer, self.aside = buffer, temporary
+        self.buffer, self.temporary_path = buffer, temporary
         self._is_linked = temporary is not None
 
     def unlink(self) -> None:
         """Remove the temporary file's name now. The buffer stays valid."""
-        if self._is_linked and self.aside is not None:
+        if self._is_linked and self.temporary_path is not None:
             self._is_linked = False
-            _unlink(self.aside)
+            _unlink(self.temporary_path)
 
     def __del__(self) -> None:
         if self._is_linked and not is_finalizing():  # at exit, `abandon` or the folder's removal frees it
@@ -170,17 +170,17 @@ class SharedFolder:
 
     def publish(self, name: str, draft: Draft) -> None:
         """Store a draft of this folder under a name, like `write`."""
-        if draft.aside is None:
+        if draft.temporary_path is None:
             return self.write(name, [draft.buffer])
         try:
-            return self._name(draft.aside, self._get_path(name), [draft.buffer])
+            return self._name(draft.temporary_path, self._get_path(name), [draft.buffer])
         finally:
             draft.unlink()
 
     def replace(self, name: str, draft: Draft) -> None:
         """Atomically replace a placeholder with a file-backed draft."""
-        assert draft.aside is not None
-        os.rename(draft.aside, self._get_path(name))
+        assert draft.temporary_path is not None
+        os.rename(draft.temporary_path, self._get_path(name))
 
     def link(self, name: str, other: Path) -> bool:
         """Share another folder's value without copying it. Returns False if that folder does not have it.

@@ -96,9 +96,9 @@ class WorkerSession:
         labels: Mapping[str, str] | None = None,
         share: bool = True,
         patience_s: float = RECONNECT_TIMEOUT_S,
-        tell: Callable[[str], None] = lambda sentence: None,
+        tell: Callable[[str], None] = lambda message: None,
     ) -> None:
-        self._endpoint, self.worker, self._patience_s, self._tell = endpoint, worker, patience_s, tell
+        self._endpoint, self.worker, self._patience_s, self._report = endpoint, worker, patience_s, tell
         self._heartbeat_s = endpoint.heartbeat_s
         process = secrets.token_bytes(8)
         token = _read_host_token(endpoint) if share else b""
@@ -129,13 +129,13 @@ class WorkerSession:
         self._latest: ReceivedWork | None = None  # the item taken last
         self._outbox: Outbox = Uplink()  # of the current stream
         self._epoch = 0  # of the current stream; 0 until its Welcome
-        self._greeting = pb.Welcome()  # of the current stream
+        self._stream_welcome = pb.Welcome()  # of the current stream
         self._downloads = Downloads(self.folder, self._changed, self._fetch, self._dispatch)
         self._chunk_size = ChunkSize()
         self._engine_segments: frozenset[bytes] = frozenset()
-        self._told_segments = 0  # segments announced to the engine on this stream
-        self._beat_s = 0.0  # when the latest heartbeat was sent
-        self._instead: dict[str, bytes] = {}  # placeholders that the engine gets for values kept here
+        self._announced_segments = 0  # segments announced to the engine on this stream
+        self._last_heartbeat_s = 0.0  # when the latest heartbeat was sent
+        self._placeholders: dict[str, bytes] = {}  # placeholders that the engine gets for values kept here
         self._ended: Exception | str = ""
         self._welcome: pb.Welcome | None = None  # of the first stream
         self.replaced = False
@@ -191,11 +191,11 @@ class WorkerSession:
         with self._changed:
             return self._downloads.damage.get(name, "")
 
-    def answer(self, given: ReceivedWork, result: pb.Result, instead: Mapping[str, bytes] = NOTHING) -> None:
+    def answer(self, given: ReceivedWork, result: pb.Result, placeholders: Mapping[str, bytes] = NOTHING) -> None:
         """Send a result, with retries, without blocking. Its output values must be in `folder`.
 
         Args:
-            instead: Placeholders by value name, sent to an engine that cannot read `folder`. The real value stays here
+            placeholders: Bytes by value name, sent to an engine that cannot read `folder`. The real value stays here
                 until it is released. The engine can fetch those named in `result.deferred`; small ones are sent
                 immediately.
         """
@@ -205,10 +205,10 @@ class WorkerSession:
                 self._downloads.segments.find(value)  # hashes new ones here, not on the stream's thread
                 if name in result.deferred and len(value) <= SMALL_BYTES:
                     result.deferred.remove(name)
-                    instead = {other: data for other, data in instead.items() if other != name}
+                    placeholders = {other: data for other, data in placeholders.items() if other != name}
         with self._changed:
             if self._ledger.answer(given, result):
-                self._instead.update({} if self._shares else instead)
+                self._placeholders.update({} if self._shares else placeholders)
                 self._send(result)
             elif not self._shares:
                 self.folder.remove(result.outputs.values())  # the work item came from a previous engine
@@ -218,7 +218,7 @@ class WorkerSession:
         self._post(pb.FromWorker(relay=pb.Relay(workers=workers, key=key, value=value)))
 
     def send_heartbeat(self) -> None:
-        self._beat_s = monotonic()
+        self._last_heartbeat_s = monotonic()
         self._post(pb.FromWorker(heartbeat=pb.Heartbeat()))
 
     def _post(self, message: pb.FromWorker) -> None:
@@ -246,9 +246,9 @@ class WorkerSession:
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    def _end(self, why: Exception | str) -> None:
+    def _end(self, reason: Exception | str) -> None:
         with self._changed:
-            self._ended = self._ended or why
+            self._ended = self._ended or reason
             self._closing.set()
             self._changed.notify_all()
 
@@ -267,7 +267,7 @@ class WorkerSession:
             if self._hello.last_epoch != before:
                 pauses_s, lost_s = iter(BACKOFF_S), monotonic()
                 if not self._closing.is_set():
-                    self._tell(f"lost the connection to the engine ({last}); retrying for {self._patience_s:g} s")
+                    self._report(f"lost the connection to the engine ({last}); retrying for {self._patience_s:g} s")
             pause_s = next(pauses_s, BACKOFF_S[-1])
             if monotonic() + pause_s - lost_s > self._patience_s:
                 self._end(EngineGone(self.worker, self._patience_s, last))
@@ -350,9 +350,9 @@ class WorkerSession:
     def _receive(self, message: pb.ToWorker) -> None:
         body = message.WhichOneof("body")
         if body == "chunk" and message.epoch == self._epoch:
-            if monotonic() - self._beat_s > self._heartbeat_s / REPLIES:
+            if monotonic() - self._last_heartbeat_s > self._heartbeat_s / REPLIES:
                 self.send_heartbeat()
-            self._downloads.add(message.chunk, announced=self._greeting.interleaves)
+            self._downloads.add(message.chunk, announced=self._stream_welcome.interleaves)
             return
         with self._changed:
             if body == "welcome":
@@ -377,8 +377,8 @@ class WorkerSession:
     def _dispatch(self) -> None:
         """Dispatch the work items whose inputs have arrived, and announce new segments to the engine."""
         digests = list(self._downloads.segments.kept)
-        if len(digests) > self._told_segments and self._greeting.interleaves:
-            self._told_segments = len(digests)
+        if len(digests) > self._announced_segments and self._stream_welcome.interleaves:
+            self._announced_segments = len(digests)
             self._post(pb.FromWorker(segments=pb.Segments(digests=digests)))
         for given in self._ledger.pop_control(self._downloads.is_ready):
             self.on_control(given)
@@ -394,14 +394,14 @@ class WorkerSession:
             return
         if self._hello.last_epoch:
             known = "resuming the session" if message.welcome.resumed else "starting a new session"
-            self._tell(f"reconnected to the engine; {known}")
+            self._report(f"reconnected to the engine; {known}")
         self._heartbeat_s = message.welcome.heartbeat_s or self._heartbeat_s
         self._epoch = self._hello.last_epoch = message.epoch
-        self._greeting, self._chunk_size = message.welcome, ChunkSize()
-        self._engine_segments, self._told_segments = frozenset(), 0
+        self._stream_welcome, self._chunk_size = message.welcome, ChunkSize()
+        self._engine_segments, self._announced_segments = frozenset(), 0
         if not message.welcome.resumed:
             self._downloads.clear()
-            self._instead.clear()
+            self._placeholders.clear()
             if not self._shares:
                 self.folder.remove(self.folder.names())
         for result in self._ledger.welcome(message.welcome.resumed):
@@ -425,7 +425,7 @@ class WorkerSession:
             self.folder.remove(message.release.names)
             self._downloads.release(message.release.names)
             for name in message.release.names:
-                self._instead.pop(name, None)
+                self._placeholders.pop(name, None)
         elif body == "goodbye":
             self.replaced = message.goodbye.replaced
             self._end(message.goodbye.reason)
@@ -439,8 +439,8 @@ class WorkerSession:
         if not self._epoch:
             return
         values = {} if self._shares else self._read_outputs(result)
-        received = {progress.name: progress.offset for progress in self._greeting.received} if again else {}
-        if not self._shares and (not self._greeting.interleaves or sum(map(len, values.values())) > SMALL_BYTES):
+        received = {progress.name: progress.offset for progress in self._stream_welcome.received} if again else {}
+        if not self._shares and (not self._stream_welcome.interleaves or sum(map(len, values.values())) > SMALL_BYTES):
             self._put_in_order(self._upload(self._epoch, result, values, received))
             return
         for name, value in values.items():
@@ -454,9 +454,11 @@ class WorkerSession:
     def _read_outputs(self, result: pb.Result) -> dict[str, memoryview]:
         """Return the bytes to upload for each output."""
         values = {}
-        for name in () if result.attempt in self._greeting.settled else sorted(result.outputs.values()):
+        for name in () if result.attempt in self._stream_welcome.settled else sorted(result.outputs.values()):
             with suppress(KeyError):  # already released, so no longer needed
-                values[name] = memoryview(self._instead[name]) if name in self._instead else self.folder.read(name)
+                values[name] = (
+                    memoryview(self._placeholders[name]) if name in self._placeholders else self.folder.read(name)
+                )
         return values
 
     def _upload(
@@ -480,7 +482,7 @@ class WorkerSession:
             if unsent_bytes:
                 self.folder.remove(result.outputs.values())
                 for name in result.outputs.values():
-                    self._instead.pop(name, None)
+                    self._placeholders.pop(name, None)
                 result.ClearField("outputs")
                 result.unsent_bytes = unsent_bytes
             self._send_result(result)

@@ -54,17 +54,17 @@ class Stream:
         outbox: Messages and values to send; None ends the stream.
         transfers: Values being sent, which later messages may overtake.
         received: Number of results received.
-        looks: Consecutive checks that found the process suspended.
+        suspended_checks: Consecutive checks that found the process suspended.
         replied_s: Time of the last keep-alive reply to an upload.
-        told_segments: Number of the engine's segments announced to the worker.
+        announced_segments: Number of the engine's segments announced to the worker.
     """
 
     def __init__(
         self, epoch: int, now_s: float, stopped: Callable[[], bool], write_now: Callable[[pb.ToWorker], bool]
     ) -> None:
-        self.epoch, self.heard_s, self.stopped, self.looks = epoch, now_s, stopped, 0
+        self.epoch, self.last_message_s, self.stopped, self.suspended_checks = epoch, now_s, stopped, 0
         self._write_now = write_now
-        self.received = self.senseless = self.told_segments = 0
+        self.received = self.unexpected = self.announced_segments = 0
         self.replied_s = -inf
         self.outbox: asyncio.Queue[pb.ToWorker | pb.Transfer | None] = asyncio.Queue()
         self.transfers: asyncio.Queue[pb.Transfer] = asyncio.Queue()
@@ -88,8 +88,8 @@ class Stream:
 
     def count_unexpected(self) -> None:
         """Count an unexpected message. A slow network causes a few."""
-        self.senseless += 1
-        if self.senseless > MAX_UNEXPECTED:
+        self.unexpected += 1
+        if self.unexpected > MAX_UNEXPECTED:
             self.end(f"the worker sent more than {MAX_UNEXPECTED} unexpected messages")
 
     def end(self, reason: str) -> None:
@@ -129,7 +129,7 @@ class Store:
 class Peer:
     """One worker process, across its streams.
 
-    `assign`, `cancel`, `discard` and `cancel_close_on_fork` are thread-safe and non-blocking. The other methods run on
+    `assign`, `cancel`, `discard` and `give_up` are thread-safe and non-blocking. The other methods run on
     the server's loop.
 
     Attributes:
@@ -144,24 +144,24 @@ class Peer:
         self.shares, self.local, self.site = access
         self.stream: Stream | None = None
         self.grace: asyncio.TimerHandle | None = None  # timeout for its reconnect
-        self.leaving = ""  # why it left for good
+        self.leave_reason = ""  # why it left for good
         self.segments: frozenset[bytes] = frozenset()
         self._store, self._folder, self._loop = store, store.folder, loop
-        self._given: dict[Key, pb.Assignment] = {}
-        self._allowance = UploadQuota(limited=self.site)
+        self._assigned: dict[Key, pb.Assignment] = {}
+        self._quota = UploadQuota(limited=self.site)
         self._has: set[str] = set()  # values in its own folder or in transit, unless it shares ours
-        self._made: set[str] = set()  # subset of _has: its own outputs
+        self._produced: set[str] = set()  # subset of _has: its own outputs
         self._deferred: set[str] = set()  # its outputs for which we have only a placeholder
         self._collecting: dict[str, asyncio.Future[None]] = {}  # deferred outputs being fetched
         self._borrowed: set[str] = set()  # subset of _has: to be linked from a neighbor
-        self._damage: dict[str, str] = {}  # reasons for failed uploads, by value
-        self._joiner = (
+        self._upload_errors: dict[str, str] = {}  # reasons for failed uploads, by value
+        self._assembler = (
             ChunkAssembler(_allocate_lazily) if self.site else ChunkAssembler(self._allocate, store.segments.kept)
         )
         self._upload_rate = UploadRate()
         self._own_folder = hello.folder
-        self._neighbours = store.hosts[hello.host] if hello.host and not (self.site or self.shares) else []
-        self._neighbours.append(self)
+        self._neighbors = store.hosts[hello.host] if hello.host and not (self.site or self.shares) else []
+        self._neighbors.append(self)
 
     def assign(self, items: Sequence[pb.Assignment]) -> None:
         """Send work items and the inputs that the worker lacks. Does nothing if the peer is gone."""
@@ -199,10 +199,10 @@ class Peer:
         self._loop.call_in_order(partial(self._give_up, attempt))
 
     @property
-    def heard_s(self) -> float | None:
+    def last_message_s(self) -> float | None:
         """The `time.monotonic` of the last message, or None while disconnected. Thread-safe."""
         stream = self.stream
-        return None if stream is None else stream.heard_s
+        return None if stream is None else stream.last_message_s
 
     def relay(self, key: str, value: bytes) -> None:
         """Deliver a value that another worker relayed."""
@@ -215,25 +215,25 @@ class Peer:
         if self.grace is not None:
             self.grace.cancel()
         self.stream = stream
-        self._has = set(filter(is_valid_name, hello.values)) | self._made if welcome.resumed else set()
+        self._has = set(filter(is_valid_name, hello.values)) | self._produced if welcome.resumed else set()
         self._borrowed.clear()
         self._upload_rate.interrupt()
         held = {get_attempt_key(attempt) for attempt in hello.held}
         if self.interleaves:
             welcome.interleaves = True
         if self.interleaves and welcome.resumed:
-            arrived = filter(None, map(self._get_transfer, self._allowance.list_sent()))
-            welcome.received.extend([*arrived, *self._joiner.progress])
-            welcome.settled.extend(attempt for attempt in hello.held if get_attempt_key(attempt) not in self._given)
+            arrived = filter(None, map(self._get_transfer, self._quota.list_sent()))
+            welcome.received.extend([*arrived, *self._assembler.progress])
+            welcome.settled.extend(attempt for attempt in hello.held if get_attempt_key(attempt) not in self._assigned)
         self._put(pb.ToWorker(welcome=welcome))
         self.fetch(hello.awaited if welcome.resumed else ())
         for name in self._collecting:
             self._put(pb.ToWorker(fetch=pb.Fetch(name=name)))
-        self._send([item for key, item in self._given.items() if key not in held])
+        self._send([item for key, item in self._assigned.items() if key not in held])
 
     def fetch(self, wanted: Iterable[pb.Transfer]) -> None:
         """Send these values from their offsets on, if they are inputs of the worker's work items."""
-        inputs = {given.value for item in self._given.values() for given in item.inputs}
+        inputs = {given.value for item in self._assigned.values() for given in item.inputs}
         for progress in wanted:
             name = progress.name
             if name in self._has and name not in self._borrowed:
@@ -272,13 +272,13 @@ class Peer:
 
     def close(self) -> None:
         """Release the state of a peer that is gone."""
-        self._neighbours.remove(self)
-        self._joiner.forget()
+        self._neighbors.remove(self)
+        self._assembler.forget()
         self._end_deferral(list(self._deferred))
 
     def leave(self, reason: str, replaced: bool = False) -> None:
         """Send Goodbye and ignore everything further from this process."""
-        self.leaving = self.leaving or reason
+        self.leave_reason = self.leave_reason or reason
         self._put(pb.ToWorker(goodbye=pb.Goodbye(reason=reason, replaced=replaced)))
         if self.stream is not None:
             self.stream.reason = reason
@@ -288,7 +288,7 @@ class Peer:
         """Record a result. Return None if it is a duplicate or unexpected, else the error in its values or ""."""
         if self.stream is not None:
             self.stream.received += 1
-        if self._given.pop(get_attempt_key(result.attempt), None) is None:
+        if self._assigned.pop(get_attempt_key(result.attempt), None) is None:
             if self.stream is not None:
                 self.stream.count_unexpected()
             return None
@@ -299,7 +299,7 @@ class Peer:
         if chunk.name in self._collecting:
             self._take_deferred(chunk)
             return
-        if chunk.offset == 0 and not self._allowance.is_expected(
+        if chunk.offset == 0 and not self._quota.is_expected(
             chunk.name
         ):  # usually a resend for a result already counted
             stream.count_unexpected()
@@ -307,17 +307,17 @@ class Peer:
             if chunk.offset == 0:
                 self._check_upload(chunk)
             self._upload_rate.observe(chunk, self._loop.time())
-            draft = self._joiner.add(chunk)
+            draft = self._assembler.add(chunk)
             if draft is not None:
                 if chunk.size_bytes <= SMALL_BYTES:
                     self._folder.publish(chunk.name, draft)
                 else:
                     await asyncio.to_thread(self._publish, chunk.name, draft)
                 self._has.add(chunk.name)
-                self._made.add(chunk.name)
+                self._produced.add(chunk.name)
         except (TransferFailed, ValueConflict, SharedMemoryFull, OSError) as error:
-            if self._allowance.is_expected(chunk.name) and len(self._damage) < MAX_FAILED_TRANSFERS:
-                self._damage.setdefault(chunk.name, str(error))
+            if self._quota.is_expected(chunk.name) and len(self._upload_errors) < MAX_FAILED_TRANSFERS:
+                self._upload_errors.setdefault(chunk.name, str(error))
 
     def _allocate(self, size_bytes: int) -> Draft:
         return self._folder.draft(size_bytes, together=size_bytes > SMALL_BYTES)  # with a file, for `replace`
@@ -325,7 +325,7 @@ class Peer:
     def _take_deferred(self, chunk: pb.Chunk) -> None:
         """Replace a placeholder with the real bytes. On failure the placeholder stays."""
         try:
-            if (draft := self._joiner.add(chunk)) is None:
+            if (draft := self._assembler.add(chunk)) is None:
                 return
             self._folder.replace(chunk.name, draft)
         except (TransferFailed, SharedMemoryFull, OSError) as error:
@@ -350,7 +350,7 @@ class Peer:
 
     def _check_upload(self, chunk: pb.Chunk) -> None:
         """Raise Damaged if this upload is not allowed, or SharedMemoryFull if it does not fit."""
-        if reason := self._allowance.explain_rejection(chunk.name, chunk.size_bytes):
+        if reason := self._quota.explain_rejection(chunk.name, chunk.size_bytes):
             raise TransferFailed(chunk.name, reason)
         self._folder.require_room(chunk.size_bytes)
 
@@ -358,7 +358,7 @@ class Peer:
         """Return the errors in a result's values, and remove uploads that no valid result uses."""
         work_id = result.attempt.work_id
         wanted = [] if result.HasField("failure") else list(result.outputs.values())
-        wrong = [self._check_output_names(result), *(self._damage.pop(name, "") for name in wanted)]
+        wrong = [self._check_output_names(result), *(self._upload_errors.pop(name, "") for name in wanted)]
         if self.site and result.ByteSize() > RESULT_BYTES:
             wrong.append(f"the result message has {result.ByteSize():,} bytes; the limit is {RESULT_BYTES:,}")
         self._settle(work_id, () if any(wrong) else wanted)
@@ -368,17 +368,17 @@ class Peer:
 
     def _settle(self, work_id: int, wanted: Collection[str]) -> None:
         """Remove a work item's uploads except `wanted`, unless another attempt is outstanding."""
-        if all(key[0] != work_id for key in self._given):
-            unwanted = self._allowance.settle(work_id, wanted)
+        if all(key[0] != work_id for key in self._assigned):
+            unwanted = self._quota.settle(work_id, wanted)
             self._folder.remove(unwanted)
             if stale := self._has.intersection(unwanted):  # another attempt may produce other bytes under these names
                 self._release(stale)
             for name in unwanted:
-                self._damage.pop(name, None)
-                self._joiner.forget(name)
+                self._upload_errors.pop(name, None)
+                self._assembler.forget(name)
 
     def _give_up(self, attempt: Key) -> None:
-        if self._given.pop(attempt, None) is not None and not self.shares:
+        if self._assigned.pop(attempt, None) is not None and not self.shares:
             self._settle(attempt[0], ())
 
     def _check_output_names(self, result: pb.Result) -> str:
@@ -392,17 +392,17 @@ class Peer:
                     f"the worker sent data named {sanitize_text(name, MAX_SHOWN_CHARS)}, which is not an output of "
                     f"work item {work_id}"
                 )
-            if name not in self._folder and name not in self._damage:
+            if name not in self._folder and name not in self._upload_errors:
                 return (
                     f"the worker reported a result before uploading its output {sanitize_text(name, MAX_SHOWN_CHARS)}"
                 )
         return ""
 
     def _assign(self, items: Sequence[pb.Assignment]) -> None:
-        self._given.update((get_attempt_key(item.attempt), item) for item in items)
+        self._assigned.update((get_attempt_key(item.attempt), item) for item in items)
         if not self.shares:
             for item in items:
-                self._allowance.give(item.attempt.work_id, sum(self._size_bytes(given.value) for given in item.inputs))
+                self._quota.give(item.attempt.work_id, sum(self._size_bytes(given.value) for given in item.inputs))
         self._send(items)
 
     def _send(self, items: Sequence[pb.Assignment]) -> None:
@@ -427,20 +427,25 @@ class Peer:
     def _announce_segments(self) -> None:
         """Announce new segments, which the worker then need not upload."""
         digests = list(self._store.segments.kept)
-        if self.interleaves and not self.site and self.stream is not None and len(digests) > self.stream.told_segments:
-            self.stream.told_segments = len(digests)
+        if (
+            self.interleaves
+            and not self.site
+            and self.stream is not None
+            and len(digests) > self.stream.announced_segments
+        ):
+            self.stream.announced_segments = len(digests)
             self._put(pb.ToWorker(segments=pb.Segments(digests=digests)))
 
     def _find_lender(self, name: str) -> str:
         """Return the folder of a worker on the same host that has the value or is receiving it; "" if there is none."""
-        holders = [peer for peer in self._neighbours if name in peer._has and peer.stream is not None]
+        holders = [peer for peer in self._neighbors if name in peer._has and peer.stream is not None]
         return min(holders, key=lambda peer: name in peer._borrowed)._own_folder if holders else ""
 
     def _release(self, names: Collection[str]) -> None:
         self._put(pb.ToWorker(release=pb.Release(names=names)))
         self._has.difference_update(names)
         self._borrowed.difference_update(names)
-        self._made.difference_update(names)
+        self._produced.difference_update(names)
         self._end_deferral(names)
 
     def _size_bytes(self, name: str) -> int:
@@ -463,7 +468,7 @@ class UploadRate:
 
     def __init__(self) -> None:
         self._s_per_byte: float | None = None
-        self._name, self._began_s, self._bytes = "", 0.0, 0
+        self._name, self._started_s, self._bytes = "", 0.0, 0
 
     @property
     def known(self) -> bool:
@@ -473,9 +478,9 @@ class UploadRate:
         """Record a chunk that has just arrived."""
         if chunk.offset and chunk.name == self._name:
             self._bytes += len(chunk.data) + chunk.copy.size_bytes
-            self._s_per_byte = (now_s - self._began_s) / max(self._bytes, 1)
+            self._s_per_byte = (now_s - self._started_s) / max(self._bytes, 1)
         elif len(chunk.data) < chunk.size_bytes:
-            self._name, self._began_s, self._bytes = chunk.name, now_s, 0
+            self._name, self._started_s, self._bytes = chunk.name, now_s, 0
 
     def interrupt(self) -> None:
         """Ignore the time until the next chunk, because the stream broke."""

@@ -114,9 +114,9 @@ class SessionServer:
         (folder / TOKEN_FILE).write_bytes(self._token)
         self._epochs = count(1 + secrets.randbits(48))  # increasing, and distinct between engines
         self._peers: dict[str, Peer] = {}
-        self._pace = StreamRateLimit()
+        self._rate_limit = StreamRateLimit()
         self._closing = False
-        self._gate: TlsProxy | None = None
+        self._proxy: TlsProxy | None = None
         self._streams: set[asyncio.Task[None]] = set()  # local streams
         self.foreign, self.sites_at = 0, ""
         self._endpoint = SessionCredentials(
@@ -176,9 +176,9 @@ class SessionServer:
                 credentials.heartbeat_s,
             )
         if self._sites is not None:
-            gate = TlsProxy(self._sites, self._endpoint.socket)
-            self.sites_at = await gate.open()
-            self._gate = gate
+            proxy = TlsProxy(self._sites, self._endpoint.socket)
+            self.sites_at = await proxy.open()
+            self._proxy = proxy
         await self._server.start()
         make_frames = partial(ServerFrames, self._loop, self._accept_local)
         self._local = await self._loop.create_unix_server(make_frames, self._frames)
@@ -194,10 +194,10 @@ class SessionServer:
         if self._streams:
             await asyncio.wait(self._streams, timeout=CLOSE_S)
         await self._server.stop(CLOSE_S)
-        if self._gate is not None:
-            await self._gate.close()
+        if self._proxy is not None:
+            await self._proxy.close()
         for peer in list(self._peers.values()):  # peers that were already disconnected
-            self._forget(peer, peer.leaving)
+            self._forget(peer, peer.leave_reason)
 
     def _wait_for(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(timeout=10 * CLOSE_S)
@@ -221,7 +221,7 @@ class SessionServer:
 
     async def _serve(self, context: Any) -> None:
         """Serve one stream, from Hello to its end."""
-        site = self._gate.identify_site(context.peer()) if self._gate is not None else ""
+        site = self._proxy.identify_site(context.peer()) if self._proxy is not None else ""
         hello = await self._accept_hello(context, site)
         peer, resumed = self._get_or_create_peer(hello, context, site)
         stopped = getattr(context, "stopped", lambda: False)
@@ -271,9 +271,9 @@ class SessionServer:
 
     async def _throttle_site(self, site: str) -> None:
         try:
-            await asyncio.sleep(self._pace.begin(site, self._loop.time()))
+            await asyncio.sleep(self._rate_limit.begin(site, self._loop.time()))
         except asyncio.CancelledError:
-            self._pace.give_up(site)
+            self._rate_limit.give_up(site)
             raise
 
     def _authorize_hello(self, hello: pb.Hello, site: str) -> str:
@@ -308,7 +308,7 @@ class SessionServer:
     def _get_or_create_peer(self, hello: pb.Hello, context: Any, site: str) -> tuple[Peer, bool]:
         """Return (existing peer, True) on a reconnect, else (new peer, False), replacing any of that name."""
         known = self._peers.get(hello.worker)
-        if known is not None and known.process == hello.process and not known.leaving:
+        if known is not None and known.process == hello.process and not known.leave_reason:
             return known, True
         self._dismiss(hello.worker, f"another process connected as {hello.worker}", replaced=True)
         shares = not site and hmac.compare_digest(hello.host_token, self._token)
@@ -321,9 +321,9 @@ class SessionServer:
             return
         while (message := await context.read()) is not grpc.aio.EOF:
             if message.epoch == stream.epoch and message.WhichOneof("body") == "chunk":
-                stream.heard_s = self._loop.time()
-                if peer.interleaves and stream.heard_s - stream.replied_s > self._heartbeat_s / REPLIES:
-                    stream.replied_s = stream.heard_s
+                stream.last_message_s = self._loop.time()
+                if peer.interleaves and stream.last_message_s - stream.replied_s > self._heartbeat_s / REPLIES:
+                    stream.replied_s = stream.last_message_s
                     stream.put(pb.ToWorker(heartbeat=pb.Heartbeat()))
                 await peer.take(stream, message.chunk)
             elif not self._handle_worker_message(peer, stream, message):
@@ -331,10 +331,10 @@ class SessionServer:
 
     def _handle_worker_message(self, peer: Peer, stream: Stream, message: pb.FromWorker) -> bool:
         """Handle any message but a chunk. Return False if it ends the stream."""
-        stream.heard_s = self._loop.time()
+        stream.last_message_s = self._loop.time()
         if message.epoch != stream.epoch:
             self.foreign += 1
-            if not stream.senseless:
+            if not stream.unexpected:
                 log.warning("foreign_message_ignored", worker=peer.worker, epoch=message.epoch, current=stream.epoch)
             stream.count_unexpected()
             return True
@@ -350,7 +350,7 @@ class SessionServer:
         elif body == "segments":
             peer.segments = frozenset(message.segments.digests[:MAX_SEGMENTS])
         elif body == "goodbye":
-            peer.leaving = f"the worker disconnected: {sanitize_text(message.goodbye.reason, MAX_REASON_CHARS)}"
+            peer.leave_reason = f"the worker disconnected: {sanitize_text(message.goodbye.reason, MAX_REASON_CHARS)}"
             return False
         elif body == "relay" and not peer.site:
             for worker in message.relay.workers:
@@ -389,14 +389,14 @@ class SessionServer:
         while True:
             due_s = self._loop.time() + self._heartbeat_s / 2
             await asyncio.sleep(self._heartbeat_s / 2)
-            heard_by_s = (
+            cutoff_s = (
                 due_s - MAX_MISSED_HEARTBEATS * self._heartbeat_s
             )  # time in which this loop was blocked does not count
             for stream in [peer.stream for peer in self._peers.values() if peer.stream is not None]:
-                stream.looks = stream.looks + 1 if stream.stopped() else 0
-                if stream.looks == SUSPENDED_CHECKS:
+                stream.suspended_checks = stream.suspended_checks + 1 if stream.stopped() else 0
+                if stream.suspended_checks == SUSPENDED_CHECKS:
                     stream.end("the worker process is suspended")
-                elif stream.heard_s < heard_by_s:
+                elif stream.last_message_s < cutoff_s:
                     stream.end(f"no heartbeat for {MAX_MISSED_HEARTBEATS * self._heartbeat_s:g} s")
 
     def _dismiss(self, worker: str, reason: str, replaced: bool = False) -> None:
@@ -409,8 +409,8 @@ class SessionServer:
         if peer.stream is not stream:  # it has already reconnected
             return
         peer.stream = None
-        if peer.local or peer.leaving:
-            self._forget(peer, peer.leaving or stream.reason)
+        if peer.local or peer.leave_reason:
+            self._forget(peer, peer.leave_reason or stream.reason)
         else:
             grace_s = self._sites.grace_s if peer.site and self._sites is not None else GRACE_S
             reason = f"{stream.reason}; no reconnect within {grace_s:g} s"

@@ -51,8 +51,8 @@ class ServerFrames(asyncio.Protocol):
         self._loop, self._on_connect, self.pid = loop, on_connect, 0
         self._data = bytearray()  # an incomplete message
         self._first: asyncio.Queue[Any] = asyncio.Queue()  # messages received before `each`
-        self._hear: Callable[[pb.FromWorker], bool] = self._keep
-        self._over = asyncio.Event()
+        self._handler: Callable[[pb.FromWorker], bool] = self._keep
+        self._ended = asyncio.Event()
         self._writable = asyncio.Event()
         self._writable.set()
 
@@ -69,8 +69,8 @@ class ServerFrames(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._data += data
         try:
-            while not self._over.is_set() and (text := _pop_frame(self._data, MESSAGE_BYTES)) is not None:
-                if not self._hear(pb.FromWorker.FromString(text)):
+            while not self._ended.is_set() and (text := _pop_frame(self._data, MESSAGE_BYTES)) is not None:
+                if not self._handler(pb.FromWorker.FromString(text)):
                     self._end()
         except DecodeError:
             self._end()
@@ -96,13 +96,13 @@ class ServerFrames(asyncio.Protocol):
         """Return the next message, or grpc.aio.EOF after the end or a malformed message. Use before `each`."""
         return await self._first.get()
 
-    async def each(self, hear: Callable[[pb.FromWorker], bool]) -> None:
-        """Call `hear` directly for every further message, until the stream ends or `hear` returns False."""
+    async def each(self, handler: Callable[[pb.FromWorker], bool]) -> None:
+        """Call `handler` directly for every further message, until the stream ends or `handler` returns False."""
         while not self._first.empty():
-            if (message := self._first.get_nowait()) is grpc.aio.EOF or not hear(message):
+            if (message := self._first.get_nowait()) is grpc.aio.EOF or not handler(message):
                 return
-        self._hear = hear
-        await self._over.wait()
+        self._handler = handler
+        await self._ended.wait()
 
     def write_now(self, message: pb.ToWorker) -> bool:
         """Send a message if the write buffer is empty, and return whether it was sent."""
@@ -145,8 +145,8 @@ class ServerFrames(asyncio.Protocol):
         return True
 
     def _end(self) -> None:
-        if not self._over.is_set():
-            self._over.set()
+        if not self._ended.is_set():
+            self._ended.set()
             self._loop.remove_shared_reader(self._descriptor)
             self._first.put_nowait(grpc.aio.EOF)
 

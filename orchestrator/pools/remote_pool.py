@@ -454,7 +454,7 @@ class RemotePool:
         if not self._members or self._now_s() < self._next_check_s:
             return []
         self._next_check_s = self._now_s() + self._silence.interval_s
-        silent = self._silence.check({worker: self._peers[worker].heard_s for worker in self._members})
+        silent = self._silence.check({worker: self._peers[worker].last_message_s for worker in self._members})
         events: list[Event] = []
         for key, item in list(self._outstanding.by_key.items()) if silent else ():
             work, worker, _ = item

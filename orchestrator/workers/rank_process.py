@@ -111,7 +111,10 @@ class GangValues(SharedValues):
         draft = self._folder.draft(len(start) + sum(tensor.nbytes for tensor in like.values()), together=True)
         draft.buffer[: len(start)] = start
         self._ranks.broadcast_object(
-            (draft.aside, {name: tensor.to("meta") for name, tensor in like.items() if self._ranks.remote_ranks})
+            (
+                draft.temporary_path,
+                {name: tensor.to("meta") for name, tensor in like.items() if self._ranks.remote_ranks},
+            )
         )
         return PreallocatedTensors(decode(draft.buffer), draft)
 

@@ -107,7 +107,7 @@ def test_an_interrupted_upload_resumes(link: Link, events: Recorder, folder: Sha
     link.peer.assign([assignment(1)])
     link.proxy.stall_after(SIZE * 3 // 4)
     link.answer(link.take(), VALUE)
-    link.break_halfway(link.peer._joiner)
+    link.break_halfway(link.peer._assembler)
     assert events.next().damage == ""
     assert folder.read("1.out") == VALUE
     assert link.proxy.carried_bytes[UP] < 1.5 * SIZE

@@ -65,7 +65,7 @@ class FlatModel:
         for child in self._modules:
             self._tables += get_tables(child)
         self._empty = [(table, key) for table in self._tables for key, found in table.items() if found is None]
-        self._census = self._count_registrations()
+        self._registrations = self._count_registrations()
         self._flat_template = torch.empty(self.layout.size, dtype=self.layout.dtype, device="meta")
 
     @property
@@ -198,33 +198,31 @@ class FlatModel:
             template[UNUSED] = torch.tensor(unused)
         return template
 
-    def take_gradient(self, room: Tensors | None = None) -> Tensors:
+    def take_gradient(self, out: Tensors | None = None) -> Tensors:
         """Remove the gradients from the model and return them flat, with the current buffers.
 
         Parameters without a gradient get zeros and are listed as unused.
 
         Args:
-            room: Output tensors shaped as `template` returns them. By default they are allocated.
+            out: Output tensors shaped as `template` returns them. By default they are allocated.
         Raises:
             ModelUnsupported: A gradient is sparse.
             ModelChanged: See `buffers`.
         Cost: One copy of the parameters, and one wait for the device.
         """
-        room = room or {
-            name: torch.empty(template.shape, dtype=template.dtype) for name, template in self.like().items()
-        }
-        if UNUSED in room:
-            room[UNUSED].copy_(torch.tensor(self._find_unused()))
+        out = out or {name: torch.empty(template.shape, dtype=template.dtype) for name, template in self.like().items()}
+        if UNUSED in out:
+            out[UNUSED].copy_(torch.tensor(self._find_unused()))
         gradients = self.take_gradients()
         found: dict[int | str, Tensor] = {n: one.flatten() for n, one in enumerate(gradients) if one is not None}
         found.update(self.buffers())
         if self._device.type != "cpu":
             found = copy_to_host(found)
-        flat, pieces = room[PARAMETERS], enumerate(self.layout.pieces)
+        flat, pieces = out[PARAMETERS], enumerate(self.layout.pieces)
         torch.cat([found.pop(n) if n in found else flat.new_zeros(piece.size) for n, piece in pieces], out=flat)
         for name, buffer in found.items():
-            room[str(name)].copy_(buffer)
-        return room
+            out[str(name)].copy_(buffer)
+        return out
 
     def take_gradients(self) -> list[Tensor | None]:
         """Remove and return each trainable parameter's `grad`. Raises ModelUnsupported if one is sparse."""
@@ -256,12 +254,12 @@ class FlatModel:
                 self._require_loadable(place, name, buffer)
             if place.name == name:
                 yield BUFFER + name, buffer.detach()
-        if (counted := self._count_registrations()) != self._census:
+        if (counted := self._count_registrations()) != self._registrations:
             known = dict(self.layout.names)
             for place in iter_slots(self.module):
                 if place.name not in known:
                     raise ModelChanged(place.name, "was added in the forward pass", MAKE_EARLY)
-            self._census = counted
+            self._registrations = counted
 
     def rebase_frozen(self, layout: Layout) -> None:
         """Encode frozen parameters relative to `layout`, the same model built with another seed."""

@@ -105,11 +105,15 @@ class Stepper:
         self._layout, self._settings, self._on_cpu = layout, settings, on_cpu
         self._shares: list[tuple[optim.Optimizer, Share]] = []
         self._own = resolve_group_options(settings, [piece.name for piece in layout.pieces])
-        self._borders = {number for number in range(1, len(self._own)) if self._own[number] != self._own[number - 1]}
+        self._group_boundaries = {
+            number for number in range(1, len(self._own)) if self._own[number] != self._own[number - 1]
+        }
         self._starts = list(accumulate((piece.size for piece in layout.pieces), initial=0))
         self._joined, self._custom = is_elementwise(layout, settings), is_custom(settings)
         self._divide(
-            _fuse_spans(self._starts, {}, frozenset(), self._borders) if self._joined else self._make_parameter_spans()
+            _fuse_spans(self._starts, {}, frozenset(), self._group_boundaries)
+            if self._joined
+            else self._make_parameter_spans()
         )
         defaults = self._shares[0][0].defaults
         self._first = {} if self._custom else self._collect_state(None)  # a custom constructor may read the weights
@@ -131,7 +135,7 @@ class Stepper:
         state: Tensors,
         clip_norm: float | None = None,
         options: Mapping[str, Any] | None = None,
-        room: Tensors | None = None,
+        out: Tensors | None = None,
         unused: frozenset[int] = frozenset(),
     ) -> Tensors:
         """Take one step in place on `flat` and return the new state.
@@ -142,7 +146,7 @@ class Stepper:
             state: The previous step's state, or `first_state()`; not modified.
             clip_norm: Maximum global gradient norm, as in `clip_grad_norm_`.
             options: Optimizer options for this step only, such as lr or momentum.
-            room: Output buffers shaped like `state`, used if the optimizer updates in place.
+            out: Output buffers shaped like `state`, used if the optimizer updates in place.
             unused: Numbers of the parameters without a gradient.
 
         Raises:
@@ -153,8 +157,8 @@ class Stepper:
         if self._custom:
             return self._step_custom(flat, gradient, state, clip_norm, options or {}, unused)
         state = self._prepare_state(state, unused)
-        if room is not None and room.keys() != state.keys():
-            room = None
+        if out is not None and out.keys() != state.keys():
+            out = None
         parameters = {portion: parameter for _, share in self._shares for portion, parameter in share.items()}
         for portion, parameter in parameters.items():
             parameter.data = portion.slice_flat(flat)
@@ -166,15 +170,15 @@ class Stepper:
         try:
             cores = min(count_useful_threads(len(flat)), len(self._shares)) if flat.is_cpu else 1
             shares = (self._shares[core::cores] for core in range(cores))
-            run_concurrently([partial(_step, some, state, now, room, created) for some in shares])
-            new_state = self._collect_state({**created, **(room or {})})
+            run_concurrently([partial(_step, some, state, now, out, created) for some in shares])
+            new_state = self._collect_state({**created, **(out or {})})
         finally:
             for optimizer, _ in self._shares:
                 optimizer.state.clear()
             for parameter in parameters.values():
                 parameter.grad = None
-        if room is not None and new_state.keys() == room.keys() and all(new_state[n] is room[n] for n in room):
-            return room
+        if out is not None and new_state.keys() == out.keys() and all(new_state[n] is out[n] for n in out):
+            return out
         return new_state
 
     def _step_custom(
@@ -295,19 +299,19 @@ class Stepper:
     def _prepare_state(self, state: Tensors, unused: frozenset[int]) -> Tensors:
         """Split the spans and the state as this step requires. Raises WeightsMismatch."""
         require_known_parameters(state, len(self._layout.pieces))
-        spans = _fuse_spans(self._starts, state, unused, self._borders) if self._joined else self._spans
+        spans = _fuse_spans(self._starts, state, unused, self._group_boundaries) if self._joined else self._spans
         if spans != self._spans:
             self._divide(spans)
         return _split_state(self._starts, spans, state) if self._joined else state
 
-    def _collect_state(self, room: Tensors | None) -> dict[str, Tensor]:
-        """Collect the optimizers' state, returning the tensors of `room` where they were updated in place."""
+    def _collect_state(self, out: Tensors | None) -> dict[str, Tensor]:
+        """Collect the optimizers' state, returning the tensors of `out` where they were updated in place."""
         parts: dict[str, list[Tensor]] = {}
         for optimizer, share in self._shares:
             parameters = {portion.number: parameter for portion, parameter in share.items()}
             for name, part in export_optimizer_state(optimizer, parameters, to_cpu=False).items():
                 parts.setdefault(name, []).append(part)
-        return {name: _join_portions(values, room.get(name) if room else None) for name, values in parts.items()}
+        return {name: _join_portions(values, out.get(name) if out else None) for name, values in parts.items()}
 
 
 def _compute_steady_state_lr(options: Mapping[str, Any]) -> float:
@@ -343,7 +347,7 @@ def view_parameter_state(layout: Layout, settings: Mapping[str, Any], state: Ten
 
 
 def _fuse_spans(
-    starts: Sequence[int], state: Tensors, unused: frozenset[int], borders: Set[int] = frozenset()
+    starts: Sequence[int], state: Tensors, unused: frozenset[int], boundaries: Set[int] = frozenset()
 ) -> dict[int, Span]:
     """Return the runs of parameters that can be fused, by the first one's number.
 
@@ -351,9 +355,9 @@ def _fuse_spans(
 
     Args:
         starts: Offset of each parameter in the flat tensor, followed by the total size.
-        borders: Parameter numbers at which the group options change.
+        boundaries: Parameter numbers at which the group options change.
     """
-    cuts = {0, len(starts) - 1, *borders}
+    cuts = {0, len(starts) - 1, *boundaries}
     cuts.update(cut for number in unused for cut in (number, number + 1) if len({cut - 1, cut} & unused) == 1)
     for number, length in _get_state_lengths(state).items():
         cuts.update((number, bisect_left(starts, starts[number] + length)))
@@ -406,7 +410,7 @@ def _step(
     shares: Sequence[tuple[optim.Optimizer, Share]],
     state: Tensors,
     options: Mapping[str, Any],
-    room: Tensors | None,
+    out: Tensors | None,
     created: dict[str, Tensor],
 ) -> None:
     """Step these shares. State that they create goes into one tensor per span in `created`, portion by portion."""
@@ -421,10 +425,10 @@ def _step(
                 part = portion.slice_state(state[name])
                 if part.device != parameter.device and (on_device or key not in HOST_STATE):
                     optimizer.state[parameter][key] = copy_to_device(part, parameter.device)
-                elif room is None or (portion.first and not part.dim()):  # a step count: each portion needs its own
+                elif out is None or (portion.first and not part.dim()):  # a step count: each portion needs its own
                     optimizer.state[parameter][key] = part.clone()
                 else:
-                    optimizer.state[parameter][key] = portion.slice_state(room[name]).copy_(part)
+                    optimizer.state[parameter][key] = portion.slice_state(out[name]).copy_(part)
         set_options(optimizer, options)
         step_once(optimizer)
         for portion, parameter in share.items():
@@ -436,8 +440,8 @@ def _step(
                     own[key] = portion.slice_state(created[name]).copy_(part)
 
 
-def _join_portions(parts: Sequence[Tensor], room: Tensor | None) -> Tensor:
-    """Concatenate the portions of a state tensor, or return `room` if they are views of it."""
-    if room is not None and parts[0].data_ptr() == room.data_ptr():
-        return room
+def _join_portions(parts: Sequence[Tensor], out: Tensor | None) -> Tensor:
+    """Concatenate the portions of a state tensor, or return `out` if they are views of it."""
+    if out is not None and parts[0].data_ptr() == out.data_ptr():
+        return out
     return parts[0] if len(parts) == 1 or not parts[0].dim() else torch.cat(list(parts))

@@ -79,7 +79,7 @@ def test_k_functional_steps_equal_k_live_ones(name: str, steps: int, seed: int, 
         before, flat = flat, flat.clone()
         inputs = fingerprint(state), before.clone(), gradient.clone()
         out = {name: torch.full_like(tensor, 7) for name, tensor in state.items()} if state else None
-        new_state = stepper.step(flat, gradient, state, clip_norm, room=out)
+        new_state = stepper.step(flat, gradient, state, clip_norm, out=out)
         assert inputs[0] == fingerprint(state)
         assert torch.equal(inputs[1], before)
         assert clip_norm is not None or torch.equal(inputs[2], gradient)  # the mean may be handed out
@@ -131,7 +131,7 @@ def test_a_parameter_without_a_gradient_is_left_alone_as_the_live_optimizer_leav
                 nn.utils.clip_grad_norm_(parameters, clip_norm)
             optimizer.step()
             out = {name: torch.full_like(tensor, 7) for name, tensor in state.items()}
-            state = decode(b"".join(encode(stepper.step(flat, gradient, state, clip_norm, room=out, unused=unused))))
+            state = decode(b"".join(encode(stepper.step(flat, gradient, state, clip_norm, out=out, unused=unused))))
     assert flat.tolist() == nn.utils.parameters_to_vector(parameters).tolist()
 
 

@@ -111,8 +111,8 @@ def test_a_draft_is_written_over_a_spare_that_this_process_knows(folder: SharedF
     other = SharedFolder(path, create=False)
     for number in range(5):
         draft = folder.draft(LARGE)
-        assert draft.aside is not None
-        inodes.append(Path(draft.aside).stat().st_ino)
+        assert draft.temporary_path is not None
+        inodes.append(Path(draft.temporary_path).stat().st_ino)
         draft.buffer[:] = bytes([number]) * LARGE
         folder.publish(f"{number}.x", draft)
         other.write(f"{number}.y", [b"y" * LARGE])
