@@ -22,7 +22,7 @@ def test_a_killed_prediction_resumes_with_every_row_once(ray_cluster, tmp_path, 
     points = write_table("new.csv", 1000, label="", seed=1)
     (tmp_path / "hold").touch()
     environment = {"RAY_ADDRESS": ray_cluster, "HOME": str(tmp_path)}
-    where = {"said": tmp_path / "output", "folder": tmp_path, "environment": environment}
+    where = {"output": tmp_path / "output", "folder": tmp_path, "environment": environment}
     with start_command(
         "predict", "trained", "new.csv", "--name", "cut", "--set", "predict.part_size=90", **where
     ) as first:
