@@ -107,7 +107,8 @@ def test_the_search_finds_the_only_good_architecture_within_its_budget(autohas, 
 
 
 def test_the_shared_training_follows_the_searched_learning_rate(tmp_path):
-    space = {**SPACE, "optimizer.lr": {"choice": [1e-6, 1e-4, 1e-2]}}
+    # every architecture can learn, so that each of the few rewards depends on the learning rate
+    space = {"model.width": {"choice": [16, 32]}, "optimizer.lr": {"choice": [1e-6, 1e-4, 1e-2]}}
     _, recorder = search(make_spec(tmp_path, {"trainings": 4}, space=space, confirm={"top": 1}))
     rates = [params["optimizer"]["lr"] for params in recorder.list_params("aggregate")]
     assert rates[0] == pytest.approx(1e-4)
