@@ -9,7 +9,7 @@ piece resident.
 
 import mmap
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from tempfile import TemporaryFile
 from threading import Lock
 from weakref import WeakKeyDictionary, finalize
@@ -75,22 +75,12 @@ class _Mapped:
     """A mapping, with a descriptor that shows whether its file was unlinked."""
 
     def __init__(self, memory: mmap.mmap, descriptor: int) -> None:
-        self.array, self._descriptor = numpy.frombuffer(memory, dtype=numpy.uint8), descriptor
+        self.memory, self._descriptor = memory, descriptor
         finalize(self, os.close, descriptor).atexit = False
 
     @property
     def removed(self) -> bool:
         return os.fstat(self._descriptor).st_nlink == 0
-
-
-class _LockedBytes(numpy.ndarray[tuple[int], numpy.dtype[numpy.uint8]]):
-    """A mapped file's bytes, which keep a descriptor and its lock for as long as any view of them lives."""
-
-    descriptor = -1
-
-    def __del__(self, close: Callable[[int], None] = os.close) -> None:  # `os` may be gone at exit
-        if self.descriptor >= 0:
-            close(self.descriptor)
 
 
 class MmapCache:
@@ -105,22 +95,22 @@ class MmapCache:
         self._lock = Lock()
         self._mapped: dict[int, _Mapped] = {}  # by inode, which cannot be reused while the file is open
 
-    def view(self, path: str, inode: int, lock: int = -1) -> memoryview:
+    def view(self, path: str, descriptor: int) -> memoryview:
         """Return a view of the non-empty file at `path`.
 
         Args:
-            inode: The file's inode.
-            lock: A descriptor that is closed with the last object derived from the view, unless this call raises.
+            descriptor: Open on that file; the caller closes it. Its lock lasts as long as the view or anything derived
+                from it.
 
         Raises:
             FileNotFoundError: The file was removed or replaced.
         """
-        mapped = self._mapped.get(inode) or self._add(path, inode)
-        if mapped is None:
-            return memoryview(self._map_once(path, lock))
-        array = mapped.array.view(_LockedBytes)
-        array.descriptor = lock
-        return array.data
+        memory = self._get_mapping(path, os.fstat(descriptor).st_ino)
+        if memory is None:
+            return memoryview(_map(descriptor, self._protection))  # which duplicates the descriptor
+        array = numpy.frombuffer(memory, dtype=numpy.uint8)
+        finalize(array, os.close, os.dup(descriptor)).atexit = False
+        return memoryview(array)  # type: ignore[arg-type]  # numpy declares no buffers before Python 3.12
 
     def prune(self) -> None:
         """Unmap the files that were unlinked. Their memory is freed with their last view."""
@@ -134,8 +124,8 @@ class MmapCache:
     def __contains__(self, inode: object) -> bool:
         return inode in self._mapped
 
-    def _add(self, path: str, inode: int) -> _Mapped | None:
-        """Map a file and cache the mapping. Return None if the cache is full."""
+    def _get_mapping(self, path: str, inode: int) -> mmap.mmap | None:
+        """Return the cached mapping, creating it if necessary, or None if the cache is full."""
         with self._lock:
             if inode not in self._mapped:
                 self._drop_removed()
@@ -146,13 +136,4 @@ class MmapCache:
                     os.close(other)
                     raise FileNotFoundError(path)
                 self._mapped[inode] = _Mapped(_map(other, self._protection), other)
-            return self._mapped[inode]
-
-    def _map_once(self, path: str, lock: int) -> mmap.mmap:
-        """Map a file without caching it. The mapping duplicates the descriptor, which keeps its lock."""
-        if lock < 0:
-            with open(path, "r+b" if self._access == os.O_RDWR else "rb", buffering=0) as file:  # noqa: PTH123
-                return _map(file.fileno(), self._protection)
-        memory = _map(lock, self._protection)
-        os.close(lock)
-        return memory
+            return self._mapped[inode].memory

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from sys import is_finalizing
 from typing import TypeAlias, TypeVar
+from weakref import finalize
 
-from ripieno.cluster.mmap_cache import PIECE_BYTES, MmapCache, iter_pieces
+from ripieno.cluster.mmap_cache import MmapCache, iter_pieces
 from ripieno.cluster.shared_memory_cleanup import (
     OWNER,
     PROCESS,
@@ -78,17 +78,14 @@ class Draft:
 
     def __init__(self, buffer: memoryview, temporary: str | None) -> None:
         self.buffer, self.temporary_path = buffer, temporary
-        self._is_linked = temporary is not None
+        self._unlink = None if temporary is None else finalize(self, _unlink, temporary)
+        if self._unlink is not None:
+            self._unlink.atexit = False
 
     def unlink(self) -> None:
         """Remove the temporary file's name now. The buffer stays valid."""
-        if self._is_linked and self.temporary_path is not None:
-            self._is_linked = False
-            _unlink(self.temporary_path)
-
-    def __del__(self) -> None:
-        if self._is_linked and not is_finalizing():  # at exit, `abandon` or the folder's removal frees it
-            self.unlink()
+        if self._unlink is not None:
+            self._unlink()
 
 
 class SharedFolder:
@@ -159,14 +156,21 @@ class SharedFolder:
         if size_bytes < _SMALLEST_SPARE_BYTES and not together:
             return Draft(memoryview(bytearray(size_bytes)), None)
         temporary = self._make_temp_path()
-        inode = self._take_spare(temporary, size_bytes) or self._retry_without_spares(
-            temporary, size_bytes, lambda: _allocate_file(temporary, size_bytes)
+        descriptor = self._retry_without_spares(
+            temporary, size_bytes, lambda: self._allocate_file(temporary, size_bytes)
         )
-        return Draft(self._to_write.view(temporary, inode), temporary)
+        try:
+            return Draft(self._to_write.view(temporary, descriptor), temporary)
+        finally:
+            os.close(descriptor)
 
     def join(self, temporary: str) -> memoryview:
         """Map another process's unpublished draft, given its `temporary` file."""
-        return self._to_write.view(temporary, os.stat(temporary).st_ino)
+        descriptor = os.open(temporary, os.O_RDWR)
+        try:
+            return self._to_write.view(temporary, descriptor)
+        finally:
+            os.close(descriptor)
 
     def publish(self, name: str, draft: Draft) -> None:
         """Store a draft of this folder under a name, like `write`."""
@@ -233,16 +237,13 @@ class SharedFolder:
     def remove(self, names: Iterable[str]) -> None:
         """Remove values, ignoring missing names. Mapped memory is freed after its last reader.
 
-        The files become spares, and spares left unused since the last call are freed. A small one stays for each file
-        of its size that is removed now, because a fast writer may need it before the next call.
+        The files become spares, and spares left unused since the last call are freed.
         """
-        sizes = {}
-        for path in map(self._get_path, names):
+        self._free_spares()
+        for name in names:
+            path = self._get_path(name)
             with suppress(FileNotFoundError):
-                sizes[path] = os.stat(path).st_size
-        self._free_spares(but=[size_bytes for size_bytes in sizes.values() if size_bytes <= PIECE_BYTES])
-        for path, size_bytes in sizes.items():
-            with suppress(FileNotFoundError):
+                size_bytes = os.stat(path).st_size
                 if size_bytes < _SMALLEST_SPARE_BYTES:
                     os.unlink(path)
                 else:
@@ -326,36 +327,44 @@ class SharedFolder:
 
     def _fill(self, temporary: str, size_bytes: int, views: Sequence[memoryview]) -> None:
         """Write the file `temporary`, reusing a spare if possible."""
-        is_spare = size_bytes >= _SMALLEST_SPARE_BYTES and self._take_spare(temporary, size_bytes)
-        _write_all(os.open(temporary, os.O_RDWR) if is_spare else _create_file(temporary), views)
+        spare = self._take_spare(temporary, size_bytes) if size_bytes >= _SMALLEST_SPARE_BYTES else None
+        _write_all(_create_file(temporary) if spare is None else spare, views)
+
+    def _allocate_file(self, temporary: str, size_bytes: int) -> int:
+        """Open a file of this size at `temporary`, reusing a spare if possible."""
+        spare = self._take_spare(temporary, size_bytes)
+        if spare is not None:
+            return spare
+        descriptor = _create_file(temporary)
+        try:
+            os.posix_fallocate(descriptor, 0, size_bytes)  # otherwise a full disk causes SIGBUS on first access
+        except BaseException:
+            os.close(descriptor)
+            raise
+        return descriptor
 
     def _take_spare(self, temporary: str, size_bytes: int) -> int | None:
-        """Move an unread spare of this size to `temporary` and return its inode, or None if there is none."""
-        spares = list_entries(self._get_spare_folder(size_bytes))
-        spares.sort(key=lambda spare: spare.inode() not in self._to_write)
-        for spare in spares:
-            try:
+        """Move an unread spare of this size to `temporary` and open it. Returns None if there is none."""
+        spares = list(list_entries(self._get_spare_folder(size_bytes)))
+        for spare in sorted(spares, key=lambda spare: spare.inode() not in self._to_write):
+            with suppress(FileNotFoundError):  # another process took it first
                 os.rename(spare.path, temporary)
-                descriptor = os.open(temporary, os.O_RDONLY)
-            except FileNotFoundError:  # another process took it first
-                continue
-            try:
-                stat = os.fstat(descriptor)
-                if stat.st_nlink == 1:  # else it is still linked from another folder
+                if os.stat(temporary).st_nlink > 1:  # still linked from another folder
+                    os.unlink(temporary)
+                    continue
+                descriptor = os.open(temporary, os.O_RDWR)
+                try:
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough if another thread has forked
-                    return stat.st_ino
-            except BlockingIOError:  # still being read; the memory is freed after the reader
-                pass
-            finally:
-                os.close(descriptor)
-            _unlink(temporary)
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)
+                    return descriptor
+                except BlockingIOError:  # still being read; the memory is freed after the reader
+                    os.close(descriptor)
+                    os.unlink(temporary)
         return None
 
-    def _free_spares(self, but: Sequence[int] = ()) -> None:
-        """Free the spares, except one for each size in `but`."""
+    def _free_spares(self) -> None:
         for size in list_entries(f"{self._root}/{_SPARE}"):
-            for spare in list_entries(size.path)[but.count(int(size.name)) :]:
+            for spare in list_entries(size.path):
                 _unlink(spare.path)  # unless it was just taken
 
     def _view(self, path: str) -> memoryview:
@@ -366,14 +375,11 @@ class SharedFolder:
             stat = os.fstat(descriptor)
             if os.stat(path).st_ino != stat.st_ino:  # reused for another name between open and flock
                 raise FileNotFoundError(path)
-            if stat.st_size >= _SMALLEST_SPARE_BYTES:
-                return self._to_read.view(path, stat.st_ino, descriptor)
-            data = os.read(descriptor, stat.st_size)
-        except OSError:
+            if stat.st_size < _SMALLEST_SPARE_BYTES:
+                return memoryview(os.read(descriptor, stat.st_size))
+            return self._to_read.view(path, descriptor)
+        finally:
             os.close(descriptor)
-            raise
-        os.close(descriptor)
-        return memoryview(data)
 
     def _require_same(self, path: str, views: Sequence[memoryview]) -> None:
         try:
@@ -455,16 +461,6 @@ def _format_size(size_bytes: int) -> str:
 
 def _create_file(path: str) -> int:
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-
-
-def _allocate_file(path: str, size_bytes: int) -> int:
-    """Create a file of this size and return its inode."""
-    descriptor = _create_file(path)
-    try:
-        os.posix_fallocate(descriptor, 0, size_bytes)  # otherwise a full disk causes SIGBUS on first access
-        return os.fstat(descriptor).st_ino
-    finally:
-        os.close(descriptor)
 
 
 def _unlink(path: str) -> None:

@@ -4,6 +4,7 @@ import fcntl
 import os
 import secrets
 import shutil
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -35,7 +36,7 @@ def make_unique_name() -> str:
 def reap_scratch(parent: Path) -> None:
     """Remove the scratch folders in `parent` whose owner is gone. Never raises."""
     with suppress(OSError):
-        for entry in list_entries(parent):
+        for entry in list(list_entries(parent)):
             if os.access(f"{entry.path}/{SCRATCH}", os.F_OK):
                 reap_folder(Path(entry.path))
 
@@ -70,7 +71,7 @@ def remove_folder(path: Path) -> None:
     renamed = path if path.name.startswith(".") else path.with_name(f".{path.name}-{make_unique_name()}")
     try:
         path.rename(renamed)
-        for entry in list_entries(renamed):
+        for entry in list(list_entries(renamed)):
             if entry.is_dir():
                 shutil.rmtree(entry)
             elif entry.name != OWNER:
@@ -82,9 +83,7 @@ def remove_folder(path: Path) -> None:
         raise
 
 
-def list_entries(folder: Path | str) -> list[os.DirEntry[str]]:
-    """Return the entries of a folder, or none if it does not exist."""
-    try:
-        return list(os.scandir(folder))
-    except FileNotFoundError:
-        return []
+def list_entries(folder: Path | str) -> Iterator[os.DirEntry[str]]:
+    """Yield the entries of a folder, or nothing if it does not exist."""
+    with suppress(FileNotFoundError), os.scandir(folder) as entries:
+        yield from entries

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from functools import lru_cache
 from hashlib import sha256
 from secrets import randbits
 
@@ -16,7 +15,6 @@ _claimed = False
 _depth = 0  # nesting depth of `seed_rngs`
 
 
-@lru_cache(maxsize=16, typed=True)  # every step of an epoch derives some of the same seeds
 def derive_seed(seed: int, purpose: str, number: int) -> int:
     """Derive a seed in [0, 2^63) that is independent of those for other purposes and numbers."""
     return int.from_bytes(sha256(f"{seed} {purpose} {number}".encode()).digest()[:8], "big") >> 1

@@ -79,9 +79,9 @@ class WorkerSession:
         worker: The worker's name.
         folder: Value storage: the engine's shared folder, or the worker's own if that is inaccessible.
         foreign: Count of ignored messages from other epochs.
-        on_control: Called with control items, which `take` does not return, on the session's thread or within `take`.
-            Must not block. Control items come only after the worker's first result.
-        on_relay: Called likewise with what another worker passed to `relay`. Must not block.
+        on_control: Called on the session's thread with control items, which `take` does not return. Must not block.
+            Control items come only after the worker's first result.
+        on_relay: Called on the session's thread with what another worker passed to `relay`. Must not block.
         ended: The reason why the session ended, or "".
         replaced: The session ended because another process connected under this name.
     """
@@ -164,10 +164,8 @@ class WorkerSession:
             Refused: The engine rejected this worker.
             EngineGone: The engine is unreachable.
         """
-        if isinstance(frames := self._outbox, ClientFrames):
-            frames.receive_until(self._can_return)
         with self._changed:
-            self._changed.wait_for(self._can_return)
+            self._changed.wait_for(lambda: self._ended or self._can_take())
             if isinstance(self._ended, Exception):
                 raise self._ended
             if self._ended:
@@ -285,7 +283,7 @@ class WorkerSession:
 
     def _run_unix_stream(self) -> str:
         try:
-            frames = ClientFrames(str(Path(self._endpoint.folder) / FRAMES_FILE), self._receive)
+            frames = ClientFrames(str(Path(self._endpoint.folder) / FRAMES_FILE))
         except OSError as error:
             return str(error)
         with closing(frames):
@@ -293,7 +291,11 @@ class WorkerSession:
                 self._outbox = frames
                 frames.put([self._make_hello()])
             try:
-                frames.listen()
+                for message in frames:
+                    if not self._epoch and message.WhichOneof("body") == "goodbye":
+                        self._end(Refused(self.worker, message.goodbye.reason))
+                    else:
+                        self._receive(message)
             finally:
                 with self._changed:
                     self._epoch = 0
@@ -357,8 +359,6 @@ class WorkerSession:
         with self._changed:
             if body == "welcome":
                 self._handle_welcome(message)
-            elif body == "goodbye" and self._shares and not self._epoch:  # a Unix socket has no status codes
-                self._end(Refused(self.worker, message.goodbye.reason))
             elif message.epoch != self._epoch:
                 self.foreign += 1
             else:
@@ -368,11 +368,9 @@ class WorkerSession:
                 self._handle_message(message, body)
             self._dispatch()
 
-    def _can_return(self) -> bool:
-        """Return whether `take` has a work item to return, or the session has ended."""
-        with self._changed:
-            given = self._ledger.upcoming
-            return bool(self._ended) or (given is not None and self._downloads.is_ready(given.assignment))
+    def _can_take(self) -> bool:
+        given = self._ledger.upcoming
+        return given is not None and self._downloads.is_ready(given.assignment)
 
     def _dispatch(self) -> None:
         """Dispatch the work items whose inputs have arrived, and announce new segments to the engine."""

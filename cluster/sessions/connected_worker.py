@@ -7,7 +7,6 @@ import mmap
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from math import inf
 from typing import NamedTuple
 
@@ -18,7 +17,6 @@ from ripieno.cluster.sessions.chunked_transfer import SMALL_BYTES, ChunkAssemble
 from ripieno.cluster.sessions.frozen_weight_deduplication import Segments, has_segments
 from ripieno.cluster.sessions.handshake_validation import MAX_SHOWN_CHARS
 from ripieno.cluster.sessions.outstanding_work import Key, get_attempt_key
-from ripieno.cluster.sessions.server_loop import ServerLoop
 from ripieno.cluster.sessions.upload_quota import UploadQuota
 from ripieno.cluster.shared_memory import Draft, SharedFolder, SharedMemoryFull, ValueConflict, is_valid_name
 from ripieno.protos import ripieno_pb2 as pb
@@ -43,7 +41,7 @@ RESULT_BYTES = 1 << 18
 
 
 class Stream:
-    """One connection of a peer. Runs on the server's loop.
+    """One connection of a peer. Runs on the server's thread.
 
     Args:
         stopped: Returns whether the worker's process is suspended.
@@ -130,7 +128,7 @@ class Peer:
     """One worker process, across its streams.
 
     `assign`, `cancel`, `discard` and `give_up` are thread-safe and non-blocking. The other methods run on
-    the server's loop.
+    the server's thread.
 
     Attributes:
         shares, local, site: See `Access`.
@@ -138,7 +136,7 @@ class Peer:
         segments: Digests of the segments that the worker has.
     """
 
-    def __init__(self, hello: pb.Hello, store: Store, loop: ServerLoop, access: Access) -> None:
+    def __init__(self, hello: pb.Hello, store: Store, loop: asyncio.AbstractEventLoop, access: Access) -> None:
         self.worker, self.role, self.slots, self.labels = hello.worker, hello.role, hello.slots, dict(hello.labels)
         self.process, self.interleaves = hello.process, hello.interleaves
         self.shares, self.local, self.site = access
@@ -169,25 +167,25 @@ class Peer:
 
     @staticmethod
     def assign_all(batches: Mapping[Peer, Sequence[pb.Assignment]]) -> None:
-        """Call `assign` for several peers of one server, whose thread is woken at most once."""
+        """Call `assign` for several peers of one server, whose thread is woken only once."""
 
         def send() -> None:
             for peer, items in batches.items():
                 peer._assign(items)
 
         if batches:
-            next(iter(batches))._loop.call_in_order(send)
+            next(iter(batches))._loop.call_soon_threadsafe(send)
 
     def cancel(self, attempts: Iterable[Key]) -> None:
         """Ask the worker to skip these attempts. It may still return a finished result."""
         message = pb.ToWorker(cancel=pb.Cancel(attempts=[pb.Attempt(work_id=w, attempt=a) for w, a in attempts]))
-        self._loop.call_in_order(partial(self._put, message))
+        self._loop.call_soon_threadsafe(self._put, message)
 
     def discard(self, attempts: Iterable[Key]) -> None:
         """Tell the worker that this work is late: it is still timed, but its outputs need not be sent."""
         if not (self.shares or self.site) and self._upload_rate.known:
             late = [pb.Attempt(work_id=work_id, attempt=attempt) for work_id, attempt in attempts]
-            self._loop.call_in_order(partial(self._put, pb.ToWorker(cancel=pb.Cancel(late=late))))
+            self._loop.call_soon_threadsafe(self._put, pb.ToWorker(cancel=pb.Cancel(late=late)))
 
     def estimate_delay_s(self, result: pb.Result) -> float:
         """Estimate how much later this result would have arrived with its skipped outputs."""
@@ -196,7 +194,7 @@ class Peer:
     def give_up(self, attempt: Key) -> None:
         """Cancel an attempt and reject its result and outputs from now on."""
         self.cancel([attempt])
-        self._loop.call_in_order(partial(self._give_up, attempt))
+        self._loop.call_soon_threadsafe(self._give_up, attempt)
 
     @property
     def last_message_s(self) -> float | None:

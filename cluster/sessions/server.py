@@ -7,7 +7,6 @@ import hmac
 import secrets
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
-from functools import partial
 from itertools import count
 from pathlib import Path
 from threading import Thread
@@ -33,7 +32,6 @@ from ripieno.cluster.sessions.grpc_settings import (
 from ripieno.cluster.sessions.handshake_validation import MAX_SHOWN_CHARS, check_hello
 from ripieno.cluster.sessions.rate_limit import StreamRateLimit
 from ripieno.cluster.sessions.self_signed_certificate import make_certificate
-from ripieno.cluster.sessions.server_loop import ServerLoop
 from ripieno.cluster.sessions.site_authentication import HEARTBEAT_S, Sites
 from ripieno.cluster.sessions.tls_proxy import TlsProxy
 from ripieno.cluster.sessions.unix_socket_transport import ServerFrames, StreamRejected
@@ -60,7 +58,7 @@ log = structlog.get_logger(__name__)
 
 
 class Listener(Protocol):
-    """Receiver of session events. Called on the server's loop (see `ServerLoop`); must not block or raise.
+    """Receiver of session events. Called on the server's thread; must not block or raise.
 
     For each peer the order is `joined`, its results, then `gone`.
     """
@@ -81,7 +79,6 @@ class SessionServer:
         heartbeat_s: Interval between heartbeats.
         host: Name or address at which to serve other hosts over TLS, or "".
         sites: The sites that may connect, or None.
-        loop: A new loop to run on and to close, for a caller that uses `ServerLoop.read_until`.
 
     Attributes:
         endpoint: Connection details for launched workers.
@@ -104,7 +101,6 @@ class SessionServer:
         heartbeat_s: float,
         host: str = "",
         sites: Sites | None = None,
-        loop: ServerLoop | None = None,
     ) -> None:
         self._listener, self._heartbeat_s, self._sites = listener, heartbeat_s, sites
         self._folder = SharedFolder(folder, create=False)
@@ -123,7 +119,7 @@ class SessionServer:
             run, self._secret, str(folder / SOCKET_FILE), str(folder), heartbeat_s=heartbeat_s
         )
         self._frames = str(folder / FRAMES_FILE)
-        self._loop = loop or ServerLoop()
+        self._loop = asyncio.new_event_loop()
         self._thread = Thread(target=self._loop.run_forever, name="sessions", daemon=True)
         self._thread.start()
         try:
@@ -135,7 +131,7 @@ class SessionServer:
     def dismiss(self, worker: str, reason: str) -> None:
         """Send Goodbye to a worker and treat it as gone. Thread-safe."""
         with suppress(RuntimeError):  # already closed, which sent Goodbye
-            self._loop.call_in_order(partial(self._dismiss, worker, reason))
+            self._loop.call_soon_threadsafe(self._dismiss, worker, reason)
 
     def collect(self, names: Collection[str]) -> None:
         """Replace the placeholders of deferred outputs among `names` by their bytes. Call from another thread.
@@ -180,8 +176,7 @@ class SessionServer:
             self.sites_at = await proxy.open()
             self._proxy = proxy
         await self._server.start()
-        make_frames = partial(ServerFrames, self._loop, self._accept_local)
-        self._local = await self._loop.create_unix_server(make_frames, self._frames)
+        self._local = await self._loop.create_unix_server(lambda: ServerFrames(self._accept_local), self._frames)
         self._watch = asyncio.create_task(self._watch_for_silence())
         return credentials
 

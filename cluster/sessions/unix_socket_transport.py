@@ -1,35 +1,27 @@
 """Length-prefixed messages over a Unix socket: the session transport within a host.
 
-gRPC passes every message through three worker threads and two engine threads. Here the calling thread sends, and a
-thread that waits for a message reads the socket itself.
+gRPC passes every message through three worker threads and two engine threads. Here the calling thread sends, and the
+engine's event loop reads the socket directly.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
-import select
 import socket
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
-from math import inf
 from pathlib import Path
-from threading import Lock
 from typing import Any, NoReturn
 
 import grpc
 from google.protobuf.message import DecodeError
 
 from ripieno.cluster.sessions.grpc_settings import MESSAGE_BYTES
-from ripieno.cluster.sessions.server_loop import ServerLoop
 from ripieno.protos import ripieno_pb2 as pb
 
 _LENGTH = struct.Struct("<I")
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
-_READ_BYTES = 1 << 16
-_RECEIVE_TIMEOUT = struct.pack("ll", 0, 200_000)  # a timeval: 0.2 s
 
 
 class StreamRejected(Exception):
@@ -40,15 +32,14 @@ class ServerFrames(asyncio.Protocol):
     """The server's end of one stream, with the subset of a gRPC context that it needs. Runs on the server's loop.
 
     Args:
-        loop: The server's loop.
         on_connect: Called once the stream is connected.
 
     Attributes:
         pid: The peer's process id, or 0 if it is in another PID namespace.
     """
 
-    def __init__(self, loop: ServerLoop, on_connect: Callable[[ServerFrames], None]) -> None:
-        self._loop, self._on_connect, self.pid = loop, on_connect, 0
+    def __init__(self, on_connect: Callable[[ServerFrames], None]) -> None:
+        self._on_connect, self.pid = on_connect, 0
         self._data = bytearray()  # an incomplete message
         self._first: asyncio.Queue[Any] = asyncio.Queue()  # messages received before `each`
         self._handler: Callable[[pb.FromWorker], bool] = self._keep
@@ -61,19 +52,25 @@ class ServerFrames(asyncio.Protocol):
         connection = transport.get_extra_info("socket")
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
         self.pid = _CREDENTIALS.unpack(credentials)[0]
-        self._descriptor = connection.fileno()
-        transport.pause_reading()
-        self._loop.add_shared_reader(self._descriptor, self._read_socket)
         self._on_connect(self)
 
     def data_received(self, data: bytes) -> None:
         self._data += data
-        try:
-            while not self._ended.is_set() and (text := _pop_frame(self._data, MESSAGE_BYTES)) is not None:
-                if not self._handler(pb.FromWorker.FromString(text)):
-                    self._end()
-        except DecodeError:
-            self._end()
+        start = 0
+        while not self._ended.is_set() and len(self._data) >= start + _LENGTH.size:
+            (size,) = _LENGTH.unpack_from(self._data, start)
+            end = start + _LENGTH.size + size
+            if size <= MESSAGE_BYTES and len(self._data) < end:
+                break
+            text = bytes(self._data[end - size : end])
+            try:
+                keeps_open = size <= MESSAGE_BYTES and self._handler(pb.FromWorker.FromString(text))
+            except DecodeError:
+                keeps_open = False
+            if not keeps_open:
+                self._end()
+            start = end
+        del self._data[:start]
 
     def eof_received(self) -> bool:
         self._end()
@@ -122,7 +119,6 @@ class ServerFrames(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the stream after flushing it."""
-        self._end()
         self._transport.close()
 
     def stopped(self) -> bool:
@@ -133,13 +129,6 @@ class ServerFrames(asyncio.Protocol):
             return False
         return stat.rpartition(") ")[2][:1] in ("T", "t")
 
-    def _read_socket(self) -> None:
-        data = _read_available(partial(os.read, self._descriptor, _READ_BYTES))
-        if data:
-            self.data_received(data)
-        elif data is not None:
-            self._end()
-
     def _keep(self, message: pb.FromWorker) -> bool:
         self._first.put_nowait(message)
         return True
@@ -147,35 +136,21 @@ class ServerFrames(asyncio.Protocol):
     def _end(self) -> None:
         if not self._ended.is_set():
             self._ended.set()
-            self._loop.remove_shared_reader(self._descriptor)
             self._first.put_nowait(grpc.aio.EOF)
 
 
 class ClientFrames:
-    """A worker's end of one stream. One thread calls `listen` and then `close`; any may call the other methods.
+    """A worker's end of one stream. One thread reads; any may put. Raises OSError if nothing listens."""
 
-    Args:
-        receive: Called with each message, in order and by one thread at a time.
-
-    Raises:
-        OSError: Nothing listens at `path`.
-    """
-
-    def __init__(self, path: str, receive: Callable[[pb.ToWorker], None]) -> None:
+    def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(None)  # the task may have called `socket.setdefaulttimeout`
         try:
             self._socket.connect(path)
-            self._poll = select.epoll()
         except OSError:
             self._socket.close()
             raise
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _RECEIVE_TIMEOUT)
-        self._poll.register(self._socket, select.EPOLLIN)
-        self._receive = receive
-        self._reading = Lock()  # guards all below
-        self._data = bytearray()  # an incomplete message
-        self._is_open = True
+        self._file = self._socket.makefile("rb")
 
     def put(self, messages: Iterable[pb.FromWorker] | None) -> None:
         """Send messages, or end the stream if None. Messages are dropped if the engine has disconnected."""
@@ -185,68 +160,18 @@ class ClientFrames:
             else:
                 self._socket.sendall(b"".join(map(_encode_frame, messages)))
 
-    def listen(self) -> None:
-        """Receive messages until the stream ends or breaks."""
-        while self._is_open:
-            self._poll.poll(maxevents=1)
-            with self._reading:
-                self._read(socket.MSG_DONTWAIT)
-
-    def receive_until(self, is_done: Callable[[], object]) -> None:
-        """Receive messages on this thread until `is_done`, the stream's end or 0.2 s of silence.
-
-        Meanwhile `listen` sleeps, so a thread that waits for a message need not be woken by another thread.
-        """
-        with self._reading:
-            if not self._is_open:
-                return
-            self._poll.modify(self._socket, 0)
-            try:
-                while not is_done() and self._read(0):
-                    pass
-            finally:
-                self._poll.modify(self._socket, select.EPOLLIN)
+    def __iter__(self) -> Iterator[pb.ToWorker]:
+        """Yield messages until the stream ends or breaks."""
+        with suppress(OSError):
+            while len(length := self._file.read(_LENGTH.size)) == _LENGTH.size:
+                (size,) = _LENGTH.unpack(length)
+                if len(data := self._file.read(size)) < size:
+                    return
+                yield pb.ToWorker.FromString(data)
 
     def close(self) -> None:
-        with self._reading:
-            self._is_open = False
-            self._poll.close()
-            self._socket.close()
-
-    def _read(self, flags: int) -> bool:
-        """Receive the available messages. Return False if no bytes came."""
-        data = _read_available(partial(self._socket.recv, _READ_BYTES, flags))
-        if data is None:
-            return False
-        self._data += data
-        while (text := _pop_frame(self._data)) is not None:
-            self._receive(pb.ToWorker.FromString(text))
-        self._is_open = bool(data)
-        return self._is_open
-
-
-def _read_available(read: Callable[[], bytes]) -> bytes | None:
-    """Return what `read` gives: None if nothing has come yet, and b"" if the stream has ended or broken."""
-    try:
-        return read()
-    except BlockingIOError:
-        return None
-    except OSError:
-        return b""
-
-
-def _pop_frame(data: bytearray, max_bytes: float = inf) -> bytes | None:
-    """Remove and return the first message if it is complete. Raises DecodeError if it is too long."""
-    if len(data) < _LENGTH.size:
-        return None
-    (size,) = _LENGTH.unpack_from(data)
-    if size > max_bytes:
-        raise DecodeError(f"a message of {size} bytes is too long")
-    if len(data) < (end := _LENGTH.size + size):
-        return None
-    text = bytes(data[_LENGTH.size : end])
-    del data[:end]
-    return text
+        self._file.close()
+        self._socket.close()
 
 
 def _encode_frame(message: Any) -> bytes:

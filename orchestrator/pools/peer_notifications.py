@@ -1,4 +1,4 @@
-"""The queue through which the session server notifies the engine's thread."""
+"""The queue through which the session server's thread notifies the engine's thread."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple, TypeAlias
 
 from ripieno.cluster.sessions import Peer
-from ripieno.cluster.sessions.server_loop import ServerLoop
 from ripieno.orchestrator.core.records import Cause, Failure, Result
 from ripieno.orchestrator.pools.protobuf_conversion import result_from_proto
 from ripieno.protos import ripieno_pb2 as pb
@@ -34,16 +33,16 @@ PeerNotification: TypeAlias = PeerJoined | PeerLeft | PeerResult | None
 
 
 class PeerNotifications:
-    """The listener of a `SessionServer` that runs on `loop`. `now_s` is the pool's clock."""
+    """The listener of a `SessionServer`. `now_s` is the pool's clock.
 
-    def __init__(self, now_s: Callable[[], float], loop: ServerLoop) -> None:
-        self._now_s, self._loop = now_s, loop
+    Attributes:
+        put: Queues a notification. It may be called from any thread, and from a signal handler.
+    """
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
         self._queue: SimpleQueue[PeerNotification] = SimpleQueue()
-
-    def put(self, notification: PeerNotification) -> None:
-        """Queue a notification. It may be called from any thread, and from a signal handler."""
-        self._queue.put(notification)
-        self._loop.wake()
+        self.put = self._queue.put
 
     def joined(self, peer: Peer) -> None:
         self.put(PeerJoined(peer))
@@ -59,14 +58,10 @@ class PeerNotifications:
 
     def drain(self, until_s: float | None) -> list[PeerNotification]:
         """Return all queued notifications, waiting for one until this time. Call it from one thread."""
-        self._loop.read_until(lambda: not self._queue.empty(), self._compute_timeout_s(until_s))
         try:
-            notifications = [self._queue.get(timeout=self._compute_timeout_s(until_s))]
+            notifications = [self._queue.get(timeout=None if until_s is None else max(0.0, until_s - self._now_s()))]
         except Empty:
             return []
         while not self._queue.empty():
             notifications.append(self._queue.get_nowait())
         return notifications
-
-    def _compute_timeout_s(self, until_s: float | None) -> float | None:
-        return None if until_s is None else max(0.0, until_s - self._now_s())

@@ -18,7 +18,6 @@ from ripieno.cluster.sanitize_text import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, s
 from ripieno.cluster.sessions import Peer
 from ripieno.cluster.sessions.chunked_transfer import SMALL_BYTES
 from ripieno.cluster.sessions.server import SessionServer
-from ripieno.cluster.sessions.server_loop import ServerLoop
 from ripieno.cluster.sessions.site_authentication import Sites
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.records import (
@@ -117,8 +116,7 @@ class RemotePool:
     ) -> None:
         self.host, self._inspect = host, inspect
         self._zero_s = monotonic()
-        loop = ServerLoop()
-        self._notifications = PeerNotifications(self._now_s, loop)
+        self._notifications = PeerNotifications(self._now_s)
         self._held: list[Event] = []  # held for the next `wait`
         self._direct_attempts = count(FIRST_DIRECT_ATTEMPT)
         self._deferred: dict[Ref, Peer] = {}  # optimizer state that only this aggregator has
@@ -137,9 +135,7 @@ class RemotePool:
         self._values = SharedFolder(folder, create=False)
         self._launcher, self._wanted = launcher, frozenset[str]()
         self._launching, self._closed = Lock(), False  # want() may race with close()
-        self._server = SessionServer(
-            run, folder, self._notifications, heartbeat_s=heartbeat_s, host=host, sites=sites, loop=loop
-        )
+        self._server = SessionServer(run, folder, self._notifications, heartbeat_s=heartbeat_s, host=host, sites=sites)
         self.endpoint, self.sites_at = self._server.endpoint, self._server.sites_at
 
     def want(self, members: Sequence[Member]) -> None:

@@ -31,7 +31,6 @@ from ripieno.orchestrator.journal.records import Kept, Snapshot
 from ripieno.orchestrator.journal.snapshots import to_json
 from ripieno.orchestrator.pools.event_loop import run_event_loop
 from ripieno.orchestrator.values.garbage_collection_roots import (
-    CurrentResults,
     find_exported_refs,
     find_irreplaceable_refs,
     find_live_refs,
@@ -39,7 +38,6 @@ from ripieno.orchestrator.values.garbage_collection_roots import (
     find_root_refs,
     find_stateful_results,
     iter_unfinished_work,
-    list_current_results,
 )
 from ripieno.trainers.weights.resident_placeholder import is_remote_ref
 
@@ -218,10 +216,9 @@ class Engine:
         shards: list[Ref] = []
         if not self.core.state.stopped_by and (request := self.get_stop_request()):
             batch = batch._replace(stop=request)
-        results = list_current_results(self.core, batch)
-        if refs := find_irreplaceable_refs(results):
+        if refs := find_irreplaceable_refs(self.core, batch):
             self.values.keep(refs)
-        elif refs := [*self._find_unreproducible(results), *find_exported_refs(results)]:
+        elif refs := [*self._find_unreproducible(batch), *find_exported_refs(self.core, batch)]:
             with self._storing:
                 self.values.persist(refs)
                 if self._kept:
@@ -229,7 +226,7 @@ class Engine:
             shards = [ref for ref in refs if ref.endswith(".shard")]
         if refs:
             self.journal.append(Kept(self.values.checksums(refs)))
-        self._loaded.update(find_loaded_refs(results))
+        self._loaded.update(find_loaded_refs(self.core, batch))
         self.journal.append(batch._replace(decisions=self.core.state.decisions))
         try:
             actions = self.core.handle(batch)
@@ -241,9 +238,11 @@ class Engine:
         self._reload_inputs(actions.submit)
         return actions
 
-    def _find_unreproducible(self, results: CurrentResults) -> list[Ref]:
+    def _find_unreproducible(self, batch: EventBatch) -> list[Ref]:
         """Return outputs that a resume cannot recompute, because they depend on state kept on a remote worker."""
-        diverged = [result for result, own in find_stateful_results(results) if is_remote_ref(self.values.get(own))]
+        diverged = [
+            result for result, own in find_stateful_results(self.core, batch) if is_remote_ref(self.values.get(own))
+        ]
         return [ref for result in diverged for ref in result.outputs.values()]
 
     def _show(self, batch: EventBatch, actions: Actions) -> None:

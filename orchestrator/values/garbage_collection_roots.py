@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import chain
-from typing import TypeAlias
 
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.records import (
@@ -25,8 +24,6 @@ from ripieno.orchestrator.core.records import (
     is_resident,
 )
 from ripieno.trainers.distributed import RANKS, TRAINER
-
-CurrentResults: TypeAlias = Sequence[tuple[Work, Result]]
 
 
 def iter_unfinished_work(core: Core) -> Iterator[Work]:
@@ -76,43 +73,43 @@ def find_live_refs(core: Core) -> set[Ref]:
     return _find_referenced(core).union(*(completed.result.outputs.values() for completed in _iter_undelivered(core)))
 
 
-def list_current_results(core: Core, batch: EventBatch) -> CurrentResults:
-    """Return the results in an unhandled event batch, without duplicates and superseded attempts."""
-    running = core.state.placement.attempts
+def find_irreplaceable_refs(core: Core, batch: EventBatch) -> list[Ref]:
+    """Return the outputs in an unhandled event batch that cannot be recomputed."""
     return [
-        (attempt.work, event)
-        for event in batch.events
-        if isinstance(event, Result) and (attempt := running.get(event.work_id)) and attempt.number == event.attempt
+        ref
+        for work, result in _iter_current_results(core, batch)
+        if work.irreplaceable
+        for ref in result.outputs.values()
     ]
 
 
-def find_irreplaceable_refs(results: CurrentResults) -> list[Ref]:
-    """Return the outputs that cannot be recomputed."""
-    return [ref for work, result in results if work.irreplaceable for ref in result.outputs.values()]
-
-
-def find_exported_refs(results: CurrentResults) -> list[Ref]:
-    """Return the outputs that were exported from worker replicas, and so are in no snapshot."""
-    return [ref for work, result in results if work.kind == EXPORT for ref in result.outputs.values()]
-
-
-def find_loaded_refs(results: CurrentResults) -> list[Ref]:
-    """Return the values that a worker has copied into a large replica."""
+def find_exported_refs(core: Core, batch: EventBatch) -> list[Ref]:
+    """Return the outputs in an event batch that were exported from worker replicas, and so are in no snapshot."""
     return [
         ref
-        for work, result in results
+        for work, result in _iter_current_results(core, batch)
+        if work.kind == EXPORT
+        for ref in result.outputs.values()
+    ]
+
+
+def find_loaded_refs(core: Core, batch: EventBatch) -> list[Ref]:
+    """Return the values that a worker has copied into a large replica, according to an unhandled event batch."""
+    return [
+        ref
+        for work, result in _iter_current_results(core, batch)
         if work.kind == "load" and result.metrics.get("gradient_bytes", 0) >= LARGE_REPLICA_BYTES
         for ref in work.inputs.values()
     ]
 
 
-def find_stateful_results(results: CurrentResults) -> list[tuple[Result, Ref]]:
-    """Return the results that depend on worker-local state.
+def find_stateful_results(core: Core, batch: EventBatch) -> list[tuple[Result, Ref]]:
+    """Return the results in an unhandled event batch that depend on worker-local state.
 
     Each is paired with a reference that stays on its worker if the worker is on another host.
     """
     found = []
-    for work, result in results:
+    for work, result in _iter_current_results(core, batch):
         if RESIDUAL in result.outputs:
             found.append((result, result.outputs[RESIDUAL]))
         elif result.outputs and SENT_LATER in work.params:
@@ -120,6 +117,13 @@ def find_stateful_results(results: CurrentResults) -> list[tuple[Result, Ref]]:
         elif result.outputs and work.kind == SEND:
             found.append((result, work.inputs["own"]))
     return found
+
+
+def _iter_current_results(core: Core, batch: EventBatch) -> Iterator[tuple[Work, Result]]:
+    """Yield the results of current attempts, skipping duplicates and superseded attempts."""
+    running = core.state.placement.attempts
+    answered = ((event, running.get(event.work_id)) for event in batch.events if isinstance(event, Result))
+    return ((attempt.work, result) for result, attempt in answered if attempt and attempt.number == result.attempt)
 
 
 def _iter_undelivered(core: Core) -> Iterator[WorkResult]:

@@ -66,7 +66,6 @@ class FlatModel:
             self._tables += get_tables(child)
         self._empty = [(table, key) for table in self._tables for key, found in table.items() if found is None]
         self._registrations = self._count_registrations()
-        self._flat_template = torch.empty(self.layout.size, dtype=self.layout.dtype, device="meta")
 
     @property
     def trained(self) -> dict[int, nn.Parameter]:
@@ -193,10 +192,9 @@ class FlatModel:
 
     def like(self) -> Tensors:
         """Return tensors with the names, shapes and dtypes that `take_gradient` would return now."""
-        template = {PARAMETERS: self._flat_template, **dict(self.buffers())}
-        if unused := self._find_unused():
-            template[UNUSED] = torch.tensor(unused)
-        return template
+        unused = self._find_unused()
+        flat = torch.empty(self.layout.size, dtype=self.layout.dtype, device="meta")
+        return {PARAMETERS: flat, **dict(self.buffers()), **({UNUSED: unused} if len(unused) else {})}
 
     def take_gradient(self, out: Tensors | None = None) -> Tensors:
         """Remove the gradients from the model and return them flat, with the current buffers.
@@ -212,12 +210,11 @@ class FlatModel:
         """
         out = out or {name: torch.empty(template.shape, dtype=template.dtype) for name, template in self.like().items()}
         if UNUSED in out:
-            out[UNUSED].copy_(torch.tensor(self._find_unused()))
+            out[UNUSED].copy_(self._find_unused())
         gradients = self.take_gradients()
-        found: dict[int | str, Tensor] = {n: one.flatten() for n, one in enumerate(gradients) if one is not None}
+        found: dict[int | str, Tensor] = {n: one.reshape(-1) for n, one in enumerate(gradients) if one is not None}
         found.update(self.buffers())
-        if self._device.type != "cpu":
-            found = copy_to_host(found)
+        found = copy_to_host(found)
         flat, pieces = out[PARAMETERS], enumerate(self.layout.pieces)
         torch.cat([found.pop(n) if n in found else flat.new_zeros(piece.size) for n, piece in pieces], out=flat)
         for name, buffer in found.items():
@@ -318,8 +315,9 @@ class FlatModel:
         now = place.get()
         return now is not None and same_bits(now, value)
 
-    def _find_unused(self) -> list[int]:
-        return [number for number, parameter in enumerate(self._trained) if parameter.grad is None]
+    def _find_unused(self) -> Tensor:
+        unused = [number for number, parameter in enumerate(self._trained) if parameter.grad is None]
+        return torch.tensor(unused, dtype=torch.int64)
 
     def _count_registrations(self) -> list[int]:
         """Return a cheap signature that changes when a tensor or submodule is registered."""

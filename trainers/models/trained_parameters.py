@@ -50,9 +50,7 @@ class TrainedParameters:
         for parameter, storage, at in zip(self.parameters, self.storages, self._addresses, strict=True):
             if parameter.data_ptr() != at:
                 parameter.data = storage
-        if self._cpu_rows and flat.is_cpu and not self._views:
-            torch.split_with_sizes_copy(flat, self._sizes, out=self._cpu_rows)
-        elif len(self._views) < len(self.storages):
+        if len(self._views) < len(self.storages):
             into, from_ = [], []
             parts = pin_for(flat, self._device).split_with_sizes(self._sizes)
             for number, (storage, row, part) in enumerate(zip(self.storages, self._rows, parts, strict=True)):
@@ -120,8 +118,6 @@ class TrainedParameters:
             parameter.data = storage
         self.storages, self._addresses = storages, [storage.data_ptr() for storage in storages]
         self._rows = [storage.view(-1) if storage.is_contiguous() else None for storage in storages]
-        rows = [row for row in self._rows if row is not None and row.is_cpu]
-        self._cpu_rows = rows if len(rows) == len(storages) else []  # one operation can fill them all
 
     def _copy_storages(self, numbers: set[int]) -> list[Tensor]:
         return [

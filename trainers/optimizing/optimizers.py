@@ -56,9 +56,6 @@ TYPO_SIMILARITY = 0.87
 """Similarity to a named option, from 0 to 1, above which an unnamed one counts as a typo."""
 
 
-_unwrap = cache(inspect.unwrap)
-
-
 def is_custom(settings: Mapping[str, Any]) -> bool:
     """Return whether the main optimizer, or that of a group, is named by its import path."""
     return any(PATH_SEPARATOR in one.get(NAME, "") for one in (settings, *settings.get(GROUPS, ())))
@@ -68,7 +65,7 @@ def step_once(optimizer: optim.Optimizer) -> None:
     """Take a step. For built-in classes this bypasses torch's wrapper, which imports torch._dynamo."""
     with torch.set_grad_enabled(bool(optimizer.defaults.get("differentiable"))):
         if isinstance(optimizer, EagerOptimizer):
-            _unwrap(type(optimizer).step)(optimizer)
+            inspect.unwrap(type(optimizer).step)(optimizer)
         else:
             optimizer.step()
 

@@ -7,7 +7,6 @@ for one core.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from math import inf
 from typing import Any
 
@@ -22,7 +21,6 @@ from ripieno.trainers.tensors.thread_pools import map_ranges
 BLOCK = 16  # gradients per partial sum
 CHUNK = 1 << 17  # elements: 1 MiB of float64
 SUM_CHUNK = 1 << 15  # for elementwise sums, whose bits do not depend on it: 256 KiB of float64
-CAST_BUFFER = 1 << 11  # elements that numpy converts at a time; its default does not fit into the L1 cache
 DEVICE_CHUNK = 1 << 24  # on an accelerator, where each chunk costs a kernel launch
 LEAST_ROUGH_NORM2 = 1e-20  # above it, squares that underflow in float32 do not matter
 
@@ -46,16 +44,13 @@ def weighted_mean(tensors: Sequence[Tensor], samples: Sequence[float], into: Ten
 
 def weighted_sum(tensors: Sequence[Tensor], factors: Sequence[float], into: Tensor | None = None) -> Tensor:
     """Compute Σᵢ fᵢ·tᵢ like `weighted_mean`, for arbitrary factors."""
-    flats = [tensor.flatten() for tensor in tensors]
+    flats = [tensor.reshape(-1) for tensor in tensors]
     total = torch.empty_like(flats[0]) if into is None else into.view(-1)
-    if _is_exact_mean(total, flats, factors):
-        arrays = [flat.numpy() for flat in flats]
-        map_ranges(total.numel(), SUM_CHUNK, partial(_average_into, total.numpy(), arrays, factors[0]))
-    elif total.is_cpu:
-        map_ranges(total.numel(), SUM_CHUNK, partial(_sum_into, total, flats, factors))
+    if total.is_cpu:
+        map_ranges(len(total), SUM_CHUNK, lambda start, end: _sum_into(total, flats, factors, start, end))
     else:
         _sum_into(total, flats, factors, 0, len(total))
-    return total if tensors[0].dim() == 1 else total.view(tensors[0].shape)
+    return total.view(tensors[0].shape)
 
 
 def add_to(total: Tensor, flat: Tensor, factor: float) -> None:
@@ -69,41 +64,43 @@ def add_to(total: Tensor, flat: Tensor, factor: float) -> None:
 
 def _sum_into(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float], first: int, last: int) -> None:
     """Compute the weighted sum for elements `first` to `last`."""
+    if total.is_cpu and _is_exact_mean(total, flats, factors):
+        return _average_into(total.numpy(), [flat.numpy() for flat in flats], factors[0], first, last)
     chunk = SUM_CHUNK if total.is_cpu else DEVICE_CHUNK
     scratch = [total.new_empty(min(chunk, last - first), dtype=torch.float64) for _ in range(3)]
     for start in range(first, last, chunk):
         end = min(start + chunk, last)
-        whole, subtotal, term = (buffer[: end - start] for buffer in scratch)
+        whole, partial, term = (buffer[: end - start] for buffer in scratch)
         for block in range(0, len(flats), BLOCK):
-            target = subtotal if block else whole
+            target = partial if block else whole
             for number in range(block, min(block + BLOCK, len(flats))):
                 addend = target if number == block else term
                 addend.copy_(flats[number][start:end]).mul_(factors[number])
                 if number > block:
                     target.add_(term)
             if block:
-                whole.add_(subtotal)
+                whole.add_(partial)
         round_into(total[start:end], whole)
+    return None
 
 
 def _is_exact_mean(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float]) -> bool:
-    """Return True for 2 to BLOCK float32 CPU tensors whose one factor is a power of two, as with equal batches."""
-    count, size = len(flats), total.numel()
-    if not (total.is_cpu and 1 < count <= BLOCK and count.bit_count() == 1 and set(factors) == {1 / count}):
-        return False
-    return all(one.dtype is torch.float32 and one.numel() == size and not one.requires_grad for one in (total, *flats))
+    """Return True for 2 to BLOCK float32 tensors with one factor that is a power of two, as with equal batches."""
+    plain = all(
+        (one.dtype, one.shape, one.requires_grad) == (torch.float32, total.shape, False) for one in (total, *flats)
+    )
+    return plain and 1 < len(flats) <= BLOCK and set(factors) == {1 / len(flats)} and len(flats).bit_count() == 1
 
 
 def _average_into(total: Any, flats: Sequence[Any], factor: float, first: int, last: int) -> None:
     """Sum first and scale once, which rounds alike for a power of two. Numpy converts and adds in one pass."""
     scratch = np.empty(min(SUM_CHUNK, last - first))
     with np.errstate(all="ignore"):
-        np.setbufsize(CAST_BUFFER)  # until the end of the block
         for start in range(first, last, SUM_CHUNK):
             end = min(start + SUM_CHUNK, last)
             whole = scratch[: end - start]
-            np.add(flats[0][start:end], flats[1][start:end], out=whole, dtype=np.float64)
-            for flat in flats[2:]:
+            whole[:] = flats[0][start:end]
+            for flat in flats[1:]:
                 np.add(whole, flat[start:end], out=whole)
             np.multiply(whole, factor, out=total[start:end], casting="same_kind")
 
@@ -124,7 +121,7 @@ def squared_norm(flat: Tensor, *, rough: bool = False) -> float:
     if not flat.is_cpu:
         return float(sum_squares([flat]))
     if rough and flat.dtype is torch.float32:
-        chunks = flat.split(CHUNK) if flat.numel() > CHUNK else [flat]
+        chunks = flat.split(CHUNK) if len(flat) > CHUNK else [flat]
         if LEAST_ROUGH_NORM2 < (norm2 := sum(_dot(chunk, chunk) for chunk in chunks)) < inf:
             return norm2
     ranges = map_ranges(len(flat), CHUNK, lambda start, end: _compute_chunk_norms(flat[start:end]))
@@ -163,22 +160,13 @@ def _compute_chunk_norms(flat: Tensor) -> list[float]:
 
 def _iterate_chunks(*flats: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Yield float64 chunks of equally long tensors, in buffers that the next chunk overwrites."""
-    torch.get_num_threads()  # applies torch's thread count to a new thread; the bits of `_dot` depend on it
-    size = flats[0].numel()
+    size = len(flats[0])
     scratch = [torch.empty(min(CHUNK, size), dtype=torch.float64) for _ in flats]
     for start in range(0, size, CHUNK):
-        yield tuple(_widen(flat, start, buffer) for buffer, flat in zip(scratch, flats, strict=True))
-
-
-def _widen(flat: Tensor, start: int, buffer: Tensor) -> Tensor:
-    """Copy the elements from `start` on into a float64 buffer, and return the part that they fill."""
-    if (left := flat.numel() - start) < buffer.numel():
-        buffer = buffer[:left]
-    if flat.dtype is not torch.float32 or not flat.is_cpu or flat.requires_grad:
-        return buffer.copy_(flat[start : start + CHUNK])
-    with np.errstate(all="ignore"):
-        buffer.numpy()[:] = flat.numpy()[start : start + CHUNK]  # twice as fast as torch's conversion
-    return buffer
+        length = min(CHUNK, size - start)
+        yield tuple(
+            buffer[:length].copy_(flat[start : start + length]) for buffer, flat in zip(scratch, flats, strict=True)
+        )
 
 
 def _dot(one: Tensor, other: Tensor) -> float:

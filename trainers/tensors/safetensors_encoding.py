@@ -96,13 +96,14 @@ def decode(buffer: Bytes) -> dict[str, Tensor]:
     header_bytes = struct.unpack_from("<Q", view)[0] if len(view) >= 8 else 0
     if not 2 <= header_bytes <= min(len(view) - 8, _HEADER_LIMIT_BYTES):
         raise ValueDamaged(f"a header of {header_bytes} bytes is invalid in a buffer of {len(view)} bytes")
-    start = 8 + header_bytes
+    data = view[8 + header_bytes :]
     try:
         read = _parse_header if header_bytes <= _MAX_CACHED_BYTES else _parse_header.__wrapped__
-        places, size_bytes = read(view[8:start].tobytes())
-        if size_bytes != (given_bytes := len(view) - start):
-            raise ValueError(f"there are {given_bytes} bytes of tensor data, but the header declares {size_bytes}")
-        return {place.name: place.of(view, start) for place in places}
+        places = read(bytes(view[8 : 8 + header_bytes]))
+        size_bytes = sum(place.size_bytes for place in places)
+        if size_bytes != len(data):
+            raise ValueError(f"there are {len(data)} bytes of tensor data, but the header declares {size_bytes}")
+        return {place.name: place.of(data) for place in places}
     except DtypeUnsupported:
         raise
     except Exception as error:  # the header is untrusted and can trigger almost any exception
@@ -171,10 +172,10 @@ class _TensorLocation(NamedTuple):
     def size_bytes(self) -> int:
         return self.numbers * self.dtype.itemsize
 
-    def of(self, view: memoryview, data_start: int) -> Tensor:
+    def of(self, data: memoryview) -> Tensor:
         if not self.numbers:
             return torch.empty(self.shape, dtype=self.dtype)
-        flat = torch.frombuffer(view, dtype=self.dtype, count=self.numbers, offset=data_start + self.start)
+        flat = torch.frombuffer(data, dtype=self.dtype, count=self.numbers, offset=self.start)
         return flat if len(self.shape) == 1 else flat.view(self.shape)
 
 
@@ -196,8 +197,8 @@ def _build_header(
 
 
 @lru_cache(maxsize=_CACHED_HEADERS)
-def _parse_header(text: bytes) -> tuple[Sequence[_TensorLocation], int]:
-    """Parse a header into tensor locations, which must be contiguous, and their bytes. May raise any exception."""
+def _parse_header(text: bytes) -> Sequence[_TensorLocation]:
+    """Parse a header into tensor locations, which must be contiguous. May raise any exception."""
     entries = json.loads(text)
     entries.pop("__metadata__", None)
     places: list[_TensorLocation] = []
@@ -205,7 +206,7 @@ def _parse_header(text: bytes) -> tuple[Sequence[_TensorLocation], int]:
     for name, entry in sorted(entries.items(), key=lambda item: item[1]["data_offsets"]):
         places.append(_parse_entry(name, entry, end))
         end += places[-1].size_bytes
-    return places, end
+    return places
 
 
 def _parse_entry(name: str, entry: Mapping[str, Any], next_start: int) -> _TensorLocation:

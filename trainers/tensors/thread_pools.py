@@ -55,8 +55,7 @@ def map_ranges(count: int, chunk: int, function: Callable[[int, int], T]) -> lis
     torch, which releases
     the GIL.
     """
-    if (parts := count_useful_threads(count)) == 1:
-        return [function(0, count)]
+    parts = count_useful_threads(count)
     bounds = [count * number // parts // chunk * chunk for number in range(parts)] + [count]
     return run_concurrently([partial(function, *bound) for bound in pairwise(bounds)])
 

@@ -28,7 +28,7 @@ def count_kept_samples(samples: int, batch_size: int, drop_last: bool) -> int:
 
 def truncate_order(order: Tensor, batch_size: int, drop_last: bool) -> Tensor:
     """Truncate an epoch's order to `count_kept_samples`."""
-    return order[: count_kept_samples(len(order), batch_size, drop_last)] if drop_last else order
+    return order[: count_kept_samples(len(order), batch_size, drop_last)]
 
 
 @lru_cache(maxsize=2)  # two epochs can be in flight at an epoch boundary
@@ -47,11 +47,10 @@ def get_block(order: Tensor, block: int, batch_size: int) -> Tensor:
     Raises:
         BlockMissing: The epoch has no such block.
     """
-    samples = order.numel()
-    blocks = count_blocks(samples, batch_size)
+    blocks = count_blocks(len(order), batch_size)
     if not block < blocks:
-        raise BlockMissing(block, batch_size, samples)
-    return order[block * batch_size : (block + 1) * batch_size if block + 1 < blocks else samples]
+        raise BlockMissing(block, batch_size, len(order))
+    return order[block * batch_size : (block + 1) * batch_size if block + 1 < blocks else len(order)]
 
 
 def split_into_batches(indices: Tensor, batch_size: int) -> list[Tensor]:
@@ -62,4 +61,4 @@ def split_into_batches(indices: Tensor, batch_size: int) -> list[Tensor]:
 
 def split_into_micro_batches(indices: Tensor, micro_batch_size: int | None) -> list[Tensor]:
     """Split a step's indices for gradient accumulation. None keeps them whole."""
-    return split_into_batches(indices, micro_batch_size) if micro_batch_size else [indices]
+    return split_into_batches(indices, micro_batch_size or len(indices))

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, Generic, TypeVar
 
-import msgspec
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
@@ -53,7 +52,7 @@ EVALUATION_BATCH = 250
 """Default evaluation batch size."""
 
 
-_encode_key = msgspec.msgpack.Encoder(order="sorted").encode
+_encode_key = json.JSONEncoder(sort_keys=True).encode  # `json.dumps` would build an encoder at every call
 
 
 def _never() -> bool:
@@ -84,7 +83,7 @@ class _Steps:
     profiler: StepProfiler = field(default_factory=StepProfiler)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Context:
     """Per-process state for running work items, one at a time.
 
@@ -115,7 +114,7 @@ class Context:
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)
     _outlines: SingleItemCache[Outline] = field(default_factory=SingleItemCache)
-    _keepable: set[bytes] = field(default_factory=set)
+    _keepable: set[str] = field(default_factory=set)
     _steppers: SingleItemCache[Stepper] = field(default_factory=SingleItemCache)
     _schedules: SingleItemCache[Schedule] = field(default_factory=SingleItemCache)
     _datasets: dict[Split, Dataset[Any]] = field(default_factory=dict)
@@ -132,9 +131,7 @@ class Context:
 
     def for_work(self, work_id: int) -> Context:
         """Return the context for the work item with this id."""
-        context = object.__new__(type(self))  # ten times as fast as `replace`
-        vars(context).update(vars(self), work_id=work_id)
-        return context
+        return replace(self, work_id=work_id)
 
     def to(self, device: torch.device) -> Context:
         """Return a context for this device. It shares the datasets, but not the models."""
@@ -366,11 +363,8 @@ class Context:
         return self._datasets[split]
 
 
-def _make_cache_key(settings: Mapping[str, Any]) -> bytes:
-    try:
-        return _encode_key(settings)
-    except (TypeError, OverflowError):  # JSON is slower, but also takes integer keys, huge integers and numpy's floats
-        return json.dumps(settings, sort_keys=True).encode()
+def _make_cache_key(settings: Mapping[str, Any]) -> str:
+    return _encode_key(settings)
 
 
 def sample_balanced(labels: Tensor, samples: int, seed: int) -> Tensor:

@@ -29,11 +29,7 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.running.engine import list_cancelled_work
-from ripieno.orchestrator.values.garbage_collection_roots import (
-    find_irreplaceable_refs,
-    find_live_refs,
-    list_current_results,
-)
+from ripieno.orchestrator.values.garbage_collection_roots import find_irreplaceable_refs, find_live_refs
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 
 
@@ -345,9 +341,9 @@ def test_only_outputs_of_outstanding_lasting_work_in_a_batch_are_lasting() -> No
     stage = Stage(Script(gradient(0)._replace(irreplaceable=True), gradient(1), gradient(2)), WaitFor(9))
     repeated = answer(0, "a", attempt=2)
     wake = EventBatch(1.0, (answer(0, "a"), answer(1, "b"), repeated, answer(7, "a")))
-    assert find_irreplaceable_refs(list_current_results(stage.core, wake)) == ["0.gradient"]
+    assert find_irreplaceable_refs(stage.core, wake) == ["0.gradient"]
     stage.core.handle(wake)
-    assert find_irreplaceable_refs(list_current_results(stage.core, wake)) == []
+    assert find_irreplaceable_refs(stage.core, wake) == []
 
 
 def test_late_work_that_has_not_started_is_never_assigned() -> None:

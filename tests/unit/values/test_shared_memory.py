@@ -431,13 +431,3 @@ def test_a_folder_reaped_during_creation_is_recreated(path: Path, monkeypatch: p
     folder.write("name", [b"value"])
     folder.close()
     assert list(path.parent.iterdir()) == []
-
-
-def test_small_spares_stay_while_their_size_recurs_but_do_not_pile_up(folder: SharedFolder, path: Path) -> None:
-    for number in range(5):
-        folder.write(f"{number}.x", [b"x" * LARGE])
-    counts = []
-    for number in range(5):
-        folder.remove([f"{number}.x"])
-        counts.append(len(list((path / ".spare").glob("*/*"))))
-    assert counts == [1, 2, 2, 2, 2]
