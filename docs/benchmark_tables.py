@@ -163,35 +163,20 @@ def format_headlines() -> str:
         ours, theirs = (find_row(result, {"system": system, **fields})[name] for system in systems)
         return ours, theirs
 
-    slow = find_row("gangs_quorums", {"optimizer": "adamw", "workers answer with": "gradients"})
-    killed = pair("goodput", "goodput", ("ripieno", "Ray Train"), {"failure every, s": 15, "kept": "yes"})
-    start = pair("start_up", "first round, s", ("ripieno", "Ray Train"), {})
-    clients = pair("federated_simulation", "clients/s", ("ripieno, together", "pfl-research"), {})
-    ties = find_row("merge_speed", {"method": "ties"})
-    straggler = slow["not, s"], slow["waiting for all, s"]
+    step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
+    straggler = pair("multi_node", "samples/s, straggler", ("Ripieno", "DDP, overlapped"), {})
+    killed = pair("multi_node", "after SIGKILL, s", ("Ripieno", "torchft"), {})
+    trials = pair("search_throughput_function", "trials/s", ("Ripieno", "Ray Tune, function"), {"method": "asha"})
     lines = [
-        line(
-            "Time to target loss, one of three workers 5× slower", "fsdp-deepspeed", *straggler, " s", "waiting for all"
-        ),
-        line("Relative throughput with a worker killed every 15 s", "fault-tolerance", *killed, "", "Ray Train"),
-        line("Time from command to first step", "overhead", *start, " s", "Ray Train"),
-        line("Simulated federated clients per second, MLP", "federated-simulation", *clients, "", "pfl-research"),
-        line("TIES merge of two 0.75 GB models", "merging", ties["ours, s"], ties["mergekit, s"], " s", "mergekit"),
+        line("Step time on four hosts, 1 Gbit/s links", "multi-node", *step, " s", "DDP"),
+        line("Samples per second on four hosts, one 3× slower", "multi-node", *straggler, "", "DDP"),
+        line("Time to the next step after a host is killed", "multi-node", *killed, " s", "torchft"),
+        line("ASHA trials per second, with a trivial objective", "search", *trials, "", "Ray Tune"),
     ]
-    if (RESULTS / "multi_node.json").exists():
-        across_hosts = {
-            "Step time on four hosts, 1 Gbit/s links": ("step, s", " s", "DDP"),
-            "Samples per second on four hosts, one 3× slower": ("samples/s, straggler", "", "DDP"),
-            "Time to the next step after a host is killed": ("after SIGKILL, s", " s", "torchft"),
-        }
-        lines[:0] = [
-            line(text, "multi-node", *pair("multi_node", name, ("Ripieno", peer), {}), unit, peer)
-            for text, (name, unit, peer) in across_hosts.items()
-            if any(row.get("system") == peer for row in load_report("multi_node")["rows"])  # --quick omits torchft
-        ]
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
 
 
+MULTI_NODE = "multi_node --quick --part step,straggler,faults,bytes,peers,simulate"
 REGRET = with_error("regret, points", "± regret")
 MERGED = ("tasks", with_error("of their own fine-tunes", "deviation", 2))
 STAGES = (
@@ -217,19 +202,19 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "ratio",
     ),
     "hosts_step": Table(
-        "multi_node", "multi_node",
+        MULTI_NODE, "multi_node",
         {"System": "system", "Step, s": "step, s", "Range": "step, range", "Busiest link, MB": "busiest link, MB",
          "Engine link, kB": "engine link, kB", "Worker memory, MB": "worker peak, MB"},
         "system",
     ),
     "hosts_faults": Table(
-        "multi_node", "multi_node",
+        MULTI_NODE, "multi_node",
         {"System": "system", "Samples/s": "samples/s", "With a straggler": "samples/s, straggler",
          "After SIGSTOP, s": "after SIGSTOP, s", "After SIGKILL, s": "after SIGKILL, s"},
         "system", lambda row: row["samples/s, straggler"] is not None,
     ),
     "hosts_traffic": Table(
-        "multi_node", "multi_node",
+        MULTI_NODE, "multi_node",
         {"Hosts": "hosts", "Workers per host": "workers a host", "Busiest link, MB": "Ripieno's busiest link, MB",
          "DDP, MB": "DDP's busiest link, MB", "Ratio": "Ripieno / DDP"},
         "Ripieno / DDP",
@@ -241,13 +226,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "engine peak, MB",
     ),
     "hosts_agreement": Table(
-        "multi_node", "multi_node",
+        MULTI_NODE, "multi_node",
         {"Case": "case", "Measured samples/s": "measured samples/s", "Simulated": "simulated samples/s",
          "Relative error": "relative error"},
         "case",
     ),
     "hosts_projection": Table(
-        "multi_node", "multi_node",
+        MULTI_NODE, "multi_node",
         {"Parameters": "parameters", "Nodes": "nodes", "Gradient, s": "mean gradient, s",
          "Collective step, s": "collective step, s", "Central step, s": "central step, s"},
         "collective step, s",
