@@ -132,7 +132,7 @@ def resume(
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
     from ripieno.orchestrator.replay.recorded_run import read_run
     from ripieno.orchestrator.running.launch import resume_run
-    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     before = read_run(find_run_anywhere(run, Path(state)))
@@ -161,7 +161,7 @@ def replay(run: str, *, state: Path | str = STATE) -> Replayed:
         NotGuarded: As for `run`.
     """
     from ripieno.orchestrator.replay.weight_verification import replay_all
-    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 
     return replay_all(find_run_anywhere(run, Path(state)))
 
@@ -195,7 +195,7 @@ def runs(*, state: Path | str = STATE) -> list[Run]:
     Returns:
         The runs, newest first, each with its name, verb, status, metrics, folder and outcome.
     """
-    from ripieno.orchestrator.replay.run_listing import list_all_runs
+    from ripieno.orchestrator.replay.run_status import list_all_runs
 
     return list_all_runs(Path(state))
 

@@ -11,7 +11,7 @@ from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.core.records import EventBatch, Ref, Result, Row
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.replay.run_listing import list_all_runs
+from ripieno.orchestrator.replay.run_status import list_all_runs
 from ripieno.orchestrator.verbs.federate.results.partition_plot import draw_histogram
 from ripieno.orchestrator.verbs.federate.results.tables import write_partition, write_rounds
 from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_trial_files

@@ -1,17 +1,25 @@
-"""The fork server's single-threaded loop, which forks children and monitors them and their requesters."""
+"""The fork server's single-threaded loop, which forks children and monitors them and their requesters.
+
+A child adopts its requester's streams, environment, working directory and umask.
+"""
 
 from __future__ import annotations
 
+import ctypes
 import os
 import select
 import signal
 import socket
+import sys
+import traceback
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NoReturn
 
-from ripieno.cluster.forkserver.child import run_child
-from ripieno.cluster.forkserver.protocol import HEAD, STREAMS, send_status
+from ripieno.cluster.child_entry_points import call_entry, reopen_standard_streams
+from ripieno.cluster.forkserver.protocol import HEAD, STREAMS, Request, send_status
 from ripieno.cluster.shared_memory_cleanup import reap_scratch
 
 LINGER_S = 5.0
@@ -20,6 +28,9 @@ LINGER_S = 5.0
 MEMORY = Path("/dev/shm")
 
 HANG_UP = select.POLLRDHUP | select.POLLHUP | select.POLLERR
+
+PR_SET_PDEATHSIG, PR_SET_NAME = 1, 15
+LINE_BUFFERED = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,3 +120,56 @@ def _report_exit(child: Forked) -> None:
 def _close(poll: select.poll, connections: dict[int, socket.socket], number: int) -> None:
     poll.unregister(number)
     connections.pop(number).close()
+
+
+def run_child(requester: socket.socket, size: int, streams: Sequence[int], *, outlives: bool) -> NoReturn:
+    """Read the request, run it, and exit. Never returns."""
+    status = 1
+    try:
+        os.setsid()
+        if not outlives:
+            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # die with the fork server
+        for number, descriptor in enumerate(streams):
+            os.dup2(descriptor, number)
+            os.close(descriptor)
+        request = Request.from_bytes(_read(requester, size))
+        ctypes.CDLL(None).prctl(PR_SET_NAME, request.name.encode())
+        os.environ.clear()
+        os.environ.update(request.environment)
+        os.chdir(request.folder)
+        os.umask(request.mask)
+        own = os.getpriority(os.PRIO_PROCESS, 0)
+        os.nice(max(0, request.niceness - own))
+        reopen_standard_streams()
+        libc = ctypes.CDLL(None)
+        libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, LINE_BUFFERED, 0)  # os._exit flushes no C stream
+        status = _run_entry(request, requester)
+    finally:
+        with suppress(Exception):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(status)
+
+
+def _run_entry(request: Request, requester: socket.socket) -> int:
+    """Run the entry point and return the exit status."""
+    try:
+        call_entry(request.entry, request.argument, request.path)
+    except SystemExit as wish:
+        if isinstance(wish.code, int | None):
+            return wish.code or 0
+        print(wish.code, file=sys.stderr)
+        return 1
+    except BaseException as error:
+        traceback.print_exc()
+        with suppress(OSError):
+            send_status(requester, told=repr(error))
+        return 1
+    return 0
+
+
+def _read(connection: socket.socket, size: int) -> bytes:
+    body = b""
+    while len(body) < size and (more := connection.recv(size - len(body))):
+        body += more
+    return body

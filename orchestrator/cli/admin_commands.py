@@ -74,7 +74,7 @@ def delete(
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
         kept = _connect(state).delete(*names, check_registry=not without_mlflow)
     else:
-        from ripieno.orchestrator.deletion.delete_runs import delete_local_runs
+        from ripieno.orchestrator.deletion import delete_local_runs
 
         kept = delete_local_runs(state, names, check_registry=not without_mlflow)
     for name in names:

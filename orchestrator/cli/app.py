@@ -177,7 +177,7 @@ def run(
     from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
     from ripieno.orchestrator.preflight import check as check_spec
     from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.storage.recent_state_folders import remember_state_folder
+    from ripieno.orchestrator.storage.run_lookup import remember_state_folder
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
@@ -219,7 +219,7 @@ def _make_flag_overrides(serve: str | None, state: Path | None) -> list[str]:
 def _debug(source: SpecInput, overrides: list[str], name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.running.debug_run import check_for_debugging, debug_run
-    from ripieno.orchestrator.storage.recent_state_folders import remember_state_folder
+    from ripieno.orchestrator.storage.run_lookup import remember_state_folder
 
     spec = check_for_debugging(source, overrides)
     remember_state_folder(Path(spec.state))
@@ -337,7 +337,7 @@ def resume(
         return
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
     from ripieno.orchestrator.replay.recorded_run import read_run
-    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     before = read_run(find_run_anywhere(run, state))
@@ -444,9 +444,9 @@ app.add_typer(track, name="track")
 def sync(run: RunName, state: State = RUNS) -> None:
     """Send a run's missing records to MLflow. Exits with 1 if some are still missing."""
     forward_if_remote("track sync", [run], state)
-    from ripieno.orchestrator.replay.chain_stages import list_stage_folders
     from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+    from ripieno.orchestrator.replay.recorded_run import list_stage_folders
+    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 
     folder = find_run_anywhere(run, state).resolve()
     complete = True

@@ -142,7 +142,7 @@ def _run_until_interrupted(
     from prometheus_client import start_http_server
 
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.controller.engine_shutdown import stop_local_engines
+    from ripieno.orchestrator.controller.engine_processes import stop_local_engines
     from ripieno.orchestrator.controller.node_pools import describe_pool
     from ripieno.orchestrator.controller.queue import Queue
     from ripieno.orchestrator.controller.startup import detect_capacity, run_controller

@@ -32,7 +32,7 @@ def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
     add_import_paths(Path.cwd())
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.cli.render_runs import render_replay
-    from ripieno.orchestrator.replay.chain_stages import list_stage_folders
+    from ripieno.orchestrator.replay.recorded_run import list_stage_folders
     from ripieno.orchestrator.replay.weight_verification import replay as do_again
 
     log_to_stderr("warning")
@@ -53,7 +53,7 @@ def bundle(
     forward_if_remote("bundle", [run], state, to or Path(f"{run}.tar.gz"))
     from ripieno.orchestrator.client.access_file import FOLDER
     from ripieno.orchestrator.replay.run_bundle import SUFFIX, write_bundle
-    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+    from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 
     folder = find_run_anywhere(run, state)
     file = to or Path(f"{folder.name}{SUFFIX}")
@@ -70,7 +70,7 @@ def report(
     forward_if_remote("report", runs, state, to)
     from ripieno.orchestrator.cli.render_runs import render_run, render_text
     from ripieno.orchestrator.html_report import write_report
-    from ripieno.orchestrator.replay.chain_stages import list_stage_folders
+    from ripieno.orchestrator.replay.recorded_run import list_stage_folders
     from ripieno.orchestrator.replay.run_status import read_status
 
     found = list(dict.fromkeys(find_run_or_bundle(run, state) for run in runs))
@@ -153,8 +153,7 @@ def list_(
     """List runs, newest first."""
     from ripieno.orchestrator.cli.output import print_blocks
     from ripieno.orchestrator.cli.render_runs import render_runs
-    from ripieno.orchestrator.replay.run_listing import filter_runs, rank_runs
-    from ripieno.orchestrator.replay.run_status import read_status_or_damage
+    from ripieno.orchestrator.replay.run_status import filter_runs, rank_runs, read_status_or_damage
     from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
     conditions = _parse_conditions(where or ())
@@ -207,7 +206,7 @@ def _print_queue(queued: Sequence[Submitted], *, limited: bool, followed: bool) 
 
 
 def _print_no_runs(state: Path) -> None:
-    from ripieno.orchestrator.storage.recent_state_folders import list_state_folders
+    from ripieno.orchestrator.storage.run_lookup import list_state_folders
 
     print(f"no runs in {state}; start one with: ripieno run SPEC")
     for other in list_state_folders():
@@ -285,8 +284,8 @@ def show(
 
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:
     from ripieno.orchestrator.cli.show_quorum_decisions import HEADER, encode_span, format_span, group_rounds
-    from ripieno.orchestrator.replay.chain_stages import list_stage_folders
     from ripieno.orchestrator.replay.journal_replay import replay_decisions
+    from ripieno.orchestrator.replay.recorded_run import list_stage_folders
 
     parts = list_stage_folders(folder)
     for part in parts:
@@ -298,7 +297,7 @@ def _print_decisions(folder: Path, every: bool, json: bool) -> None:
 
 def _print_advice(folder: Path, json: bool) -> None:
     from ripieno.orchestrator.cli.show_advice import render_advice
-    from ripieno.orchestrator.replay.chain_stages import list_stage_folders
+    from ripieno.orchestrator.replay.recorded_run import list_stage_folders
     from ripieno.orchestrator.replay.speedup_advice import analyze_run
 
     for part in list_stage_folders(folder):

@@ -36,8 +36,7 @@ def _find_local_run(run: str, state: Path) -> Path | None:
     """Return the run's folder, or None if a controller is to be asked. Raises NoSuchRun if there is neither."""
     from ripieno.orchestrator.cli.queue_commands import find_submitted
     from ripieno.orchestrator.client.access_file import find_access_file, get_local_access_file
-    from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
-    from ripieno.orchestrator.storage.run_lookup import NoSuchRun
+    from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run_anywhere
 
     access = find_access_file(state)
     try:
@@ -51,7 +50,7 @@ def _find_local_run(run: str, state: Path) -> Path | None:
 
 def _print_local_output(folder: Path, *, follow: bool) -> None:
     """Print the output files of a run, or of each stage of a chain."""
-    from ripieno.orchestrator.replay.chain_stages import list_stage_folders
+    from ripieno.orchestrator.replay.recorded_run import list_stage_folders
     from ripieno.orchestrator.replay.run_status import find_engine
     from ripieno.orchestrator.storage.output_log import OutputReader
     from ripieno.orchestrator.storage.run_folder import RunFolder

@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.replay.chain_stages import list_stage_folders
-from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_run
+from ripieno.orchestrator.replay.recorded_run import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 
 INHERITED = {"task", "seed", "environment", "tracking", "deterministic", "evaluation_batch_size"}
 INHERITED |= {"evaluation_precision", "tf32"}

@@ -176,7 +176,7 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[Submitted]:
 def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[Submitted]:
     """Return the local controller's runs that match conditions, among those whose state only the queue knows."""
     from ripieno.orchestrator.client.access_file import is_remote
-    from ripieno.orchestrator.replay.run_listing import get_spec_value
+    from ripieno.orchestrator.replay.run_status import get_spec_value
     from ripieno.orchestrator.spec.stored_specs import parse_stored
 
     facts = {key: value for key, value in conditions.items() if key in ("status", "name")}

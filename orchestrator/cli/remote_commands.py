@@ -9,8 +9,7 @@ from pathlib import Path
 import typer
 
 from ripieno.orchestrator.client.access_file import AccessFileInvalid, ControllerUnreachable, is_remote
-from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
-from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, list_run_folders
+from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run_anywhere, list_run_folders
 
 
 def forward_if_remote(

@@ -25,8 +25,8 @@ from ripieno.orchestrator.formatting import (
     rank_metric,
 )
 from ripieno.orchestrator.replay.run_status import Run
-from ripieno.orchestrator.storage.recent_state_folders import DEFAULT_STATE
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
 from ripieno.orchestrator.summary.outcome import (
     EXIT_CODE,
     MAX_WORKERS_SHOWN,

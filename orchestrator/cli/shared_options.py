@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ripieno.orchestrator.storage.recent_state_folders import DEFAULT_STATE
 from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN
+from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
 
 if TYPE_CHECKING:
     from ripieno.cluster.sessions import Address

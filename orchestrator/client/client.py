@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from ripieno.orchestrator.client.access_file import (
@@ -21,8 +23,8 @@ from ripieno.orchestrator.client.access_file import (
 from ripieno.orchestrator.client.admin_calls import AdminCalls
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.client.records import Cluster, Holder, Submitted, parse_run_info
-from ripieno.orchestrator.client.remote_command_output import receive_output
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState
+from ripieno.orchestrator.errors import RipienoError
 from ripieno.protos import controller_pb2 as pb
 
 UPLOAD_CHUNK_BYTES = 1 << 20
@@ -338,3 +340,47 @@ class Client(AdminCalls):
 
     def _change(self, name: str, **fields: Any) -> Submitted:
         return parse_run_info(self._call_with_failover("Change", pb.ChangeRunRequest(run=name, **fields)))
+
+
+class TransferFailed(RipienoError):
+    """The controller's response is incomplete or invalid."""
+
+    def __str__(self) -> str:
+        return f"the controller's response {self.args[0]}, so nothing was written. Try again."
+
+
+def receive_output(
+    responses: Iterable[pb.ExecuteResponse], target: Path | None, write: Callable[[bytes, bytes], None]
+) -> int:
+    """Pass stdout and stderr to `write`, store the files at `target` once all have arrived, and return the exit code.
+
+    Raises:
+        TransferFailed: The responses ended early, or name a file outside the target.
+        OSError: The target cannot be written.
+    """
+    with ExitStack() as stack:
+        received = file = None
+        buffered = b""  # stdout announces the files, so it is written after they are stored
+        for response in responses:
+            buffered += response.stdout if target else b""
+            write(b"" if target else response.stdout, response.stderr)
+            if response.file:
+                if target is None or Path(response.file).is_absolute() or ".." in Path(response.file).parts:
+                    raise TransferFailed(f"has the unexpected file {response.file!r}")
+                if received is None:
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    parent = None if response.file == "." else target.parent  # a folder is renamed, a file copied
+                    received = Path(stack.enter_context(TemporaryDirectory(prefix=".ripieno-", dir=parent)), "output")
+                if file is not None:
+                    file.close()
+                (received / response.file).parent.mkdir(parents=True, exist_ok=True)
+                file = stack.enter_context((received / response.file).open("wb"))
+            if file is not None:
+                file.write(response.data)
+            if response.HasField("exit_code"):
+                if file is not None and received is not None and target is not None:
+                    file.close()
+                    (Path.rename if received.is_dir() else shutil.copyfile)(received, target)
+                write(buffered, b"")
+                return response.exit_code
+    raise TransferFailed("ended early")

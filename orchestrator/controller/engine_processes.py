@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -16,8 +17,10 @@ import psutil
 from ripieno.cluster.child_entry_points import make_pythonpath_env
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE, FILE
+from ripieno.orchestrator.client.run_status import Status
+from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
-from ripieno.orchestrator.controller.queue import Entry
+from ripieno.orchestrator.controller.queue import Entry, Queue
 from ripieno.orchestrator.controller.submissions import make_submission_environment
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
@@ -25,9 +28,10 @@ from ripieno.orchestrator.spec.stored_specs import upgrade
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import list_run_folders
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from ripieno.orchestrator.tracking.queue_time_tags import encode_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
 from ripieno.orchestrator.workers.hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES as WORKERS
 from ripieno.orchestrator.workers.ray_prestart import build_base_environment
@@ -56,6 +60,8 @@ _STACK_DUMP = re.compile(
     r"|\S*\(\S*\+0x[0-9a-f]+\)|\S*\(\) \[0x|frame #\d+|Exception raised from |\[.*\] logging\.cc:\d+: +(@|PC: @|\*\*\*)"
 )
 """A line of a stack dump by faulthandler, Ray, Abseil or c10."""
+
+STOP_REASON = "the controller is restarting"
 
 
 class Process(NamedTuple):
@@ -266,3 +272,31 @@ def read_last_error(log: Path) -> str:
         elif line.lstrip().startswith("what():") or not _STACK_DUMP.match(line):
             return f"{line.strip()} ({fatal})" if fatal else line.strip()
     return fatal or next((line.strip() for line in reversed(lines) if line.strip()), "(none)")
+
+
+def stop_local_engines(queue: Queue) -> int:
+    """Have every engine on this machine take a snapshot, wait until all have exited, and return their number.
+
+    The next controller resumes their runs. None of them uses a retry, even if its engine is killed before it is done.
+    """
+    running: dict[str, psutil.Process] = {}
+    stopping: dict[str, psutil.Process] = {}  # a second SIGTERM would make these exit without a snapshot
+    try:
+        for entry in queue.open():
+            if entry.status in (Status.RUNNING, Status.STOPPING) and (engine := find_local_engine(entry)):
+                (running if entry.status is Status.RUNNING else stopping)[entry.run] = engine
+        for run in running:
+            queue.change(run, status=Status.STOPPING, why=STOP_REASON, since_s=time.time())
+    except QueueUnusable:  # the database may be going down too
+        for folder in list_run_folders(queue.state):
+            with suppress(psutil.NoSuchProcess):
+                if folder.name not in stopping and (holder := find_engine(RunFolder(folder))):
+                    running[folder.name] = psutil.Process(holder.pid)
+    for engine in running.values():
+        with suppress(psutil.NoSuchProcess):
+            engine.terminate()
+    for engine in (running | stopping).values():
+        with suppress(psutil.NoSuchProcess):
+            while engine.is_running() and engine.status() != psutil.STATUS_ZOMBIE:
+                time.sleep(0.1)
+    return len(running | stopping)

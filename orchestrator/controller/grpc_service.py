@@ -1,4 +1,5 @@
 """The controller's gRPC service, for users and engines."""
+
 # ruff: noqa: N802 (gRPC method names)
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -34,20 +35,22 @@ from ripieno.orchestrator.controller.queue_entries_to_jobs import count_allocate
 from ripieno.orchestrator.controller.remote_commands import CommandService
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
-from ripieno.orchestrator.controller.run_info_messages import RunDescriber
-from ripieno.orchestrator.controller.run_references import resolve_references
 from ripieno.orchestrator.controller.submission_checks import (
     require_free_name,
     require_shared_storage,
+    resolve_references,
     resolve_tracking_uri,
 )
 from ripieno.orchestrator.controller.submissions import Submission, lock_name, submit
 from ripieno.orchestrator.controller.team_policy import TeamPolicy, load_setting
 from ripieno.orchestrator.environment.secrets import read_secrets
+from ripieno.orchestrator.formatting import format_task
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.top_level import BEHAVIOR
+from ripieno.orchestrator.storage.uris import redact_spec
+from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.protos import controller_pb2 as pb
 from ripieno.protos.controller_pb2_grpc import add_ControllerServicer_to_server
 
@@ -67,6 +70,8 @@ SERVER_OPTIONS = (
     ("grpc.http2.ping_timeout_ms", 30_000),
     ("grpc.http2.max_pings_without_data", 0),
 )
+
+MAX_CACHED = 2000
 
 
 class ServiceSettings(NamedTuple):
@@ -315,3 +320,59 @@ def _count_workers_by_host(heartbeat: HeartbeatState) -> Mapping[str, int]:
         return msgspec.msgpack.decode(heartbeat.latest.frame, type=Frame).hosts
     except msgspec.DecodeError:  # an engine of another version
         return {}
+
+
+class RunDescriber:
+    """Builds `RunInfo` messages. Thread-safe."""
+
+    def __init__(self, state: Path, heartbeats: Heartbeats) -> None:
+        self._state, self._heartbeats = state, heartbeats
+        self._listed: dict[str, tuple[Entry, pb.RunInfo]] = {}
+
+    def describe(self, entry: Entry, *, full: bool = False) -> pb.RunInfo:
+        """Describe a run. `full` adds the spec, the live view's data and the outcome."""
+        info = pb.RunInfo(
+            run=entry.run,
+            status=entry.status,
+            why=sanitize_text(entry.why),
+            user=sanitize_text(entry.user),
+            priority=entry.priority,
+            submitted_s=entry.submitted_s,
+            since_s=entry.since_s,
+            progress=self._heartbeats.latest(entry.run),
+            task=_describe_task(entry),
+            waited_s=entry.waited_s,
+            evictions=entry.evictions,
+            deaths=entry.deaths,
+        )
+        if not full:
+            info.progress.ClearField("frame")
+            return info
+        with suppress(UnicodeError, OverflowError):  # stored by an earlier release
+            info.spec = msgspec.msgpack.encode(redact_spec(entry.spec))
+        if entry.status in FINISHED_STATUSES:
+            with suppress(Exception):  # one run's damaged files must not hide the other runs
+                outcome = load_outcome(self._state / entry.run)
+                info.outcome = b"" if outcome is None else msgspec.msgpack.encode(outcome, enc_hook=str)
+        return info
+
+    def list_runs(self, entries: Iterable[Entry]) -> pb.ListRunsResponse:
+        """Describe runs, the finished ones in full. The message of a run without heartbeats lasts until it changes."""
+        infos, live = [], self._heartbeats.get_latest()
+        for entry in entries:
+            cached, info = self._listed.get(entry.run, (None, None))
+            if info is None or cached != entry or entry.run in live:
+                info = self.describe(entry, full=entry.status in FINISHED_STATUSES)
+                if len(self._listed) >= MAX_CACHED:
+                    self._listed.clear()
+                if not info.progress.run:
+                    self._listed[entry.run] = entry, info
+            infos.append(info)
+        return pb.ListRunsResponse(runs=infos)
+
+
+def _describe_task(entry: Entry) -> str:
+    try:
+        return sanitize_text(format_task({"task": "", **entry.spec})[:MAX_SHOWN_CHARS])
+    except (AttributeError, KeyError, TypeError, ValueError):  # a damaged spec must not hide the other runs
+        return "?"

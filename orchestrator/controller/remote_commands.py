@@ -28,9 +28,8 @@ from ripieno.orchestrator.controller.queue import Entry
 from ripieno.orchestrator.controller.rpc_authorization import GuardedService, require_role
 from ripieno.orchestrator.controller.submissions import make_secrets_environment
 from ripieno.orchestrator.replay.model_download import is_mlflow_reference
-from ripieno.orchestrator.storage.recent_state_folders import DEFAULT_STATE
 from ripieno.orchestrator.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
-from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
+from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE, LAST, NoSuchRun, find_run
 from ripieno.protos import controller_pb2 as pb
 
 OUTPUT = "ripieno-command-output"

@@ -16,8 +16,7 @@ from ripieno.orchestrator.controller.engine_processes import get_log_path, get_r
 from ripieno.orchestrator.controller.queue import Entry, Queue
 from ripieno.orchestrator.controller.submissions import get_submission_path
 from ripieno.orchestrator.controller.team_policy import TeamPolicy, load_setting
-from ripieno.orchestrator.deletion.delete_runs import empty_trash, find_obstacles, move_to_trash
-from ripieno.orchestrator.deletion.run_dependencies import KnownRun, RunGraph
+from ripieno.orchestrator.deletion import KnownRun, RunGraph, empty_trash, find_obstacles, move_to_trash
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.storage.run_lookup import list_run_folders

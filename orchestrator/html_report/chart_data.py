@@ -1,18 +1,24 @@
-"""Chart data accumulated from a run's journal: metrics, rounds and worker activity."""
+"""Chart data accumulated from a run's journal in constant memory: metrics, rounds and worker activity."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from ripieno.orchestrator.core.records import CONTROL, WORKER, Actions, Counts, EventBatch, Joined, Left
-from ripieno.orchestrator.html_report.downsampling import Curve, Point
-from ripieno.orchestrator.html_report.worker_timeline import Timeline
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.strategies.worker_metrics import HOOK_PREFIXES
-from ripieno.orchestrator.summary.result_classifier import ResultClassifier
+from ripieno.orchestrator.summary.result_classifier import ResultClassifier, Verdict
+
+CELLS = 240
+"""Maximum number of cells. After a few seconds, more than half of them are in use."""
+
+FIRST_CELL_S = 2.0**-6
 
 EVALUATION_PREFIXES = ("test_", "validation_")
 """Prefixes of evaluation metrics."""
@@ -21,6 +27,52 @@ ENTROPY = "entropy/"
 """Prefix of the policy entropy metrics."""
 
 PLOTTED_PREFIXES = (*EVALUATION_PREFIXES, ENTROPY, *HOOK_PREFIXES)
+
+MAX_POINTS = 800
+
+
+@dataclass(slots=True)
+class Timeline:
+    """Activity of each worker over time.
+
+    Attributes:
+        spent_s: Seconds in each cell, by worker and verdict.
+        answers: Number of results, by worker and verdict.
+
+    Cost: about 2 µs per result and 6 kB per worker.
+    """
+
+    cell_s: float = FIRST_CELL_S
+    spent_s: dict[str, dict[Verdict, list[float]]] = field(default_factory=dict)
+    answers: dict[str, Counter[Verdict]] = field(default_factory=dict)
+
+    def add(self, worker: str, start_s: float, end_s: float, verdict: Verdict, *, is_counted: bool = True) -> None:
+        """Add a work item, after `reach(end_s)`. Only quorum work (`is_counted`) counts toward lateness."""
+        self.answers.setdefault(worker, Counter())[verdict] += is_counted
+        spent_s = self.spent_s.setdefault(worker, {}).setdefault(verdict, [0.0] * CELLS)
+        for cell, part_s in split_into_cells(max(start_s, 0.0), end_s, self.cell_s):
+            spent_s[cell] += part_s
+
+    def late(self, worker: str) -> float:
+        """Return the fraction of the worker's results that were late."""
+        answers = self.answers.get(worker, Counter())
+        return answers[Verdict.LATE] / (answers.total() or 1)
+
+    def extend_to(self, now_s: float) -> None:
+        """Double the cell length until the cells cover `now_s`."""
+        while now_s > CELLS * self.cell_s:
+            self.cell_s *= 2
+            for cells in (cells for by_verdict in self.spent_s.values() for cells in by_verdict.values()):
+                joined = [first + other for first, other in zip(cells[::2], cells[1::2], strict=True)]
+                cells[:] = joined + [0.0] * (CELLS // 2)
+
+
+def split_into_cells(start_s: float, end_s: float, cell_s: float) -> Iterator[tuple[int, float]]:
+    """Yield (cell, seconds) for each cell that the interval overlaps."""
+    for cell in range(int(start_s / cell_s), min(int(end_s / cell_s), CELLS - 1) + 1):
+        part_s = min(end_s, (cell + 1) * cell_s) - max(start_s, cell * cell_s)
+        if part_s > 0:
+            yield cell, part_s
 
 
 @dataclass(slots=True)
@@ -74,3 +126,55 @@ def read_history(folder: Path) -> JournalFollower[History]:
     follower = JournalFollower(read_run(folder), History)
     follower.read_new_records()
     return follower
+
+
+class Point(NamedTuple):
+    """A metric's value, with its time on the run's clock and its step."""
+
+    at_s: float
+    value: float
+    step: int = 0
+
+
+@dataclass(slots=True)
+class Curve:
+    """A time series that keeps the minimum and maximum of each group of neighbors, so that no peak is lost.
+
+    Groups grow with the run, so at most `MAX_POINTS` points are kept. Cost: 1 µs per point.
+    """
+
+    _groups: list[tuple[Point, Point]] = field(default_factory=list)
+    _size: int = 1  # points in a full group
+    _last_group_size: int = 0
+
+    def add(self, point: Point) -> None:
+        """Append a point. Points must arrive in time order."""
+        if self._last_group_size < self._size and self._groups:
+            lowest, highest = self._groups[-1]
+            self._groups[-1] = (
+                point if point.value < lowest.value else lowest,
+                point if point.value > highest.value else highest,
+            )
+            self._last_group_size += 1
+            return
+        if len(self._groups) == MAX_POINTS // 2:
+            self._groups = [_merge_groups(*pair) for pair in zip(self._groups[::2], self._groups[1::2], strict=True)]
+            self._size *= 2
+        self._groups.append((point, point))
+        self._last_group_size = 1
+
+    def __bool__(self) -> bool:
+        return bool(self._groups)
+
+    @property
+    def points(self) -> Sequence[Point]:
+        """The kept points in time order."""
+        return [point for group in self._groups for point in sorted(set(group))]
+
+
+def _merge_groups(first: tuple[Point, Point], other: tuple[Point, Point]) -> tuple[Point, Point]:
+    return min(first[0], other[0], key=_get_value), max(first[1], other[1], key=_get_value)
+
+
+def _get_value(point: Point) -> float:
+    return point.value

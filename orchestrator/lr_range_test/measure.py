@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import sqrt
 from tempfile import TemporaryDirectory
 from typing import TypeAlias
 
 from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.errors import BadInput, RunFailed
-from ripieno.orchestrator.lr_range_test.result import RangeTestResult
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.searching.space_discretization import build_config, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space
@@ -19,11 +20,17 @@ from ripieno.orchestrator.spec.train import Schedule, Train
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start
 from ripieno.orchestrator.verbs.search.preflight import get_trial_defaults
-from ripieno.trainers.training.lr_range_curve import RangeCurve
+from ripieno.trainers.training.lr_range_curve import Point, RangeCurve
 
 LOW, HIGH, STEPS = 1e-6, 10.0, 100
 FACTOR = (HIGH / LOW) ** (1 / (STEPS - 1))
 MIN_STEPS = 5  # after this many steps, a non-finite loss is attributed to the learning rate
+
+RANGE_RATIO = 10.0
+"""Ratio between the upper and lower ends of the suggested range.
+
+Source: Smith 2018, "A disciplined approach to neural network hyper-parameters: part 1", arXiv:1803.09820, section 4.
+"""
 
 
 class RangeTestUnsupported(BadInput):
@@ -132,3 +139,31 @@ def _build_test_spec(spec: Spec, state: str) -> Spec:
         evaluate_every=EveryRounds(rounds=1_000_000_000),
     )
     return spec.model_copy(update={"state": state, "storage": None, "tracking": Tracking(enabled=False)})
+
+
+@dataclass(frozen=True, slots=True)
+class RangeTestResult:
+    """The smoothed loss curve up to divergence, and `most`, the learning rate at its minimum."""
+
+    points: Sequence[Point]
+    most: float
+
+    @property
+    def least(self) -> float:
+        return self.most / RANGE_RATIO
+
+    @property
+    def best(self) -> float:
+        """Geometric mean of `least` and `most`."""
+        return self.most / sqrt(RANGE_RATIO)
+
+    @property
+    def search_low(self) -> float:
+        """Lower bound for a search.
+
+        On digits, with SGD and AdamW for 2 and 10 epochs, the best rate was 2 to 23 times smaller than `most`.
+        """
+        return self.most / RANGE_RATIO**2
+
+    def is_in_range(self, learning_rate: float) -> bool:
+        return self.least <= learning_rate <= self.most

@@ -7,7 +7,7 @@ from pathlib import Path
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from ripieno.orchestrator.lr_range_test.result import RangeTestResult
+from ripieno.orchestrator.lr_range_test.measure import RangeTestResult
 
 ROWS = 8  # the plot's height in characters
 BARS = " ▁▂▃▄▅▆▇█"

@@ -10,8 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ripieno.orchestrator.core.records import Arrivals, Json
-from ripieno.orchestrator.quorum.quorum_size_grid import choose_k_grid
-from ripieno.orchestrator.quorum.round_times import RoundTimes
+from ripieno.orchestrator.quorum.round_times import RoundTimes, choose_k_grid
 
 SIDE = 24
 MIN_ROUNDS = 8

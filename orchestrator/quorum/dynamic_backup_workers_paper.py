@@ -19,8 +19,7 @@ from ripieno.orchestrator.quorum.gradient_noise import (
     estimate_variance,
 )
 from ripieno.orchestrator.quorum.requirements import Need
-from ripieno.orchestrator.quorum.round_overhead import estimate_tail
-from ripieno.orchestrator.quorum.round_times import RoundTimes
+from ripieno.orchestrator.quorum.round_times import RoundTimes, estimate_tail
 from ripieno.orchestrator.quorum.step_statistics import Step, read_step
 
 SAMPLES = 5

@@ -10,7 +10,7 @@ from ripieno.orchestrator.core.records import Decision, Evidence
 from ripieno.orchestrator.quorum.arrival_time_table import fit_order_table, parse_rank_times
 from ripieno.orchestrator.quorum.contention_detection import Contention
 from ripieno.orchestrator.quorum.requirements import Need
-from ripieno.orchestrator.quorum.round_overhead import estimate_tail
+from ripieno.orchestrator.quorum.round_times import estimate_tail
 
 
 @dataclass(frozen=True, slots=True)

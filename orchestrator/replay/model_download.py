@@ -9,10 +9,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.replay.chain_stages import find_model_folder, list_stage_folders
+from ripieno.orchestrator.replay.recorded_run import find_model_folder, list_stage_folders
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.summary.model_integrity import verify_model_file
 
 

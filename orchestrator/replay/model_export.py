@@ -10,10 +10,9 @@ from torch import nn
 from ripieno.orchestrator.environment.activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.model_references import find_models
-from ripieno.orchestrator.replay.chain_stages import find_model_folder, list_stage_folders
-from ripieno.orchestrator.replay.recorded_run import read_run
-from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
+from ripieno.orchestrator.replay.recorded_run import find_model_folder, list_stage_folders, read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Task

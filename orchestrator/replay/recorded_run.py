@@ -1,10 +1,10 @@
-"""Read-only access to a live, finished or killed run."""
+"""Read-only access to a live, finished or killed run, and to the stages of a chain."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +16,7 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment import Environment
+from ripieno.orchestrator.spec.stages import find_model_stage, list_stage_names
 from ripieno.orchestrator.spec.stored_specs import NewerBehavior, parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 
@@ -123,3 +124,15 @@ def require_folders(files: RunFolder) -> None:
         except OSError as error:
             if os.path.lexists(folder):
                 raise JournalDamaged(str(folder), 0, f"this folder cannot be read ({error.strerror})") from None
+
+
+def list_stage_folders(folder: Path) -> Sequence[Path]:
+    """Return the folders of a chain's started stages, or the run's own folder if it is not a chain."""
+    files, _, _, spec = read_run(folder)
+    names = list_stage_names(spec, files.run) if spec.then else [files.run]
+    return [files.state / name for name in names if (files.state / name).exists()]
+
+
+def find_model_folder(stages: Sequence[Path]) -> Path:
+    """Return the one of these stage folders that holds the chain's model; see `find_model_stage`."""
+    return stages[find_model_stage({stage.name: read_run(stage).spec for stage in stages})]

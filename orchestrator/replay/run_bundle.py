@@ -14,8 +14,7 @@ from ripieno.orchestrator.core.records import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
-from ripieno.orchestrator.replay.chain_stages import list_stage_folders
-from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_replayable
+from ripieno.orchestrator.replay.recorded_run import RecordedRun, list_stage_folders, read_replayable
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.uris import redact_credentials, redact_spec
 from ripieno.orchestrator.summary.outcome_file import load_outcome, save_outcome

@@ -1,9 +1,9 @@
-"""The status of a run, read from its files without locking."""
+"""The status of runs, read from their files without locking, and ranked or filtered lists of them."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,8 +13,9 @@ import psutil
 from ripieno.orchestrator.errors import JournalDamaged, JournalHeld
 from ripieno.orchestrator.journal.lock import JournalLock, LockHolder, read_lock_holder
 from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.searching.metric_direction import infer_direction
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.run_lookup import get_start_time_s
+from ripieno.orchestrator.storage.run_lookup import get_start_time_s, list_run_folders
 from ripieno.orchestrator.storage.uris import redact_credentials, redact_spec
 from ripieno.orchestrator.summary.model_integrity import are_models_unchanged, read_end_record
 from ripieno.orchestrator.summary.outcome import Outcome
@@ -113,3 +114,42 @@ def find_engine(files: RunFolder) -> LockHolder | None:
         return holder if process.create_time() <= locked_s + 1 and process.status() != psutil.STATUS_ZOMBIE else None
     except (OSError, psutil.Error):
         return None
+
+
+def list_all_runs(state: Path) -> list[Run]:
+    """Return the runs of a state folder, newest first, including damaged ones. A missing folder has none.
+
+    Cost: 1 ms per run.
+    """
+    return [read_status_or_damage(folder) for folder in list_run_folders(state)]
+
+
+def rank_runs(runs: Iterable[Run], metric: str) -> list[Run]:
+    """Return the runs that have a metric, best first: ascending for a loss, otherwise descending.
+
+    A bare name such as `accuracy` matches the test metric first, then the validation metric.
+    """
+    found = [(value, run) for run in runs if (value := _get_metric(run, metric)) is not None]
+    return [run for _, run in sorted(found, key=lambda pair: pair[0], reverse=infer_direction(metric) != "min")]
+
+
+def filter_runs(runs: Iterable[Run], conditions: Mapping[str, object]) -> list[Run]:
+    """Return the runs that match every condition. Keys are dotted spec keys, `status` or `name`."""
+    return [run for run in runs if all(_get_value(run, key) == value for key, value in conditions.items())]
+
+
+def _get_value(run: Run, key: str) -> object:
+    return getattr(run, key) if key in ("status", "name") else get_spec_value(run.spec, key)
+
+
+def get_spec_value(spec: Mapping[str, Any], key: str) -> object:
+    """Look up a dotted key, or return None if it is missing."""
+    value: Any = spec
+    for part in key.split("."):
+        value = value.get(part) if isinstance(value, Mapping) else None
+    return value
+
+
+def _get_metric(run: Run, metric: str) -> float | None:
+    named = (run.metrics.get(name) for name in (f"test_{metric}", f"validation_{metric}", metric))
+    return next((value for value in named if value is not None), None)

@@ -11,8 +11,7 @@ from ripieno.orchestrator.replay.journal_replay import replay_actions
 from ripieno.orchestrator.replay.recorded_run import read_replayable
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.summary.speed_advice import suggest_speedups
-from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
+from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 

@@ -14,7 +14,7 @@ from ripieno.orchestrator.pools.executor_interface import Execute
 from ripieno.orchestrator.pools.latency_models import Constant, Latency, Trace
 from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import Need, make_quorum
-from ripieno.orchestrator.quorum.round_overhead import Tail, read_overlap
+from ripieno.orchestrator.quorum.round_times import Tail, read_overlap
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.simulation_variants import replace_train_options, strip_metric_options
 from ripieno.orchestrator.summary.outcome import TimeSaved

@@ -1,37 +1,56 @@
-"""`ripieno replay`: recomputes a run's decisions and final weights and compares them with the journal."""
+"""`ripieno replay`: recomputes a run's decisions and final weights and compares them with the journal.
+
+Weights are bit-identical only on the type of device that computed them, so the replay uses that type.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from ripieno.cluster.gpus_and_address import count_local_gpus
+from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.interfaces import Values
+from ripieno.orchestrator.core.records import DEVICE, WORKER, Actions, EventBatch, Joined, Ref, Work
 from ripieno.orchestrator.environment.activation import activate_for_reading
-from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.errors import NoPlace, RipienoError
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.journal.records import Ended
+from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.streaming_merge import build_merge_plan, compute_merge_digest
 from ripieno.orchestrator.pools.executor_interface import Execute
-from ripieno.orchestrator.replay.chain_stages import find_model_folder, list_stage_folders
 from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, register_checksums
 from ripieno.orchestrator.replay.recompute_lost_values import Lineage
-from ripieno.orchestrator.replay.recorded_run import read_replayable, require_folders
-from ripieno.orchestrator.replay.replay_device import DeviceLog, DeviceUnavailable, open_replay_executor
+from ripieno.orchestrator.replay.recorded_run import (
+    find_model_folder,
+    list_stage_folders,
+    read_replayable,
+    require_folders,
+)
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.stored_specs import parse_stored
+from ripieno.orchestrator.spec.trainer import count_ranks
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.outcome import Replayed
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import PersistedValues
+from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.predict.strategy import Prediction
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.hash_seed import ensure_hash_seed
+from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.orchestrator.workers.working_folder import use_original_directory
 from ripieno.trainers import find_changed_sources, fingerprint
+from ripieno.trainers.devices import find_accelerator, get_device_name
 from ripieno.trainers.dry_run import describe_user_error
 from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.merging import merge_to_folder
@@ -152,3 +171,106 @@ def _describe_changes(
         yield f"the original task code ({', '.join(files_changed)} changed)"
     if splits:
         yield f"the original data (the {' and '.join(splits)} samples changed)"
+
+
+class DeviceUnavailable(RipienoError):
+    """The type of device that computed a run is not available. `problem` names both."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem)
+        self.problem = problem
+
+    def __str__(self) -> str:
+        return self.problem
+
+
+class DeviceLog:
+    """An observer that collects the devices of a run's workers: "cpu", a GPU's name, or `GPU` if that is unknown."""
+
+    def __init__(self, spec: Spec) -> None:
+        self.names: set[str] = set()
+        self._sites = spec.section.has_real_sites  # whose results are stored, not recomputed
+        self._unlabeled = GPU if spec.behavior < 2 and spec.started_on_gpus else "cpu"
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        for event in () if self._sites else batch.events:
+            if isinstance(event, Joined) and event.role == WORKER:
+                self.names.add(event.labels.get(DEVICE, self._unlabeled))
+
+
+@contextmanager
+def open_replay_executor(
+    spec: Spec, started: Started, devices: DeviceLog, values: Values
+) -> Iterator[tuple[LocalTask | None, Execute]]:
+    """Yield the task, if this process loads it, and an executor on the run's type of device.
+
+    A GPU is taken from the cluster at RAY_ADDRESS, if that is set.
+
+    Raises:
+        DeviceUnavailable: There is no such device, or the run used several types.
+    """
+    used, *others = sorted(devices.names) or ["cpu"]
+    if others:
+        raise DeviceUnavailable(f"the run computed on several types of device ({', '.join([used, *others])})")
+    if used == "cpu":
+        local = LocalTask(spec, started.paths)
+        yield local, local.execute(values)
+    elif (address := os.environ.get("RAY_ADDRESS")) and spec.started_on_gpus:
+        with _open_on_worker(spec, started, used, address, values) as execute:
+            yield None, execute
+    else:
+        gpu = find_accelerator()
+        _require_device(used, "" if gpu is None else get_device_name(gpu), "this machine")
+        if spec.trainer and (ranks := count_ranks(spec.resources.per_worker)) > count_local_gpus():
+            raise DeviceUnavailable(
+                f"each worker of the run had {ranks} GPUs, but this machine has {count_local_gpus()}"
+            )
+        local = LocalTask(spec, started.paths, GPU)
+        yield local, local.execute(values)
+
+
+def _require_device(used: str, available: str, location: str) -> None:
+    if not available or used not in (GPU, available):
+        name = "GPUs" if used == GPU else used
+        raise DeviceUnavailable(f"the run computed on {name}, but {location} has {available or 'no GPU'}")
+
+
+@contextmanager
+def _open_on_worker(spec: Spec, started: Started, used: str, address: str, values: Values) -> Iterator[Execute]:
+    from ripieno.orchestrator.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.workers.temporary_worker import CodeLocation, launch_single_worker
+
+    with ExitStack() as stack:
+        code = CodeLocation(started.folder, started.paths, started.hash_seed)
+        try:
+            worker = stack.enter_context(launch_single_worker(spec, Prestart(address), code))
+        except NoPlace as error:
+            raise DeviceUnavailable(f"the run computed on {used}, but no worker is available: {error}") from error
+        _require_device(used, worker.gpu, "the cluster's worker")
+        if spec.trainer and spec.resources.per_worker.hosts > 1:
+            raise DeviceUnavailable("each worker of the run spanned several hosts, but a replay uses one")
+        shared, stored = SharedValues(worker.folder), json.dumps(started.spec)
+
+        def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+            inputs = set(work.inputs.values())
+            for ref in inputs:
+                shared.put(ref, values.get(ref))
+            outputs, metrics = worker.call(_repeat, stored, started.paths, work, inputs=inputs, work_id=work.id)
+            for ref in outputs.values():
+                values.put(ref, {name: tensor.clone() for name, tensor in shared.get(ref).items()})
+            shared.release([*inputs, *outputs.values()])
+            return outputs, metrics
+
+        yield execute
+
+
+def _repeat(
+    folder: SharedFolder, spec: str, paths: Sequence[str], work: Work
+) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+    """Execute a work item again, on the worker."""
+    return _load_executor(folder, spec, tuple(paths))(work)
+
+
+@cache
+def _load_executor(folder: SharedFolder, spec: str, paths: tuple[str, ...]) -> Execute:
+    return LocalTask(parse_stored(json.loads(spec)), paths, GPU).execute(SharedValues(folder))

@@ -14,16 +14,15 @@ from ripieno.orchestrator.environment.activation import activate_for_reading
 from ripieno.orchestrator.errors import ValueMissing
 from ripieno.orchestrator.journal.snapshots import RestorePoint, Snapshots
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.replay.chain_stages import list_stage_folders
 from ripieno.orchestrator.replay.journal_replay import restore
 from ripieno.orchestrator.replay.model_export import NotExported, export
-from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_run
+from ripieno.orchestrator.replay.recorded_run import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.running.model_writer import ModelWriter
 from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.recent_state_folders import find_run_anywhere
 from ripieno.orchestrator.storage.run_folder import locate_part
+from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import PersistedValues
 from ripieno.orchestrator.verbs.state_machine_factory import build_core

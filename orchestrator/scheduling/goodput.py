@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
-from typing import Annotated, Literal, TypeAlias
+from itertools import chain, compress
+from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 from msgspec import Meta
@@ -13,8 +13,6 @@ from numpy.typing import NDArray
 
 from ripieno.orchestrator.scheduling.fair_share import Precedence
 from ripieno.orchestrator.scheduling.free_gpus import FreeGpus
-from ripieno.orchestrator.scheduling.marginal_gpu_value import AllocationSteps, Floats, Ints, compute_allocation_steps
-from ripieno.orchestrator.scheduling.node_placement import place_on_nodes
 from ripieno.orchestrator.scheduling.policy_types import Gpus, Job, State
 
 HORIZON_S = 300.0  # time within which a resize must pay off
@@ -24,6 +22,9 @@ UNKNOWN = (np.nan,)  # speed at the smallest size
 
 Flags: TypeAlias = NDArray[np.bool_]
 Rank: TypeAlias = Literal["left", "served"]
+
+Floats = NDArray[np.float64]
+Ints = NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,3 +173,119 @@ def _assign_leftovers(state: State, steps: AllocationSteps, placed: dict[str, Gp
         job = state.jobs[number]
         if job.id not in placed and not job.rigid and (gpus := free_gpus.allocate_packed(job.sizes[0])):
             placed[job.id] = gpus
+
+
+class AllocationSteps(NamedTuple):
+    """Allocation steps, one per row: value per GPU, GPUs added, job index and the job's resulting size."""
+
+    gain: Floats
+    gpus: Ints
+    job: Ints
+    size: Ints
+
+    def select(self, rows: Ints) -> AllocationSteps:
+        return AllocationSteps(self.gain[rows], self.gpus[rows], self.job[rows], self.size[rows])
+
+
+def compute_allocation_steps(
+    sizes: Floats, values: Floats, urgent: NDArray[np.bool_], protected: NDArray[np.bool_], groups: Ints, gpus: int
+) -> AllocationSteps:
+    """Compute the steps of each job's least concave majorant from (0, 0), so that a dip between sizes blocks no job.
+
+    Args:
+        sizes: float64 [max sizes, jobs], ascending and padded with 0.
+        values: Value of each size; -inf if it is unavailable.
+        urgent: Jobs whose first step precedes all others.
+        protected: Urgent jobs whose first step must be their smallest size.
+        groups: Group of each job. Within a group, only value decides.
+        gpus: Cluster size. Steps that can never be granted are omitted.
+    Returns:
+        Steps by descending value. Ties go to first steps, then to the earlier job.
+    """
+    jobs, cutoff, budget = np.arange(sizes.shape[1]), np.zeros(sizes.shape[1]), gpus + sizes.max()
+    size, value = np.zeros(len(jobs)), np.zeros(len(jobs))  # size and value that each job has reached
+    found: list[tuple[Floats, Floats, Ints, Floats]] = []
+    while sizes.size:
+        extra = sizes - size
+        with np.errstate(invalid="ignore", divide="ignore"):
+            slopes = (values - value) / extra
+        np.putmask(slopes, extra <= 0, -np.inf)
+        best = slopes.argmax(axis=0)
+        if not found:
+            best[protected] = 0
+        gain = slopes[best, np.arange(len(jobs))]
+        if not found:
+            gain[urgent] = np.inf
+        selected = np.flatnonzero((gain > 0) & (gain >= cutoff[jobs]))
+        jobs, best, gain = jobs[selected], best[selected], gain[selected]
+        sizes, values = sizes.take(selected, axis=1), values.take(selected, axis=1)
+        reached = sizes[best, np.arange(len(jobs))]
+        found.append((gain, reached - size[selected], jobs, reached))
+        size, value = reached, values[best, np.arange(len(jobs))]
+        if len(found) == 1:
+            for group in np.flatnonzero(np.bincount(groups[jobs], found[0][1]) >= budget):
+                in_group = groups[jobs] == group
+                cutoff[groups == group] = _find_cutoff_value(gain[in_group], found[0][1][in_group], budget)
+        sizes, values = sizes[1:], values[1:]  # every job is past its smallest size
+    gain, extra, jobs, reached = (np.concatenate(column) for column in zip(*found, strict=True))
+    return AllocationSteps(gain, extra.astype(np.int64), jobs, reached.astype(np.int64)).select(
+        _argsort_descending(gain)
+    )
+
+
+def _argsort_descending(values: Floats) -> Ints:
+    """Argsort in descending order. Equal to a stable sort but three times faster, by fixing the few ties afterward."""
+    order = np.argsort(-values)
+    follows = np.append(False, values[order][1:] == values[order][:-1])
+    equals = np.flatnonzero(follows | np.append(follows[1:], False))
+    order[equals] = order[equals][np.lexsort((order[equals], np.cumsum(~follows)[equals]))]
+    return order
+
+
+def _find_cutoff_value(values: Floats, gpus: Floats, budget: float) -> float:
+    """Return the value below which no step can be granted, judging by first steps. Later steps only raise it."""
+    order = np.argsort(-values)
+    last = values[order[np.searchsorted(np.cumsum(gpus[order]), budget)]]
+    return float(last) if np.isfinite(last) else 0.0
+
+
+def place_on_nodes(state: State, sizes: Ints, current: NDArray[np.float64]) -> tuple[dict[str, Gpus], FreeGpus]:
+    """Place each job at its new size, given the GPU counts `current` now. Return the placement and the free GPUs.
+
+    A job that keeps its size stays where it is. Multi-node jobs take empty nodes, so that no two share one; smaller
+    jobs use best fit. If there are too few empty nodes, the nodes least used by small jobs are cleared. A job that
+    still does not fit shrinks or, if it is rigid, is spread over nodes.
+    """
+    node_size, unchanged = state.gpus_per_node, (sizes > 0) & (sizes == current)
+    placed = {job.id: job.held for job in compress(state.jobs, unchanged)}
+    free = FreeGpus(state, placed.values())
+    new = np.flatnonzero((sizes > 0) & ~unchanged)
+    missing = int((-(-sizes[new] // node_size))[sizes[new] >= node_size].sum()) - free.empty_nodes
+    if missing > 0:
+        new = np.append(new, _clear_nodes(state, sizes, unchanged, placed, free, missing))
+    for number in new[np.lexsort((new, -sizes[new]))].tolist():
+        job, size = state.jobs[number], int(sizes[number])
+        gpus = free.allocate_packed(size)
+        if gpus is None and not job.rigid:
+            smaller = (free.allocate_packed(offered) for offered in reversed(job.sizes) if offered < size)
+            gpus = next(filter(None, smaller), None)
+        if gpus is None and job.rigid:
+            gpus = free.spread(size)
+        if gpus is not None:
+            placed[job.id] = gpus
+    return placed, free
+
+
+def _clear_nodes(
+    state: State, sizes: Ints, unchanged: NDArray[np.bool_], placed: dict[str, Gpus], free_gpus: FreeGpus, missing: int
+) -> Ints:
+    """Evict the small jobs from `missing` nodes and return their indices."""
+    node_size = state.gpus_per_node
+    whole = {node for job in compress(state.jobs, unchanged & (sizes >= node_size)) for node in job.held}
+    shared = (node for node, free in enumerate(free_gpus.free) if free < node_size and node not in whole)
+    cleared = set(sorted(shared, key=lambda node: (-free_gpus.free[node], node))[:missing])
+    small = np.flatnonzero(unchanged & (sizes < node_size)).tolist()
+    evicted = [number for number in small if not cleared.isdisjoint(state.jobs[number].held)]
+    for job in (state.jobs[number] for number in evicted):
+        free_gpus.release(placed.pop(job.id))
+    return np.array(evicted, dtype=np.int64)

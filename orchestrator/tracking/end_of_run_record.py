@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from ripieno.orchestrator.storage.atomic_write import read_file, write_durably
-from ripieno.orchestrator.tracking.msgpack_hooks import from_wire, to_wire
 
 FILE = "final.msgpack"
 
@@ -117,3 +116,19 @@ def load_final(folder: Path) -> FinalRecord | None:
         return msgspec.msgpack.decode(read_file(folder / FILE), type=FinalRecord, dec_hook=absolute)
     except (OSError, msgspec.DecodeError):
         return None
+
+
+def to_wire(value: Any) -> Any:
+    """Encode a Path or a Mapping, as msgspec's `enc_hook`. Raises NotImplementedError for other types."""
+    if isinstance(value, Path):
+        return str(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    raise NotImplementedError(type(value))
+
+
+def from_wire(kind: type, value: Any) -> Any:
+    """Decode a Path, as msgspec's `dec_hook`. Raises NotImplementedError for other types."""
+    if kind is Path:
+        return Path(value)
+    raise NotImplementedError(kind)

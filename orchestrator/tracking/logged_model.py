@@ -16,7 +16,7 @@ from torch import nn
 
 from ripieno.orchestrator.tracking.end_of_run_record import ModelFiles
 from ripieno.orchestrator.tracking.export_on_worker import export_on_worker
-from ripieno.orchestrator.tracking.metric_points import Point
+from ripieno.orchestrator.tracking.log_entries import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
 from ripieno.orchestrator.tracking.transformers_flavor import export_text_model, is_text_model

@@ -8,8 +8,8 @@ from mlflow.entities import Param, Run
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
 from ripieno.orchestrator.tracking.end_of_run_record import CHILD, ChildRun
+from ripieno.orchestrator.tracking.log_entries import Point
 from ripieno.orchestrator.tracking.logged_model import log_model
-from ripieno.orchestrator.tracking.metric_points import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import VALUE_LENGTH

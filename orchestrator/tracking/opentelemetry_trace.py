@@ -16,8 +16,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, set_s
 
 from ripieno.orchestrator.core.records import ClosedRound
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
-from ripieno.orchestrator.tracking.queue_time_tags import read_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags
 
 MS = 1_000_000  # in ns
 

@@ -1,8 +1,12 @@
-"""MLflow parameters from the spec, and tags from the journal's first record. Pure."""
+"""MLflow parameters from the spec, and tags from the journal's first record and the controller's queue.
+
+The controller passes its tags to the engine in an environment variable.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping
 from datetime import datetime
@@ -14,6 +18,8 @@ from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 VALUE_LENGTH = 5000  # characters; MLflow's own limits are 6,000 (parameters) and 8,000 (tags)
 NO_COMMIT = "none"
 _COMMIT = re.compile(r"\b[0-9a-f]{40}\b")
+
+VARIABLE = "RIPIENO_QUEUED"
 
 
 def make_params(spec: Json) -> dict[str, str]:
@@ -68,3 +74,27 @@ def _flatten(path: str, value: Json) -> Iterator[tuple[str, str]]:
     else:
         text = value if isinstance(value, str) else json.dumps(value)
         yield sanitize_name(path or "value"), text[:VALUE_LENGTH]
+
+
+def encode_queue_tags(user: str, waited_s: float, evictions: int, part: str) -> Mapping[str, str]:
+    """Return the environment variable for an engine that is about to start.
+
+    Args:
+        user: The user who submitted the run.
+        waited_s: The total time spent in the queue.
+        evictions: The number of times that the run was preempted.
+        part: The node pool on which the run is placed.
+    """
+    tags = {
+        "mlflow.user": user,
+        "ripieno.waited_s": f"{waited_s:.1f}",
+        "ripieno.evictions": str(evictions),
+        "ripieno.placed_on": part,
+    }
+    return {VARIABLE: json.dumps(tags)}
+
+
+def read_queue_tags() -> Mapping[str, str]:
+    """Return the queue tags of this process; empty if no controller started it."""
+    tags: dict[str, str] = json.loads(os.environ.get(VARIABLE, "{}"))
+    return tags

@@ -18,10 +18,17 @@ from ripieno.orchestrator.storage.user_log import ARTIFACTS
 from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord, ModelFiles, save_final
 from ripieno.orchestrator.tracking.log_entries import Entry, EntrySampler
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
-from ripieno.orchestrator.tracking.queue_time_tags import read_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import read_queue_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
-from ripieno.orchestrator.tracking.writer_connection import WriterConnection
-from ripieno.orchestrator.tracking.writer_messages import Entries, Goodbye, Hello, Message, ModelReady, Report
+from ripieno.orchestrator.tracking.writer_connection import (
+    Entries,
+    Goodbye,
+    Hello,
+    Message,
+    ModelReady,
+    Report,
+    WriterConnection,
+)
 
 LOG = "tracking.log"
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine

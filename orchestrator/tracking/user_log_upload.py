@@ -15,7 +15,7 @@ from mlflow.exceptions import MlflowException
 
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.user_log import ARTIFACTS, read_records
-from ripieno.orchestrator.tracking.metric_points import Point
+from ripieno.orchestrator.tracking.log_entries import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 

@@ -28,18 +28,18 @@ from ripieno.orchestrator.journal import codec
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles, ParentRun
-from ripieno.orchestrator.tracking.metric_points import Point, make_points
+from ripieno.orchestrator.tracking.log_entries import Point, make_points
 from ripieno.orchestrator.tracking.mlflow_import import import_for_metrics, import_for_models
 from ripieno.orchestrator.tracking.mlflow_preflight import ExperimentDeleted
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command
 from ripieno.orchestrator.tracking.request_timeouts import CATCHING_UP_TIMEOUT_S, adapt_timeout, raise_timeout
 from ripieno.orchestrator.tracking.run_id_file import ParentMissing, load_identity, load_recorded_s, save_identity
-from ripieno.orchestrator.tracking.writer_message_buffer import Inbox
-from ripieno.orchestrator.tracking.writer_messages import (
+from ripieno.orchestrator.tracking.writer_connection import (
     Entries,
     Goodbye,
     Hello,
+    Inbox,
     ModelReady,
     Report,
     SystemMetrics,

@@ -23,14 +23,13 @@ from ripieno.orchestrator.html_report.run_content import (
     select_headline_metrics,
 )
 from ripieno.orchestrator.progress import Frame
-from ripieno.orchestrator.replay.chain_stages import list_stage_folders
+from ripieno.orchestrator.replay.recorded_run import list_stage_folders
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.replay.site_status import SiteStatus
 from ripieno.orchestrator.result_files.chart_types import Chart
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.ui import run_page
-from ripieno.orchestrator.ui.data_source import Source
-from ripieno.orchestrator.ui.journal_readers import RunObserver
+from ripieno.orchestrator.ui.data_source import RunObserver, Source
 from ripieno.orchestrator.ui.overview import build_overview
 from ripieno.orchestrator.verbs.search.results.trial_rows import TRIALS
 

@@ -1,14 +1,24 @@
-"""Security middleware: host and origin checks, and the content security policy."""
+"""Security of the web UI: host and origin checks, the content security policy and authentication.
+
+Remote users sign in with the token in their access file, which the controller verifies.
+"""
 
 from __future__ import annotations
 
+import time
 from ipaddress import ip_address
+from pathlib import Path
+from threading import Lock
 from urllib.parse import urlsplit
 
 from starlette.datastructures import MutableHeaders
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from ripieno.orchestrator.client.access_file import ControllerUnreachable
+from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 
 PLOTLY_STYLE_HASHES = (
     "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='",  # an empty style element, to which Plotly adds rules
@@ -35,6 +45,9 @@ HEADERS = {
     "Referrer-Policy": "same-origin",  # with no-referrer, forms would send `Origin: null`
     "X-Content-Type-Options": "nosniff",
 }
+
+TOKEN_CACHE_S = 60.0
+"""Time for which a verified token is cached."""
 
 
 class SecurityMiddleware:
@@ -79,3 +92,37 @@ def is_local(host: str) -> bool:
         return host == "localhost" or ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+class Authenticator:
+    """A thread-safe cache of the tokens that a state folder's controller has verified."""
+
+    def __init__(self, state: Path) -> None:
+        self._state, self._lock = state, Lock()
+        self._known: dict[str, tuple[Client, float]] = {}  # token -> (client, expiry)
+
+    def client(self, token: str) -> Client | None:
+        """Return a client with the user's own role, or None if the controller rejects the token.
+
+        Raises ControllerUnreachable if the controller is unreachable and the token is not cached.
+        """
+        with self._lock:
+            client, until_s = self._known.get(token, (None, 0.0))
+        if client is not None and time.monotonic() < until_s:
+            return client
+        connection = client or Client(self._state, token=token)
+        try:
+            connection.cluster()
+        except TooManyRequests:
+            pass  # the controller applies the rate limit only after it has accepted the token
+        except Refused:
+            with self._lock:
+                self._known.pop(token, None)
+            return None
+        except ControllerUnreachable:
+            if client is None:
+                raise
+            return client
+        with self._lock:
+            self._known[token] = connection, time.monotonic() + TOKEN_CACHE_S
+        return connection

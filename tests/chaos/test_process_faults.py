@@ -20,7 +20,7 @@ from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.spec import load
 from ripieno.orchestrator.summary.outcome_file import load_outcome
-from ripieno.orchestrator.tracking.metric_points import Point
+from ripieno.orchestrator.tracking.log_entries import Point
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from tests.support.chaos.fault_injection import INJECTORS
 from tests.support.chaos.fault_schedules import OF_MLFLOW, SCHEDULES, draw_schedule

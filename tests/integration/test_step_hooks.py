@@ -13,7 +13,7 @@ from torch import nn
 
 from ripieno import Split, Step, Task
 from ripieno.orchestrator.html_report.chart_data import read_history
-from ripieno.orchestrator.html_report.charts import chart_hooks
+from ripieno.orchestrator.html_report.run_content import chart_hooks
 from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.preflight.validate_spec import check
 from ripieno.orchestrator.replay.weight_verification import replay

@@ -20,7 +20,7 @@ from ripieno.orchestrator.tracking.end_of_run_record import CHILD
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, open_run
 from ripieno.orchestrator.tracking.nested_runs import log_children
 from ripieno.orchestrator.tracking.run_id_file import load_identity
-from ripieno.orchestrator.tracking.writer_messages import Hello
+from ripieno.orchestrator.tracking.writer_connection import Hello
 from tests.support.tracked_runs import STARTED_MS, plain_rounds, sqlite_uri, started, stored_points, track, until
 
 pytestmark = pytest.mark.usefixtures("forked_writers")

@@ -14,7 +14,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
-from ripieno.orchestrator.tracking.queue_time_tags import encode_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
 from tests.support.tracked_runs import STARTED_MS, closed_round, sqlite_uri, started, track
 
 ROUNDS = 3

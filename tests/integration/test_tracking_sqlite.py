@@ -12,8 +12,7 @@ from mlflow import MlflowClient
 
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
-from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
-from ripieno.orchestrator.tracking.queue_time_tags import VARIABLE, encode_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import VARIABLE, encode_queue_tags, get_start_ms
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command

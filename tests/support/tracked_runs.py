@@ -19,8 +19,7 @@ from ripieno.orchestrator.pools.latency_models import Constant, Latency, Shifted
 from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.tracking import Tracker
-from ripieno.orchestrator.tracking.log_entries import EntrySampler
-from ripieno.orchestrator.tracking.metric_points import Point, make_points
+from ripieno.orchestrator.tracking.log_entries import EntrySampler, Point, make_points
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 

@@ -24,9 +24,8 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.journal.records import Resumed, Snapshot
-from ripieno.orchestrator.summary.recovery_times import Failovers
 from ripieno.orchestrator.summary.result_classifier import ResultClassifier, Verdict, compute_quantiles
-from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.summary.run_statistics import Failovers, Summary
 from tests.support.tracked_runs import closed_round, started, training
 
 NOTHING = Actions((), ())

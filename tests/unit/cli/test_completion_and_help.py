@@ -19,7 +19,7 @@ from ripieno.orchestrator.cli.inspect_runs import MAX_LISTED
 from ripieno.orchestrator.cli.log_config import log_to_stderr
 from ripieno.orchestrator.cli.shared_options import _complete_run_name
 from ripieno.orchestrator.models.model_references import SourceMissing
-from ripieno.orchestrator.storage.recent_state_folders import list_state_folders, remember_state_folder
+from ripieno.orchestrator.storage.run_lookup import list_state_folders, remember_state_folder
 from tests.support.recorded_events import make_spec
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import make, make_outcome

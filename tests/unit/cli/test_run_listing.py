@@ -16,8 +16,7 @@ import pytest
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
-from ripieno.orchestrator.replay.run_listing import list_all_runs
-from ripieno.orchestrator.replay.run_status import read_status
+from ripieno.orchestrator.replay.run_status import list_all_runs, read_status
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.summary.outcome import Outcome, TimeSaved

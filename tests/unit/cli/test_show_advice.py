@@ -10,8 +10,7 @@ from ripieno.orchestrator.pools.latency_models import Constant, Latency
 from ripieno.orchestrator.replay.speedup_advice import RunAdvice
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.summary.speed_advice import suggest_speedups
-from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory
+from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
 from tests.support.recorded_events import make_spec, simulate_run
 
 LONG = {"epochs": 4, "evaluate_every": {"epochs": 4}}

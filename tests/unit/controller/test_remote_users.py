@@ -14,10 +14,9 @@ from typer.testing import CliRunner
 from ripieno.cluster.sessions.self_signed_certificate import make_certificate
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.client.access_file import VARIABLE, Access, AccessFileInvalid
-from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.client import Client, TransferFailed, receive_output
 from ripieno.orchestrator.client.connection import SERVER_NAME
 from ripieno.orchestrator.client.errors import NotSubmitted, Refused
-from ripieno.orchestrator.client.remote_command_output import TransferFailed, receive_output
 from ripieno.orchestrator.controller import code_packages, remote_commands
 from ripieno.orchestrator.controller.admission import AdmissionRules
 from ripieno.orchestrator.controller.database import DatabaseInvalid, QueueUnusable, take_database_password

@@ -10,8 +10,7 @@ from safetensors.torch import load_file
 
 from ripieno.orchestrator.errors import RunExists
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.chain_stages import list_stage_folders
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.recorded_run import list_stage_folders, read_run
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain

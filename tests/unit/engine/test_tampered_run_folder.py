@@ -10,7 +10,7 @@ from typing import TypeAlias
 import pytest
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.replay.run_listing import list_all_runs
+from ripieno.orchestrator.replay.run_status import list_all_runs
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.summary.outcome import Outcome

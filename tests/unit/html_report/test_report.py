@@ -11,13 +11,11 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.html_report import write_report
-from ripieno.orchestrator.html_report.chart_data import History
-from ripieno.orchestrator.html_report.charts import chart_learning, chart_workers
-from ripieno.orchestrator.html_report.downsampling import Curve, Point
+from ripieno.orchestrator.html_report.chart_data import CELLS, Curve, History, Point
 from ripieno.orchestrator.html_report.html_templates import encode_script_json
 from ripieno.orchestrator.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.html_report.report import ReportSection, render_page
-from ripieno.orchestrator.html_report.worker_timeline import CELLS
+from ripieno.orchestrator.html_report.run_content import chart_learning, chart_workers
 from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.running.lifecycle import start

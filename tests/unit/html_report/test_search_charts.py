@@ -7,9 +7,8 @@ from pathlib import Path
 
 from ripieno.orchestrator.core.records import Actions, EventBatch, Row
 from ripieno.orchestrator.html_report.chart_data import History
-from ripieno.orchestrator.html_report.charts import chart_entropy
 from ripieno.orchestrator.html_report.plotly_figure import convert_chart
-from ripieno.orchestrator.html_report.run_content import load_tables
+from ripieno.orchestrator.html_report.run_content import chart_entropy, load_tables
 from ripieno.orchestrator.searching.importance import Importance, compute_importances
 from ripieno.orchestrator.searching.searcher import Scope, TrialRecord
 from ripieno.orchestrator.searching.space_parsing import read_space

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.expected_progress_rate import Progress, maximize_progress_rate
+from ripieno.orchestrator.quorum.dynamic_backup_workers import Progress, maximize_progress_rate
 from ripieno.orchestrator.quorum.round_times import RoundTimes
 from ripieno.orchestrator.quorum.step_statistics import Step
 

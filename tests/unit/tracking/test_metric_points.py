@@ -6,8 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.core.records import Row
-from ripieno.orchestrator.tracking.log_entries import Entry, Span, WorkerSpan
-from ripieno.orchestrator.tracking.metric_points import Point, make_points
+from ripieno.orchestrator.tracking.log_entries import Entry, Point, Span, WorkerSpan, make_points
 from tests.support.tracked_runs import STARTED_MS, closed_round
 
 rows = st.builds(Row, st.integers(0, 2**40), st.dictionaries(st.text(max_size=20), st.floats(), max_size=5))

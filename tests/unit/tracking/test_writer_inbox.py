@@ -6,8 +6,7 @@ import subprocess
 import sys
 
 from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord
-from ripieno.orchestrator.tracking.writer_message_buffer import Inbox
-from ripieno.orchestrator.tracking.writer_messages import Goodbye, Message, Report, encode_frame
+from ripieno.orchestrator.tracking.writer_connection import Goodbye, Inbox, Message, Report, encode_frame
 
 
 def make_stream(*messages: Message) -> io.BytesIO:

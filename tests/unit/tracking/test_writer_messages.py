@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.core.records import Row
 from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles
 from ripieno.orchestrator.tracking.log_entries import Entry
-from ripieno.orchestrator.tracking.writer_messages import (
+from ripieno.orchestrator.tracking.writer_connection import (
     Entries,
     Goodbye,
     Hello,

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.html_report.chart_data import History, read_history
-from ripieno.orchestrator.html_report.worker_timeline import CELLS, Timeline
+from ripieno.orchestrator.html_report.chart_data import CELLS, History, Timeline, read_history
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Started
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower

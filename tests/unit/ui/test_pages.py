@@ -23,10 +23,10 @@ from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.rejected_connections import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.ui.app import create_app
-from ripieno.orchestrator.ui.auth import Authenticator
 from ripieno.orchestrator.ui.data_source import Source
 from ripieno.orchestrator.ui.pages import RunPage
+from ripieno.orchestrator.ui.security import Authenticator
+from ripieno.orchestrator.ui.server import create_app
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.unit.cli.test_run_listing import append, make
 

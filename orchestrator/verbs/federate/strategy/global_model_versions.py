@@ -10,8 +10,13 @@ from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import AGGREGATOR, NONE, Counts, Json, Model, Place, Ref, Row, WorkResult
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation, read_split_sizes
-from ripieno.orchestrator.strategies.final_metrics import EVALUATED_SPLITS, FinalEvaluation
+from ripieno.orchestrator.strategies.evaluation import (
+    EVALUATED_SPLITS,
+    EVALUATIONS,
+    Evaluation,
+    FinalEvaluation,
+    read_split_sizes,
+)
 from ripieno.orchestrator.strategies.work_request import START, WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import EVALUATE_CLIENT, ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import SAMPLES

@@ -11,7 +11,7 @@ from ripieno.orchestrator.core.records import Counts, Json, Model, Ref, Row, Wor
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.space import Config
 from ripieno.orchestrator.searching.trial_score import WORST
-from ripieno.orchestrator.strategies.final_metrics import FinalEvaluation
+from ripieno.orchestrator.strategies.evaluation import FinalEvaluation
 from ripieno.orchestrator.verbs.search.strategy.retraining import Confirmation
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import (
     NON_FINITE_DATA_HINT,

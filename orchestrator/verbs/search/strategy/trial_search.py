@@ -30,8 +30,7 @@ from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearch
 from ripieno.orchestrator.searching.pareto import Scores
 from ripieno.orchestrator.searching.searcher import Searcher
 from ripieno.orchestrator.searching.trial_score import WORST, to_score
-from ripieno.orchestrator.strategies.evaluation import read_split_sizes
-from ripieno.orchestrator.strategies.final_metrics import FinalEvaluation
+from ripieno.orchestrator.strategies.evaluation import FinalEvaluation, read_split_sizes
 from ripieno.orchestrator.strategies.work_request import START
 from ripieno.orchestrator.strategies.worker_metrics import select_hook_metrics
 from ripieno.orchestrator.verbs.search.strategy.retraining import Confirmation

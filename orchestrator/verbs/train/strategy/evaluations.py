@@ -12,8 +12,7 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.evaluation import Evaluation
-from ripieno.orchestrator.strategies.final_metrics import FinalEvaluation
+from ripieno.orchestrator.strategies.evaluation import Evaluation, FinalEvaluation
 from ripieno.orchestrator.verbs.train.strategy.settings import SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.state import EvaluatedVersion, Phase, State
 

@@ -9,8 +9,7 @@ from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Ref
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
-from ripieno.orchestrator.strategies.evaluation import Evaluation
-from ripieno.orchestrator.strategies.final_metrics import FinalEvaluation
+from ripieno.orchestrator.strategies.evaluation import Evaluation, FinalEvaluation
 from ripieno.orchestrator.strategies.worker_metrics import Traffic
 from ripieno.orchestrator.verbs.train.strategy.early_stopping import BestVersion
 from ripieno.orchestrator.verbs.train.strategy.elastic_batch import BatchProgress

@@ -1,1 +1,0 @@
-"""Deletion of runs, which spares what live runs and registered models need."""
