@@ -32,7 +32,7 @@ from ripieno.orchestrator.core.records import WorkResult
 from ripieno.orchestrator.pools.event_loop import run_event_loop
 from ripieno.orchestrator.pools.in_process_pool import InlinePool
 from ripieno.orchestrator.quorum import First, Full
-from ripieno.orchestrator.searching.policy_top_k import find_most_likely
+from ripieno.orchestrator.searching.policy_metrics import find_most_likely
 from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SuccessiveHalving
 from ripieno.orchestrator.searching.space import Config

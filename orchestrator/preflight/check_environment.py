@@ -25,7 +25,7 @@ from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.workers.callback_loading import check_callbacks
-from ripieno.trainers.distributed.deepspeed_config import build_deepspeed_config, drop_placeholders
+from ripieno.trainers.distributed.settings import build_deepspeed_config, drop_placeholders
 
 WORKING_DIR_COPIES = ("runtime_resources", "working_dir_files")
 """Path below Ray's temporary folder of the copies that `--working-dir` makes."""

@@ -12,7 +12,7 @@ import torch
 
 from ripieno.orchestrator.formatting import did_you_mean
 from ripieno.orchestrator.preflight.check_step_hooks import check_hook_support
-from ripieno.orchestrator.searching.metric_direction import infer_direction
+from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec.stages import UNFINISHED, fill_stage_inputs, preview_stage
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation.stages import infer_output_model

@@ -13,7 +13,7 @@ import psutil
 from ripieno.orchestrator.errors import JournalDamaged, JournalHeld
 from ripieno.orchestrator.journal.lock import JournalLock, LockHolder, read_lock_holder
 from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.searching.metric_direction import infer_direction
+from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import get_start_time_s, list_run_folders
 from ripieno.orchestrator.storage.uris import redact_credentials, redact_spec

@@ -8,7 +8,7 @@ from heapq import nlargest
 
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy
-from ripieno.orchestrator.searching.policy_top_k import find_most_likely
+from ripieno.orchestrator.searching.policy_metrics import find_most_likely
 
 MAX_REMEMBERED = 200  # configurations within the limits that are remembered, besides as many as there are finalists
 

@@ -1,13 +1,17 @@
-"""Metrics that describe the current state of a policy."""
+"""The current state of a policy: its metrics and, by best-first search, its most probable configurations."""
 
 from __future__ import annotations
 
 from collections import Counter
-from math import log10
-from typing import TypeGuard
+from collections.abc import Iterator, Sequence
+from heapq import heappop, heappush
+from math import exp, inf, log, log10
+from typing import NamedTuple, TypeGuard
 
-from ripieno.orchestrator.searching.autohas_policy import Policy
-from ripieno.orchestrator.searching.policy_top_k import find_most_likely
+from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, is_decision_active
+from ripieno.orchestrator.searching.space_discretization import Category
+
+MAX_EXPANSIONS = 100_000  # maximum number of partial configurations to expand
 
 
 def compute_policy_metrics(policy: Policy) -> dict[str, float]:
@@ -36,3 +40,63 @@ def compute_policy_metrics(policy: Policy) -> dict[str, float]:
 
 def _is_positive(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float) and not isinstance(value, bool) and value > 0
+
+
+class RankedCell(NamedTuple):
+    """A configuration with its probability."""
+
+    cell: Cell
+    probability: float
+
+
+class _Partial(NamedTuple):
+    """A prefix of a cell. The most promising sorts first, and ties go to the longest prefix."""
+
+    cost: float  # -log of the highest probability that any completion can have
+    undecided: int
+    cell: Cell
+    spent: float  # -log of the probability so far
+
+
+def find_most_likely(policy: Policy, count: int) -> list[RankedCell]:
+    """Return up to `count` >= 1 configurations, most probable first.
+
+    Ties are in option order. Configurations with probability 0 are omitted.
+    Cost: O(count · decisions · options) without conditional decisions. With many of those, the search stops after
+        `MAX_EXPANSIONS` partial configurations and returns what it has found.
+    """
+    return [likely for likely, _ in zip(_iterate_by_probability(policy), range(count), strict=False)]
+
+
+def _iterate_by_probability(policy: Policy) -> Iterator[RankedCell]:
+    decisions = policy.decisions
+    costs = [_compute_costs(policy.probabilities(number)) for number in range(len(decisions))]
+    remaining = _bound_remaining_costs(decisions, costs)
+    queue = [_Partial(remaining[0], len(decisions), (), 0.0)]
+    for _ in range(MAX_EXPANSIONS):
+        if not queue:
+            return
+        partial = heappop(queue)
+        if not partial.undecided:
+            yield RankedCell(partial.cell, exp(-partial.spent))
+            continue
+        number = len(partial.cell)
+        options = enumerate(costs[number]) if is_decision_active(decisions[number], partial.cell) else [(NOT_MADE, 0.0)]
+        for option, cost in options:
+            if cost < inf:
+                spent = partial.spent + cost
+                # Rounded, so that ties do not depend on summation order.
+                bound = round(spent + remaining[number + 1], 12)
+                heappush(queue, _Partial(bound, partial.undecided - 1, (*partial.cell, option), spent))
+
+
+def _compute_costs(probabilities: Sequence[float]) -> list[float]:
+    return [-log(p) if p > 0 else inf for p in probabilities]
+
+
+def _bound_remaining_costs(decisions: Sequence[Category], costs: Sequence[Sequence[float]]) -> list[float]:
+    """Return, for each n, a lower bound on the cost of decisions n and later. Conditional ones count as 0."""
+    remaining = [0.0]
+    for decision, each in zip(reversed(decisions), reversed(costs), strict=True):
+        remaining.append(remaining[-1] + (min(each) if decision.parent is None else 0.0))
+    return remaining[::-1]

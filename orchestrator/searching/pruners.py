@@ -9,7 +9,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE, compute_rung_budgets
+from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE, compute_rung_budgets
 
 LAST_RUNG = 1e12  # for trials of unknown length
 

@@ -8,10 +8,10 @@ from typing import Annotated, Any
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from ripieno.orchestrator.searching.metric_direction import Mode, infer_direction
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_discretization import build_config, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, to_plain_declaration, walk_parameters
+from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.autohas import AutohasOptions
 from ripieno.orchestrator.spec.performance_options import PRECISION

@@ -18,7 +18,7 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema
 
-from ripieno.orchestrator.searching.metric_direction import Mode, infer_direction
+from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
 from ripieno.trainers.models.reserved_arguments import FROZEN
 
 

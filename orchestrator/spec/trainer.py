@@ -9,7 +9,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
 from ripieno.orchestrator.spec.shared_sections import OneOf, PerWorker, Section
-from ripieno.trainers.distributed.deepspeed_config import list_offloads
+from ripieno.trainers.distributed.settings import list_offloads
 from ripieno.trainers.yaml_reader import UnreadableYaml, load_yaml
 
 

@@ -115,7 +115,7 @@ class Throughput:
     open_s: float = 0.0
     worker_s: float = 0.0
     _closed_s: float | None = None
-    _flops: Mapping[str, float] = field(default_factory=dict)  # see `trainers.training.flops`
+    _flops: Mapping[str, float] = field(default_factory=dict)  # see `trainers.training.compute_costs`
     _peaks: dict[str, float] = field(default_factory=dict)  # peak FLOP/s by worker
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:

@@ -27,7 +27,7 @@ from ripieno.orchestrator.tracking.lineage import _describe_datasets
 from ripieno.orchestrator.verbs.common.data_leakage import warn_about_leakage
 from ripieno.orchestrator.workers.model_loading import open_previous
 from ripieno.trainers import Context, run_kind
-from ripieno.trainers.tables.encoding import decode_table
+from ripieno.trainers.tables.prediction_table import decode_table
 from ripieno.trainers.tasks.example_inputs import CallUnknown
 from tests.support import predict_tasks, standin
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool

@@ -98,7 +98,7 @@ class Krum(Rule, frozen=True):
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         from ripieno.trainers.aggregation.fedavg import average_cohort
-        from ripieno.trainers.aggregation.update_distances import compute_squared_distances
+        from ripieno.trainers.aggregation.update_statistics import compute_squared_distances
 
         updates = cohort.updates
         near = max(1, len(updates) - self.byzantine - 2)
@@ -126,7 +126,7 @@ class GeometricMedian(Rule, frozen=True):
         import torch
 
         from ripieno.trainers.aggregation.averaging import average_models
-        from ripieno.trainers.aggregation.update_distances import compute_distances_to_mean, compute_update_gram
+        from ripieno.trainers.aggregation.update_statistics import compute_distances_to_mean, compute_update_gram
 
         updates = cohort.updates
         samples = torch.tensor([update.weight for update in updates], dtype=torch.float64)

@@ -43,7 +43,7 @@ class FedAwa(Rule, frozen=True):
     def _learn_client_weights(self, cohort: Cohort) -> list[float]:
         import torch
 
-        from ripieno.trainers.aggregation.update_distances import compute_distances_to_mean, compute_update_gram
+        from ripieno.trainers.aggregation.update_statistics import compute_distances_to_mean, compute_update_gram
         from ripieno.trainers.optimizing.optimizers import make_optimizer, step_once
         from ripieno.trainers.weights.flat_layout import PARAMETERS
 

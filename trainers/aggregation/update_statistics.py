@@ -1,4 +1,4 @@
-"""Norms and coherence of a cohort's updates."""
+"""Norms, coherence and pairwise distances of a cohort's updates."""
 
 from __future__ import annotations
 
@@ -9,10 +9,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ripieno.trainers.aggregation.rule_interface import Update
 from ripieno.trainers.tensors.deterministic_sums import CHUNK, squared_distance
+from ripieno.trainers.weights.flat_layout import PARAMETERS
 
 MIN_CHUNK = 1 << 16
 """Minimum elements per client in a chunk. Below this, call overhead dominates."""
+
+MIN_SQUARED_DISTANCE = 1e-24
+"""Lower bound on squared distances, because the square root has no gradient at 0."""
 
 
 class UpdateStatistics(NamedTuple):
@@ -68,3 +73,24 @@ def iter_update_chunks(moved: Sequence[tuple[Tensor, Tensor]], dtype: torch.dtyp
         for update, (after, before) in zip(updates, moved, strict=True):
             update.copy_(after[start : start + span]).sub_(before[start : start + span])
         yield updates
+
+
+def compute_update_gram(updates: Sequence[Update]) -> Tensor:
+    """Return Δᵢ·Δⱼ with Δᵢ = yᵢ - wᵢ, as float64 [m, m]. Cost: one pass, with m² products per element."""
+    gram = torch.zeros(len(updates), len(updates), dtype=torch.float64)
+    for moved in iter_update_chunks([(one.weights[PARAMETERS], one.base[PARAMETERS]) for one in updates]):
+        gram.addmm_(moved, moved.T)
+    return gram
+
+
+def compute_squared_distances(updates: Sequence[Update]) -> Tensor:
+    """Return ‖Δᵢ - Δⱼ‖² as float64 [m, m]."""
+    gram = compute_update_gram(updates)
+    norms2 = gram.diagonal()
+    return (norms2[:, None] + norms2 - 2 * gram).clamp_min(0).fill_diagonal_(0)
+
+
+def compute_distances_to_mean(shares: Tensor, gram: Tensor) -> Tensor:
+    """Return ‖Δᵢ - Σⱼ λⱼ·Δⱼ‖ as float64 [m], where λ is `shares`."""
+    projections = gram @ shares
+    return (gram.diagonal() - 2 * projections + shares @ projections).clamp_min(MIN_SQUARED_DISTANCE).sqrt()

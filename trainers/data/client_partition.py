@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from heapq import heapify, heapreplace
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import msgspec
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, Subset
 
-from ripieno.trainers.data.client_ids import read_client_ids
-from ripieno.trainers.data.client_indices import ClientIndices, DisjointClients, SampledClients
 from ripieno.trainers.data.labels import read_classes
 from ripieno.trainers.errors import ClientIdsMissing, PartitionImpossible
 from ripieno.trainers.randomness import derive_seed
@@ -199,3 +198,92 @@ def _enforce_minimum(
                 continue
             client.append(held[number].pop())
     return [np.array(client, dtype=np.int64) for client in held]
+
+
+def read_client_ids(dataset: Dataset[Any]) -> Tensor:
+    """Return each sample's client, int64 [samples]. Clients are numbered from 0 in the order of their names.
+
+    Uses the attribute `clients` (one number or string per sample), else the method `client_of(index)`.
+
+    Raises:
+        ClientIdsMissing: The dataset has neither, or not one value per sample.
+    """
+    if isinstance(dataset, Subset):
+        owners = read_client_ids(dataset.dataset)[torch.as_tensor(dataset.indices)].numpy()
+        return torch.from_numpy(np.unique(owners, return_inverse=True)[1])
+    count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
+    if hasattr(dataset, "clients"):
+        names = np.asarray(dataset.clients)
+    elif hasattr(dataset, "client_of"):
+        names = np.asarray([dataset.client_of(index) for index in range(count)])
+    else:
+        raise ClientIdsMissing("the dataset has neither an attribute `clients` nor a method `client_of`")
+    if names.shape != (count,):
+        raise ClientIdsMissing(f"its `clients` has shape {list(names.shape)} for {count:,} samples")
+    return torch.from_numpy(np.unique(names, return_inverse=True)[1])
+
+
+class ClientIndices(Protocol):
+    """Maps a client number, from 0, to its ascending int64 sample indices."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, number: int) -> Tensor:
+        """Return a client's sample indices. Raises IndexError."""
+
+
+@dataclass(frozen=True, slots=True)
+class DisjointClients:
+    """Disjoint clients: their concatenated `indices`, int64 [samples], and each client's end offset in `ends`."""
+
+    indices: Tensor
+    ends: Tensor
+
+    @classmethod
+    def from_client_ids(cls, owners: Tensor, clients: int) -> DisjointClients:
+        """Build from each sample's client, int64 [samples], in [0, clients)."""
+        return cls(owners.argsort(stable=True), owners.bincount(minlength=clients).cumsum(0))
+
+    @classmethod
+    def from_parts(cls, parts: Sequence[np.ndarray[Any, Any]]) -> DisjointClients:
+        owners = np.empty(sum(map(len, parts)), dtype=np.int64)
+        owners[np.concatenate(parts)] = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
+        return cls.from_client_ids(torch.from_numpy(owners), len(parts))
+
+    def __len__(self) -> int:
+        return len(self.ends)
+
+    def __getitem__(self, number: int) -> Tensor:
+        return self.indices[self.ends[number - 1] if number else 0 : self.ends[number]]
+
+
+@dataclass(frozen=True, slots=True)
+class SampledClients:
+    """Clients that each draw `samples` samples on demand, with replacement.
+
+    Attributes:
+        classes: Sample indices of each class; a single entry if classes are ignored.
+        alpha: Dirichlet concentration, see `Drawn`; None draws in proportion to the class sizes.
+    """
+
+    clients: int
+    seed: int
+    samples: int
+    classes: Sequence[np.ndarray[Any, Any]]
+    alpha: float | None
+
+    def __len__(self) -> int:
+        return self.clients
+
+    def __getitem__(self, number: int) -> Tensor:
+        if not 0 <= number < self.clients:
+            raise IndexError(number)
+        random = np.random.default_rng(derive_seed(self.seed, "client", number))
+        sizes = np.array([len(members) for members in self.classes])
+        even = sizes / sizes.sum()
+        shares = even if self.alpha is None else random.dirichlet(self.alpha * len(sizes) * even)
+        counts = random.multinomial(self.samples, shares)
+        drawn = [
+            members[random.integers(len(members), size=n)] for members, n in zip(self.classes, counts, strict=True)
+        ]
+        return torch.from_numpy(np.sort(np.concatenate(drawn)))

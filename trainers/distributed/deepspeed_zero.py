@@ -12,12 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from ripieno.trainers.distributed.backend import Backend
-from ripieno.trainers.distributed.deepspeed_config import build_deepspeed_config
 from ripieno.trainers.distributed.loss_module import LossModule
 from ripieno.trainers.distributed.optimizer import build_gang_optimizer, record_zero_gradients
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import TrainerSettings
+from ripieno.trainers.distributed.settings import TrainerSettings, build_deepspeed_config
 from ripieno.trainers.distributed.vector_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.mixed_precision import AUTOCAST, autocast
 from ripieno.trainers.weights.flat_layout import Layout

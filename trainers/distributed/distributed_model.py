@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 
 from ripieno.trainers.distributed.backend import Backend
 from ripieno.trainers.distributed.control_flow_check import Lockstep, require_shardable
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
 from ripieno.trainers.distributed.deepspeed_zero import build_deepspeed_backend
 from ripieno.trainers.distributed.loss_module import LossModule
-from ripieno.trainers.distributed.parameter_loading import ParameterLoader
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.errors import ModelUnsupported
@@ -26,6 +27,7 @@ from ripieno.trainers.models.meta_model import build_on_meta
 from ripieno.trainers.models.model_outline import build_on_disk
 from ripieno.trainers.randomness import seed_rngs
 from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 from ripieno.trainers.weights.flat_layout import BUFFER, PARAMETERS, Layout, hash_frozen, select_frozen_overrides
@@ -37,6 +39,9 @@ BACKENDS: Mapping[str, Callable[[LossModule, Layout, TrainerSettings, Ranks], Ba
     "deepspeed": build_deepspeed_backend,
     "fsdp": build_fsdp_backend,
 }
+
+PLACEHOLDER_STD = 0.02
+"""Scale of the random values that trainable parameters have until weights are loaded. The warm-up step uses them."""
 
 
 class GangModel:
@@ -157,3 +162,39 @@ def _get_frozen(module: nn.Module, layout: Layout) -> dict[str, Tensor]:
     tensors = {place.name: place.table[place.key] for place in iter_slots(module) if place.is_parameter}
     tensors |= list_quantized_parts(module)
     return {name: tensors[name] for name in layout.frozen}
+
+
+class ParameterLoader:
+    """Allocates whole parameters on the rank's device, just before a backend shards them.
+
+    Args:
+        frozen: The frozen parameters that need values from rank 0, by name.
+        values: On rank 0, their values. Each is removed when it has been sent.
+    """
+
+    def __init__(self, ranks: Ranks, frozen: dict[str, Tensor], values: dict[str, Tensor]) -> None:
+        self._ranks, self._values = ranks, values
+        self._names = {id(parameter): name for name, parameter in frozen.items()}
+
+    def load(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Give values to those parameters that lack them, keeping their identity. Collective."""
+        for parameter in parameters:
+            if isinstance(parameter, DTensor):
+                continue
+            name = self._names.pop(id(parameter), None)
+            if name is None and not parameter.is_meta:
+                continue
+            release_freed_memory()  # of the parameters that were sharded before
+            value = torch.empty_like(parameter, device=self._ranks.device)
+            if name is None:
+                value.normal_(std=PLACEHOLDER_STD)
+            else:
+                if self._ranks.rank == 0:
+                    value.copy_(self._values.pop(name).detach().reshape(value.shape))
+                dist.broadcast(value.view(torch.uint8), 0)
+            if parameter.is_meta:
+                loaded = nn.Parameter(value, parameter.requires_grad)
+                vars(loaded).update(vars(parameter))
+                torch.utils.swap_tensors(parameter, loaded)
+            else:
+                parameter.data = value

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
+from itertools import chain
 from math import isfinite
 from typing import Any, TypeAlias
 
@@ -16,12 +18,11 @@ import msgspec
 import torch
 
 from ripieno.trainers.compression import make_codec
+from ripieno.trainers.data.batches import CPU
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
-from ripieno.trainers.distributed.federated_client_update import run_local_update
 from ripieno.trainers.distributed.optimizer import GRADIENT
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_local_parameters import can_shard, list_cuts
-from ripieno.trainers.distributed.search_trial import run_trial
 from ripieno.trainers.distributed.settings import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.distributed.train_and_eval_steps import (
     allocate_result,
@@ -33,7 +34,13 @@ from ripieno.trainers.distributed.train_and_eval_steps import (
 )
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.operations.all_reduce_replica import CUTS
-from ripieno.trainers.operations.evaluate import EvaluateParams, make_evaluation_result
+from ripieno.trainers.operations.evaluate import EvaluateParams, compute_validation_metrics, make_evaluation_result
+from ripieno.trainers.operations.federate.local_update import (
+    LocalUpdateParams,
+    check_client_metrics,
+    make_client_loader,
+    require_positive_weight,
+)
 from ripieno.trainers.operations.gradient import (
     GradientParams,
     is_scale_final,
@@ -43,18 +50,134 @@ from ripieno.trainers.operations.gradient import (
 )
 from ripieno.trainers.operations.local_steps import LocalStepsParams, compute_reach
 from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.search.trial import (
+    SegmentTotals,
+    TrialParams,
+    compute_segment_metrics,
+    iter_segment_steps,
+    make_initial_weights,
+)
 from ripieno.trainers.operations.update_compression import COMPRESSION, compress_output
 from ripieno.trainers.operations.worker_warm_up import PrepareParams
 from ripieno.trainers.optimizing.optimizers import set_options
+from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tensors.deterministic_sums import squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.backward import iter_loss_scales
+from ripieno.trainers.training.backward import BackwardOptions, iter_loss_scales
+from ripieno.trainers.training.compute_costs import count_flops, measure_workload
 from ripieno.trainers.training.epoch_batches import get_block
-from ripieno.trainers.training.flops import count_flops, measure_workload
+from ripieno.trainers.training.local_training import TrainingResult
+from ripieno.trainers.training.options import StepOptions, encode_options
 from ripieno.trainers.training.worker_context import Context, allocate_private
 from ripieno.trainers.weights.flat_layout import PARAMETERS, select_counters, select_mutable
 from ripieno.trainers.weights.resident_placeholder import split_local_inputs
 
 GangOperation: TypeAlias = Callable[[Mapping[str, Tensors], Mapping[str, Json], Context, Gang], Outputs]
+
+
+def run_local_update(
+    inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang
+) -> Outputs:
+    """Run the "local_update" operation with each batch split among the ranks.
+
+    Control variates, the proximal term and DP-SGD are not supported.
+
+    Raises:
+        ClientDiverged, ClientTooSmall, WeightsMismatch.
+    Exact: equals one process up to summation order.
+    """
+    request, ranks, weights = msgspec.convert(params, LocalUpdateParams), gang.ranks, inputs["weights"]
+    assert not request.control, "control variates need a single-process worker"
+    assert not request.proximal, "the proximal term needs a single-process worker"
+    assert request.privacy is None, "DP-SGD needs a single-process worker"
+    training = msgspec.structs.replace(parse_training(params), optimizer=request.optimizer)
+    data = make_client_loader(request, context)
+    model = gang.model(request.model, training, context, weights)
+    model.load(weights)
+    model.engine.shards.read_optimizer_state({})
+    steps: list[tuple[float, float]] = []
+    with seed_rank(context, ranks):
+        for batch in chain.from_iterable(map(data.steps, range(request.epochs))):
+            lost, weight, interrupted = run_gang_step(model, batch, BackwardOptions(), 1.0, context, ranks).tolist()
+            steps.append((lost / weight if weight else 0.0, weight))
+            if interrupted or len(steps) == request.stop_after:
+                break
+    losses, counted = torch.tensor(steps, dtype=torch.float64).unbind(1)
+    trained = TrainingResult(losses, counted, data.batches)
+    require_positive_weight(request, trained)
+    update = allocate_result(model, select_mutable(weights), context, ranks)
+    model.engine.shards.write(update[PARAMETERS])
+    ranks.barrier()
+    norm2 = ranks.broadcast_object(
+        squared_distance(update[PARAMETERS], weights[PARAMETERS]) if ranks.rank == 0 else None
+    )
+    return {"update": update}, check_client_metrics(request, trained, len(data.indices), norm2)
+
+
+def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
+    """Run the "trial" operation with each batch split among the ranks.
+
+    The output "optimizer" holds per-element state as flat [P] vectors. Running out of memory ends the ranks, and the
+    worker reports it.
+
+    Raises:
+        WeightsMismatch, OptimizerInvalid, ModelUnsupported, BlockMissing.
+    Exact: equals one process up to summation order.
+    """
+    request, ranks = msgspec.convert(params, TrialParams), gang.ranks
+    training = msgspec.structs.replace(
+        parse_training(params), optimizer=request.optimizer, **encode_options(request, StepOptions)
+    )
+    own = context.with_seed(derive_seed(context.seed, "trial", request.number))
+    weights = inputs["weights"] if "weights" in inputs else _initialize_weights(request, context, ranks)
+    model = gang.model(request.model, training, context, weights)
+    model.load(weights)
+    shards = model.engine.shards
+    shards.read_optimizer_state(inputs.get("optimizer", {}))
+    seen = _train_segment(request, model, own, ranks)
+    value = allocate_result(model, weights, context, ranks)
+    shards.write(value[PARAMETERS])
+    ranks.barrier()
+
+    def validate(count: int) -> Mapping[str, float]:
+        collected = collect_across_ranks(model, Split.VALIDATION, range(count), own, ranks)
+        return compute_validation_metrics(collected, own, request.metric)
+
+    sizes = {name: float(value[PARAMETERS].numel()) for name in request.costs}  # gangs support no other cost
+    metrics = sizes | compute_segment_metrics(
+        request, seen, compute_gang_norm2(value, ranks), validate, own.samples(Split.VALIDATION)
+    )
+    if metrics["diverged"] or "beaten" in metrics:
+        return {}, metrics
+    if request.last:
+        return {"weights": value}, metrics
+    memory = context.room(shards.describe_optimizer_state())
+    shards.write_optimizer_state(memory)
+    ranks.barrier()
+    return {"weights": value, "optimizer": memory}, metrics
+
+
+def _train_segment(request: TrialParams, model: GangModel, own: Context, ranks: Ranks) -> SegmentTotals:
+    """Train the segment, stopping at the first non-finite loss."""
+    samples, weight, lost = 0, 0.0, 0.0
+    for number, batch in iter_segment_steps(request, own, model.engine.shards.optimizer):
+        with seed_rank(own.for_work(number), ranks):
+            of_batch, weighs, _ = run_gang_step(model, batch, BackwardOptions(), 1.0, own, ranks).tolist()
+        samples, weight, lost = samples + len(batch), weight + weighs, lost + of_batch
+        if not isfinite(lost):
+            break
+    return SegmentTotals(samples, weight, lost)
+
+
+def _initialize_weights(request: TrialParams, context: Context, ranks: Ranks) -> Tensors:
+    """Initialize weights on rank 0 and share them with the other ranks."""
+    initial = make_initial_weights(request, replace(context, device=CPU)) if ranks.rank == 0 else {}
+    buffers = context.room(initial)
+    for name, tensor in initial.items():
+        buffers[name].copy_(tensor)
+    ranks.barrier()
+    return ranks.broadcast_tensors(buffers)
 
 
 def compute_gradient(

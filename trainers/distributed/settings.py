@@ -1,17 +1,25 @@
-"""A gang's training settings."""
+"""A gang's training settings, and the configuration passed to DeepSpeed. Imports neither torch nor DeepSpeed."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
 from ripieno.trainers.compute_options import Precision
-from ripieno.trainers.distributed.deepspeed_config import drop_placeholders
 from ripieno.trainers.training.options import StepOptions
 
 UNSHARDED_HINT = "Use ddp or {deepspeed: {stage: 1}}"
 """Advice for models whose weights or gradients cannot be sharded."""
+
+AUTO = "auto"
+"""Placeholder, as in transformers, for a value that comes from the spec or from DeepSpeed's defaults."""
+
+OFFLOADS = ("offload_param", "offload_optimizer")
+
+MANAGED_KEYS = ("train_batch_size", "gradient_accumulation_steps", "optimizer", "scheduler", "bf16", "fp16")
+"""Keys that the spec also sets and that Ripieno implements itself."""
 
 
 class TrainerSettings(StepOptions, frozen=True):
@@ -41,3 +49,39 @@ class TrainerSettings(StepOptions, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.engine} at stage {self.options['stage']}" if "stage" in self.options else self.engine
+
+
+def drop_placeholders(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a configuration without its "auto" values and without offloads to no device."""
+    explicit = {
+        key: drop_placeholders(value) if isinstance(value, dict) else value
+        for key, value in config.items()
+        if value != AUTO
+    }
+    return {key: value for key, value in explicit.items() if not (key in OFFLOADS and _offloads_nothing(value))}
+
+
+def list_offloads(config: Mapping[str, Any]) -> list[str]:
+    """Return those of OFFLOADS that a configuration turns on."""
+    zero = drop_placeholders(config).get("zero_optimization")
+    return [key for key in OFFLOADS if isinstance(zero, dict) and key in zero]
+
+
+def build_deepspeed_config(options: Mapping[str, Any], clip_norm: float | None, autocast: str) -> dict[str, Any]:
+    """Build the complete configuration from the options `stage` and `config`. `autocast` is a dtype's name, or ""."""
+    given = {key: value for key, value in drop_placeholders(options["config"]).items() if key not in MANAGED_KEYS}
+    return {
+        **given,
+        "train_micro_batch_size_per_gpu": 1,  # required but unused
+        "managed_gradient_accumulation": False,
+        "gradient_clipping": clip_norm or 0.0,
+        "zero_allow_untested_optimizer": True,
+        "zero_force_ds_cpu_optimizer": False,
+        "steps_per_print": 2**62,
+        **({"torch_autocast": {"enabled": True, "dtype": autocast}} if autocast else {}),
+        "zero_optimization": {**given.get("zero_optimization", {}), "stage": options["stage"]},
+    }
+
+
+def _offloads_nothing(offload: Any) -> bool:
+    return offload is None or (isinstance(offload, dict) and offload.get("device", "none") == "none")

@@ -9,18 +9,20 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import default_collate
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset, default_collate
 
 from ripieno.trainers.data.batches import load_samples
 from ripieno.trainers.data.fingerprint import fingerprint_batch
-from ripieno.trainers.dry_run.dataset_checks import (
-    DRY_RUN_SAMPLES,
-    diagnose_dataset,
-    find_cheap_labels,
-    pick_spaced_indices,
+from ripieno.trainers.data.labels import LABEL_ATTRIBUTES
+from ripieno.trainers.data.sharded_dataset import count_random_access
+from ripieno.trainers.dry_run.errors import (
+    USER_ERRORS,
+    CheckFailed,
+    TooFewSamples,
+    describe_batch,
+    describe_user_error,
+    report_user_errors,
 )
-from ripieno.trainers.dry_run.error_descriptions import describe_batch, describe_user_error
-from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples, report_user_errors
 from ripieno.trainers.dry_run.hidden_state_check import ModelPair
 from ripieno.trainers.dry_run.inputs_and_findings import DryRunPlan
 from ripieno.trainers.errors import MetricsInvalid, NotVectorizable
@@ -42,6 +44,9 @@ from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tasks.task import Task
 from ripieno.trainers.training.vmap_passes import check_vmap
 from ripieno.trainers.training.worker_context import Context
+
+DRY_RUN_SAMPLES = 8
+"""Samples in a dry-run batch, spread over the split. If these fail, a full batch decides."""
 
 
 def count_samples(context: Context, split: Split) -> int:
@@ -251,3 +256,55 @@ def _diagnose_loss(loss: object) -> str:
     if not bool(loss.isfinite()):
         return f"{loss.item()} at the initial weights: check the data and the model's initialization"
     return ""
+
+
+def diagnose_dataset(dataset: object) -> str:
+    """Explain why this is not a map-style dataset, as a predicate that follows "data(…)"; "" if it is one."""
+    advice = "return a map-style dataset with __len__ and __getitem__"
+    if dataset is None:
+        return f"returned None; {advice}"
+    if isinstance(dataset, DataLoader):
+        return "returned a DataLoader; return the dataset itself, because Ripieno makes the batches"
+    if isinstance(dataset, IterableDataset):
+        kind = f"{_describe_type(dataset)}, an IterableDataset, whose samples cannot be indexed"
+        return f"returned {kind}; {advice}. For streamed data, use ripieno.data.Shards, which loads one shard at a time"
+    if hasattr(dataset, "iloc"):  # pandas: len() counts rows, but [] selects columns
+        return (
+            f"returned {_describe_type(dataset)}, which is indexed by column; return TensorDataset(inputs, "
+            "targets) instead"
+        )
+    if isinstance(dataset, Mapping):
+        return f"returned {_describe_type(dataset)}, which is indexed by key; {advice}"
+    missing = [name for name in ("__len__", "__getitem__") if not hasattr(dataset, name)]
+    return f"returned {_describe_type(dataset)}, which has no {' and no '.join(missing)}; {advice}" if missing else ""
+
+
+def pick_spaced_indices(dataset: Dataset[Any], count: int) -> Tensor:
+    """Return up to `count` >= 1 indices, evenly spaced over the samples that allow cheap random access."""
+    samples = count_random_access(dataset)
+    if samples <= count:
+        return torch.arange(samples)
+    return torch.linspace(0, samples - 1, count, dtype=torch.float64).round().long()
+
+
+def find_cheap_labels(dataset: Dataset[Any]) -> Tensor | None:
+    """Return the class labels, int64 [samples], if they are available without loading samples; else None."""
+    if isinstance(dataset, Subset):
+        inner = find_cheap_labels(dataset.dataset)
+        return None if inner is None else inner[torch.as_tensor(dataset.indices)]
+    try:
+        found = next((getattr(dataset, name) for name in LABEL_ATTRIBUTES if hasattr(dataset, name)), None)
+        if found is None and type(dataset) is TensorDataset:
+            found = dataset.tensors[-1]
+        labels = torch.as_tensor(found)
+    except Exception:  # a user's property may raise anything, and the run may never need it
+        return None
+    classes = labels.dim() == 1 and not (
+        labels.is_floating_point() or labels.is_complex() or labels.dtype == torch.bool
+    )
+    return labels.long() if classes else None
+
+
+def _describe_type(dataset: object) -> str:
+    name = type(dataset).__name__
+    return f"{'an' if name[:1] in 'AEIOU' else 'a'} {name}"

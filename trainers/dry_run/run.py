@@ -17,7 +17,7 @@ from ripieno.trainers.determinism import Determinism, get_determinism, set_deter
 from ripieno.trainers.distributed.control_flow_check import Lockstep
 from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.dry_run import checks
-from ripieno.trainers.dry_run.dataset_checks import DRY_RUN_SAMPLES, pick_spaced_indices
+from ripieno.trainers.dry_run.checks import DRY_RUN_SAMPLES, pick_spaced_indices
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples
 from ripieno.trainers.dry_run.hidden_state_check import ModelPair, build_model_pair, require_no_hidden_state
 from ripieno.trainers.dry_run.hook_checks import check_hooks

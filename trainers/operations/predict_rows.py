@@ -16,8 +16,7 @@ from ripieno.trainers.data.arrow.dataset import ArrowData, map_columns
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.operations.initial_state import initialize
 from ripieno.trainers.operations.operation_type import Json, Outputs
-from ripieno.trainers.tables.encoding import encode_table
-from ripieno.trainers.tables.prediction_columns import INDEX, make_table
+from ripieno.trainers.tables.prediction_table import INDEX, encode_table, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.predictions import Targets, predicting

@@ -18,8 +18,7 @@ from torch.utils.data import Dataset, default_collate
 from ripieno.trainers.compute_options import Precision
 from ripieno.trainers.data.batch_loader import BatchLoader
 from ripieno.trainers.data.batches import CPU, Collate, load_batch, move_batch
-from ripieno.trainers.data.client_indices import ClientIndices
-from ripieno.trainers.data.client_partition import Partition, partition_dataset
+from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
 from ripieno.trainers.data.fingerprint import fingerprint_dataset
 from ripieno.trainers.data.labels import read_labels
 from ripieno.trainers.data.sharded_dataset import count_random_access

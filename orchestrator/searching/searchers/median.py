@@ -12,7 +12,7 @@ from ripieno.orchestrator.searching.distinct_configurations import Configs, Prop
 from ripieno.orchestrator.searching.model_based_sampler import Startup
 from ripieno.orchestrator.searching.samplers import SAMPLERS, Propose
 from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment, TrialRecord
-from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE
+from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST
 
 

@@ -1,24 +1,33 @@
-"""`pbt`: population-based training."""
+"""`pbt`: population-based training.
+
+Its PB2 variant chooses a member's next hyperparameters from a Gaussian process of recent score improvements.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from math import log, sqrt
 from random import Random
 from typing import Annotated, Literal
+from warnings import catch_warnings
 
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.population_based_bandits import MAX_GAINS, MIN_GAINS, Gain, suggest_pb2
 from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.space import Choice, Config, Domain, Float, Int, Space
-from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE
+from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST, rank_trials
+from ripieno.orchestrator.searching.unit_cube_encoding import count_dimensions, decode_point, encode_config
 
 FACTORS = (0.8, 1.2)
 
 
 MAX_FAILURES = 3  # failed segments after which a member is dropped
+
+MIN_GAINS, MAX_GAINS = 8, 200  # observations: the minimum for a fit, and how many of the newest are used
+UCB_CANDIDATES = 500  # random candidates, of which the best is taken
+CLIP_SIGMAS = 2.0  # observations are clipped to this many standard deviations
 
 
 class Member(Struct):
@@ -218,3 +227,44 @@ def _perturb_integer(domain: Int, value: int, factor: float) -> int:
     if moved == value:
         moved += 1 if factor > 1 else -1
     return min(max(moved, domain.low), domain.high)
+
+
+class Gain(Struct):
+    """Score improvement `per_epoch` under a configuration, starting at fraction `at` of the whole training."""
+
+    config: dict[str, Json]
+    at: float
+    per_epoch: float
+
+
+def suggest_pb2(
+    space: Space, gains: Sequence[Gain], running: Sequence[Config], progress: float, random: Random
+) -> Config:
+    """Return the configuration with the highest upper confidence bound of a Gaussian process over time and settings.
+
+    The uncertainty is computed as if the running configurations had finished, so that members do not try the same one.
+    Needs at least `MIN_GAINS` gains.
+    Source: Parker-Holder et al. 2020, arXiv:2002.02518 (PB2), with Ray Tune's constants and scikit-learn's Gaussian
+        process. Ours: time is an ordinary input, and the best of `UCB_CANDIDATES` random points is taken.
+    Cost: about 50 ms.
+    """
+    import numpy as np
+    from sklearn.gaussian_process import GaussianProcessRegressor
+    from sklearn.gaussian_process.kernels import RBF, ConstantKernel, WhiteKernel
+    from threadpoolctl import threadpool_limits
+
+    parameters, looked_at = space.parameters, gains[-MAX_GAINS:]
+    inputs = np.array([[gain.at, *encode_config(parameters, gain.config)] for gain in looked_at])
+    rates = np.array([gain.per_epoch for gain in looked_at])
+    outputs = np.clip((rates - rates.mean()) / (rates.std() or 1.0), -CLIP_SIGMAS, CLIP_SIGMAS)
+    points = [[random.random() for _ in range(count_dimensions(parameters))] for _ in range(UCB_CANDIDATES)]
+    queries = np.array([[progress, *point] for point in points])
+    busy = np.array([[progress, *encode_config(parameters, config)] for config in running]).reshape(-1, inputs.shape[1])
+    kernel = ConstantKernel() * RBF([1.0] * inputs.shape[1], (0.05, 20.0)) + WhiteKernel(0.1, (1e-3, 2.0))
+    with threadpool_limits(1), catch_warnings(action="ignore"):  # hide warnings about kernel parameters at their bounds
+        process = GaussianProcessRegressor(kernel, random_state=0).fit(inputs, outputs)
+        later = GaussianProcessRegressor(process.kernel_, optimizer=None)
+        later.fit(np.vstack([inputs, busy]), np.zeros(len(inputs) + len(busy)))
+        width = sqrt(0.2 + max(0.0, log(0.4 * len(inputs))))
+        bound = process.predict(queries) + width * later.predict(queries, return_std=True)[1]
+    return decode_point(parameters, points[int(bound.argmax())])

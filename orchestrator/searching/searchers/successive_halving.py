@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from ripieno.orchestrator.searching.distinct_configurations import Configs, Proposals, sample_uniform
 from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
-from ripieno.orchestrator.searching.successive_halving_rungs import (
+from ripieno.orchestrator.searching.successive_halving_brackets import (
     Eta,
     compute_rung_budgets,
     count_survivors,

@@ -16,7 +16,7 @@ from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.train import Train
 from ripieno.orchestrator.spec.trainer import DeepspeedOptions, count_ranks
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
-from ripieno.trainers.distributed.deepspeed_config import AUTO, OFFLOADS, drop_placeholders, list_offloads
+from ripieno.trainers.distributed.settings import AUTO, OFFLOADS, drop_placeholders, list_offloads
 from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE
 from ripieno.trainers.training.options import StepOptions, encode_options
 

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from ripieno.orchestrator.core.records import NONE, Counts, Model, Place, Ref, Row, Work, WorkerAvailability, WorkResult
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.metric_direction import Mode
+from ripieno.orchestrator.searching.trial_score import Mode
 from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation, read_split_sizes
 from ripieno.orchestrator.strategies.work_request import START, WorkRequest
 

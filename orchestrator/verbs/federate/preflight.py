@@ -194,7 +194,7 @@ def _count_samples(dataset: Dataset[Any]) -> int:
 
 
 def _check_client_ids(train: Dataset[Any], clients: int) -> Iterator[Violation]:
-    from ripieno.trainers.data.client_ids import read_client_ids
+    from ripieno.trainers.data.client_partition import read_client_ids
     from ripieno.trainers.dry_run import describe_user_error
     from ripieno.trainers.errors import ClientIdsMissing
 

@@ -13,7 +13,7 @@ from ripieno.orchestrator.core.interfaces import Values
 from ripieno.orchestrator.core.records import Ref
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.storage.atomic_write import sync_folder
-from ripieno.trainers.tables.encoding import decode_table
+from ripieno.trainers.tables.prediction_table import decode_table
 
 ROW_GROUP_BYTES = 32 << 20
 

@@ -14,9 +14,9 @@ from pydantic import BaseModel
 from ripieno.orchestrator.formatting import did_you_mean
 from ripieno.orchestrator.objectives.function_server import FunctionSource
 from ripieno.orchestrator.objectives.trial_processes import PLACEHOLDER, FunctionProcess, LoadFailed, get_program_path
-from ripieno.orchestrator.searching.metric_direction import infer_direction
 from ripieno.orchestrator.searching.space import Space
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
+from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.verbs.search.constraint_validation import (

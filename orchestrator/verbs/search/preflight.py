@@ -1,10 +1,12 @@
-"""Preflight checks of `search`: model arguments and optimizer options across the space."""
+"""Preflight checks of `search`: model arguments, model construction and optimizer options across the space."""
 
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.searching.space import Space
@@ -19,18 +21,24 @@ from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
-from ripieno.orchestrator.verbs.search.preflight_models import check_search_models
 from ripieno.orchestrator.verbs.search.validation import is_valid_value
 from ripieno.orchestrator.verbs.train.preflight import check_scheduler
 from ripieno.orchestrator.verbs.train.strategy.learning_rate import count_schedule_steps
+from ripieno.trainers.models.reserved_arguments import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.options import LoopOptions, encode_options
 
 if TYPE_CHECKING:
-    from ripieno.trainers import Context
+    from ripieno.trainers import Context, Task
     from ripieno.trainers.dry_run import DryRunPlan
 
 SPACE: Keys = ("search", "space")
+
+BUDGET_S = 5.0
+"""Time budget for constructing models. The rest fail in their trials, if at all."""
+
+ARGUMENT_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
+"""Exceptions that indicate a wrong argument. Others may be caused by the meta device."""
 
 
 def get_trial_defaults(search: Search) -> TrialSettings:
@@ -140,3 +148,51 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
 def _make_config_key(plan: DryRunPlan) -> str:
     """Return a key that is equal for configurations that need not both be tried."""
     return json.dumps([plan.model, plan.batch_size, plan.optimizers["optimizer"]["name"]], sort_keys=True)
+
+
+def check_search_models(task: Task, training: TrialSettings, space: Space) -> Iterator[Violation]:
+    """Yield an error for each choice or range end under `model` that the task's model() rejects.
+
+    Models are built on torch's meta device, which has shapes but no weights. Limitations of that device are ignored.
+    Cost: one call of model() for each value.
+    """
+    from ripieno.trainers.tasks.task_loading import require_model_arguments
+
+    keys: list[Keys] = [("search", "space", *place) for place, _ in walk_parameters(space)]
+    searched = {str(place[-1]).split(".")[1] for place in keys if str(place[-1]).startswith("model.")}
+    try:
+        require_model_arguments(task, {*strip_freeze_patterns(training.model), *searched})
+    except (Exception, SystemExit):  # already reported
+        return
+    categories = discretize(space, 2)
+    checked: set[str] = set()
+    start_s = monotonic()
+    for number, config in cover_options(categories):
+        if monotonic() - start_s > BUDGET_S:
+            return
+        name, arguments = categories[number].name, training.build_model_arguments(config)
+        if (
+            not name.startswith("model.")
+            or not space.allows(config)
+            or (text := json.dumps(arguments, sort_keys=True)) in checked
+        ):
+            continue
+        checked.add(text)
+        if raised := _try_model(task, arguments):
+            call = f"{type(task).__name__}.model({name.removeprefix('model.')}={config[name]!r})"
+            yield Violation((keys[number], ("task",)), f"{format_keys(keys[number])}: {call} raises {raised}.")
+
+
+def _try_model(task: Task, arguments: Mapping[str, Any]) -> str:
+    """Return the exception that model() raises for these arguments, or ""."""
+    import torch
+
+    try:
+        with torch.device("meta"), warnings.catch_warnings(action="ignore"):
+            task.model(**strip_freeze_patterns(arguments))
+    except ARGUMENT_ERRORS as error:
+        description = f"{type(error).__name__}: {' '.join(str(error).split())}".rstrip(".")
+        return "" if "meta" in description else description
+    except Exception:  # not certainly the user's error
+        return ""
+    return ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ripieno.orchestrator.quorum import Need
-from ripieno.orchestrator.searching.metric_direction import infer_direction
+from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec.gradient_exchange import find_central_option
 from ripieno.orchestrator.spec.quorum import list_quorums_without
 from ripieno.orchestrator.spec.top_level import Spec

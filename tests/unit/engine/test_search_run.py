@@ -18,7 +18,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.model_writer import ModelWriter
 from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
-from ripieno.orchestrator.searching.pareto import compute_pareto_front
+from ripieno.orchestrator.searching.trial_score import compute_pareto_front
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome import Outcome

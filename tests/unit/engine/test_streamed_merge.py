@@ -26,7 +26,7 @@ from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.workers.pool_interface import OpenPool
 from ripieno.trainers import encode
 from ripieno.trainers.merging import Plan, merge_to_folder, method_of, open_source
-from ripieno.trainers.merging.io.resume_log import FILE as LEDGER
+from ripieno.trainers.merging.io.shard_writer import FILE as LEDGER
 from ripieno.trainers.merging.io.shard_writer import MANIFEST, UNFINISHED
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header
 

@@ -13,8 +13,7 @@ from matplotlib.axes import Axes
 from ripieno.orchestrator.core.records import Row
 from ripieno.orchestrator.result_files.chart_types import Heatmap
 from ripieno.orchestrator.verbs.federate.results.charts import MAX_CELLS, chart_client_weights
-from ripieno.orchestrator.verbs.federate.results.partition_plot import MAX_BARS, draw_histogram
-from ripieno.orchestrator.verbs.federate.results.tables import write_partition, write_rounds
+from ripieno.orchestrator.verbs.federate.results.tables import MAX_BARS, draw_histogram, write_partition, write_rounds
 
 PNG = b"\x89PNG"
 

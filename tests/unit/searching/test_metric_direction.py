@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.searching.metric_direction import GAINS, LOSSES, NEUTRAL, infer_direction
+from ripieno.orchestrator.searching.trial_score import GAINS, LOSSES, NEUTRAL, infer_direction
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 from ripieno.orchestrator.verbs.registry import get_verb

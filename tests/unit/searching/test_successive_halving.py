@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.searchers import Asha, SuccessiveHalving
-from ripieno.orchestrator.searching.successive_halving_rungs import compute_rung_budgets, count_survivors
+from ripieno.orchestrator.searching.successive_halving_brackets import compute_rung_budgets, count_survivors
 from ripieno.orchestrator.searching.trial_score import WORST, rank_trials, to_score
 from ripieno.testing.search_spaces import TRAINING
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl

@@ -19,7 +19,7 @@ from ripieno.orchestrator.searching.architecture_parameters import list_covering
 from ripieno.orchestrator.searching.autohas_policy import PolicySettings
 from ripieno.orchestrator.searching.extra_candidates import add_conservative_candidate
 from ripieno.orchestrator.searching.model_costs import ModelCosts
-from ripieno.orchestrator.searching.policy_top_k import find_most_likely
+from ripieno.orchestrator.searching.policy_metrics import find_most_likely
 from ripieno.orchestrator.searching.space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.searching.space_discretization import Category, discretize
 from ripieno.orchestrator.searching.trial_settings import TrialSettings

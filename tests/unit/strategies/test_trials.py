@@ -16,10 +16,10 @@ from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.searching.pareto import dominates
 from ripieno.orchestrator.searching.searcher import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space import Choice, Float, Option, Parameter, Space
+from ripieno.orchestrator.searching.trial_score import dominates
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import SegmentQueue, TrainingSegment, TrialPlan

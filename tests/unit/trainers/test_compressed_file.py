@@ -11,9 +11,16 @@ from scipy.stats import entropy as compute_entropy
 
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
-from ripieno.trainers.weights.compressed_file import DTYPES, CompressedModel, PackedModel, pack_model
+from ripieno.trainers.weights.compressed_file import (
+    DTYPES,
+    CompressedModel,
+    PackedModel,
+    Symbols,
+    decode_symbols,
+    encode_symbols,
+    pack_model,
+)
 from ripieno.trainers.weights.factored_tensor import Factor, FactoredTensor
-from ripieno.trainers.weights.symbol_coding import Symbols, decode_symbols, encode_symbols
 
 
 def draw(*shape):

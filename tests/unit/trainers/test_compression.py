@@ -12,7 +12,7 @@ from ripieno.testing.test_codecs import encode_vector
 from ripieno.trainers.compression import make_codec
 from ripieno.trainers.compression.chunked_encoding import describe_codes
 from ripieno.trainers.compression.codec import Shapes
-from ripieno.trainers.compression.low_rank_shapes import count_encoded_elements, split_into_matrices
+from ripieno.trainers.compression.low_rank import count_encoded_elements, split_into_matrices
 
 
 @pytest.mark.parametrize(("name", "most"), [("int8", 0.27), ("int4", 0.14), ("top_k", 0.03), ("subspace", 0.03)])

@@ -116,7 +116,8 @@ def test_run_names_and_messages_are_escaped(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "place", ["/runs/%2e%2e", "/runs/..%2foutside", "/runs/%2fetc%2fpasswd", "/..%2fapp.py", "/app.py", "/runs/a/b"]
+    "place",
+    ["/runs/%2e%2e", "/runs/..%2foutside", "/runs/%2fetc%2fpasswd", "/..%2fserver.py", "/server.py", "/runs/a/b"],
 )
 def test_no_path_leads_out_of_the_state_folder(tmp_path: Path, place: str) -> None:
     make(tmp_path / "runs", "inside", started_s=1.0)

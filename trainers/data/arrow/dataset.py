@@ -21,9 +21,9 @@ from ripieno.trainers.data.arrow.column_readers import (
     NumericColumn,
     ObjectColumn,
     make_column,
+    require_pillow,
 )
 from ripieno.trainers.data.arrow.column_selection import Nulls, Selection
-from ripieno.trainers.data.arrow.images import require_pillow
 from ripieno.trainers.data.arrow.mapped_file import MappedFile, map_data_file
 from ripieno.trainers.errors import DataInvalid, LabelsMissing, suggest_name
 from ripieno.trainers.tables.column_types import conform_batch, list_data_columns, select_schema

@@ -1,4 +1,7 @@
-"""Writer of merged models: safetensors shards streamed tensor by tensor, then their index and a manifest."""
+"""Writer of merged models: safetensors shards streamed tensor by tensor, then their index and a manifest.
+
+Completed shards are logged, which lets an interrupted merge resume.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,12 @@ import shutil
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
 
@@ -20,12 +25,12 @@ from ripieno.trainers.merging.errors import DiskTooSmall, ResultNonFinite, Sourc
 from ripieno.trainers.merging.io.checkpoint_reader import INDEX, SINGLE
 from ripieno.trainers.merging.io.config_files import copy_config_files
 from ripieno.trainers.merging.io.file_hashes import Digests
-from ripieno.trainers.merging.io.resume_log import CompletedShard, ShardLog
 from ripieno.trainers.merging.nan_checks import count_non_finite, is_finite, is_mask
 from ripieno.trainers.merging.plan import Plan
 from ripieno.trainers.merging.source_interface import Header, Source
 from ripieno.trainers.merging.streaming_merge import MergedTensor, merge
 from ripieno.trainers.merging.tensor_merge import TensorOrigin
+from ripieno.trainers.tensors.file_digest import FileDigest
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 from ripieno.trainers.weights.privacy_record import PrivacyRecord, read_privacy_record
 
@@ -36,6 +41,8 @@ SHARD_BYTES = 5_000_000_000
 
 ProgressCallback: TypeAlias = Callable[[float], None]
 """Progress callback, called after each tensor with the completed fraction. An exception stops the merge."""
+
+FILE = "whole.jsonl"
 
 
 class Interrupted(Exception):
@@ -292,3 +299,67 @@ class VerifiedSource:
             raise SourceNonFinite(self.name, name, count_non_finite(tensor), tensor.numel())
         self._digests.hash_more(tensor.nbytes)
         return tensor
+
+
+class CompletedShard(NamedTuple):
+    """A completed shard, with the origin of each of its tensors."""
+
+    sha256: str
+    tensors: Mapping[str, TensorOrigin]
+
+
+class ShardLog:
+    """A JSON Lines log with one line that identifies the merge and one line per completed shard.
+
+    The folder is emptied unless it holds completed shards of the same merge.
+
+    Attributes:
+        whole: The shards completed by an earlier attempt, by file name.
+    """
+
+    def __init__(self, folder: Path, plan: Plan) -> None:
+        self._file, merge = folder / FILE, _hash_plan(plan)
+        self.whole = _read_completed(self._file, merge)
+        if not self.whole:
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(parents=True)
+            self._file.write_text(f"{merge}\n")
+
+    def add(self, file: str, shard: CompletedShard) -> None:
+        """Record a shard whose file has been closed."""
+        with self._file.open("a") as stream:
+            stream.write(json.dumps([file, *shard]) + "\n")
+
+    def close(self) -> None:
+        """Delete the log once the merge is complete."""
+        self._file.unlink()
+
+
+def _hash_plan(plan: Plan) -> str:
+    """Hash the method, options and file identities of a merge. Return "" if a source is in memory."""
+    files = [[(str(file), *FileDigest(file).identity) for file in model.files] for model in plan.models]
+    own = {name: dict(options) for name, options in plan.own.items()}
+    identity = json.dumps([plan.method.name, dict(plan.options), own, files, [*plan.result]], default=str)
+    return sha256(identity.encode()).hexdigest() if all(files) else ""
+
+
+def _read_completed(file: Path, merge: str) -> Mapping[str, CompletedShard]:
+    """Return the logged shards of this merge whose checksums still match; the machine may have crashed."""
+    if not (merge and file.is_file()):
+        return {}
+    first, *lines = file.read_text(errors="replace").split("\n")
+    shards: dict[str, CompletedShard] = {}
+    with suppress(ValueError):  # the last line may be truncated
+        for line in lines if first == merge else ():
+            name, digest, tensors = json.loads(line)
+            shards[name] = CompletedShard(digest, {one: TensorOrigin(origin) for one, origin in tensors.items()})
+    return {name: shard for name, shard in shards.items() if _hash_file(file.with_name(name)) == shard.sha256}
+
+
+def _hash_file(file: Path) -> str | None:
+    if not file.is_file():
+        return None
+    digest = FileDigest(file)
+    while digest.hash_more():
+        pass
+    return digest.finish()

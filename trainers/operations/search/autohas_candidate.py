@@ -21,7 +21,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task import Task
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.inference_costs import measure_costs
+from ripieno.trainers.training.compute_costs import measure_costs
 from ripieno.trainers.training.options import LoopOptions
 from ripieno.trainers.training.training_steps import BatchSequence, take_steps
 from ripieno.trainers.training.worker_context import Context

@@ -22,8 +22,8 @@ from ripieno.trainers.tasks.losses import run_batch_backward
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.device_transfer import copy_to_host, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.compute_costs import measure_costs
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples
-from ripieno.trainers.training.inference_costs import measure_costs
 from ripieno.trainers.training.options import LoopOptions
 from ripieno.trainers.training.training_steps import BatchSequence
 from ripieno.trainers.training.worker_context import Context

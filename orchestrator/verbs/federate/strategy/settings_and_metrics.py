@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from ripieno.orchestrator.core.records import AGGREGATOR, NONE, STOP_AFTER, WORKER, Cause, Failure, Json, Place, Ref
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.metric_direction import infer_direction
+from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.strategies.worker_metrics import MIN_STEP_LENGTH, weighted_mean
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients

@@ -1,4 +1,4 @@
-"""Result files of a merge: the candidates' table and plot, and a manifest of the merged model."""
+"""Result files of a merge: the candidates' table and plot, diagnostics, and a manifest of the merged model."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import isnan, nan
+from pathlib import Path
 from statistics import mean
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from ripieno.orchestrator.core.interfaces import Values
 from ripieno.orchestrator.core.records import GIVEN, Ref
 from ripieno.orchestrator.formatting import format_metric
 from ripieno.orchestrator.models.model_references import MLFLOW
@@ -18,13 +20,12 @@ from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.model_lineage import Lineage, LocatedRun, build_lineage
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
-from ripieno.orchestrator.searching.metric_direction import Mode
-from ripieno.orchestrator.searching.trial_score import to_score
+from ripieno.orchestrator.searching.trial_score import Mode, to_score
 from ripieno.orchestrator.spec.merge import SourceFile
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates
-from ripieno.orchestrator.verbs.merge.results.diagnostics import Flips, write_classes, write_cosines
+from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_cosines
 from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry
+from ripieno.orchestrator.verbs.merge.strategy.diagnostics import AFTER, BEFORE, COSINES
 from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.settings import NEGATIVE_FLIPS
 from ripieno.trainers import fingerprint
@@ -226,3 +227,55 @@ def build_merge_table(rows: Sequence[MergeRow]) -> pa.Table:
         "note": pa.array([row.note for row in rows], pa.string()),
     }
     return pa.table(columns)
+
+
+class Flips(NamedTuple):
+    """Fractions of test samples that the merge gets wrong but the best source right (`lost`), and vice versa.
+
+    Source: Yan et al. 2021, arXiv:2011.09161, where `lost` is the negative flip rate.
+    """
+
+    lost: float
+    gained: float
+
+
+def write_classes(strategy: MergeStrategy, values: Values, file: Path) -> Flips | None:
+    """Write the per-class test accuracy of the best source and of the merge.
+
+    Return the flips, or None if the task is not classification or has no test data.
+    """
+    predictions = [
+        values.get(strategy.diagnostic_outputs[name]) for name in (BEFORE, AFTER) if name in strategy.diagnostic_outputs
+    ]
+    if len(predictions) < 2:
+        return None
+    targets = predictions[0]["targets"]
+    before, after = (prediction["probabilities"].argmax(dim=1) == targets for prediction in predictions)
+    classes, class_indices = targets.unique(return_inverse=True)
+    counts = class_indices.bincount(minlength=len(classes))
+    shares = [class_indices.bincount(right.double(), minlength=len(classes)) / counts for right in (before, after)]
+    columns = {
+        "class": pa.array(classes.tolist(), pa.int64()),
+        "samples": pa.array(counts.tolist(), pa.int64()),
+        "best_source": pa.array(shares[0].tolist(), pa.float64()),
+        "merge": pa.array(shares[1].tolist(), pa.float64()),
+    }
+    write_arrow(pa.table(columns), file)
+    return Flips(float((before & ~after).double().mean()), float((after & ~before).double().mean()))
+
+
+def write_cosines(strategy: MergeStrategy, values: Values, folder: Path) -> None:
+    """Write cosines.arrow, one row per pair of sources, and cosines.png, unless the architectures differ."""
+    if COSINES not in strategy.diagnostic_outputs:
+        return
+    cosines = values.get(strategy.diagnostic_outputs[COSINES])["cosines"]
+    names = [entry.label for entry in strategy.sources[: len(cosines)]]
+    pairs = [(first, other) for first in range(len(names)) for other in range(len(names))]
+    columns = {
+        "source": pa.array([names[first] for first, _ in pairs], pa.string()),
+        "other": pa.array([names[other] for _, other in pairs], pa.string()),
+        "cosine": pa.array(cosines.flatten().tolist(), pa.float64()),
+    }
+    table = pa.table(columns, metadata={"compared": "task vectors" if strategy.state.sources.base else "weights"})
+    write_arrow(table, folder / "cosines.arrow")
+    draw_charts(chart_cosines(table), folder / "cosines.png")

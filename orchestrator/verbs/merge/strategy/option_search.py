@@ -11,7 +11,7 @@ from ripieno.orchestrator.searching.distinct_configurations import Proposals
 from ripieno.orchestrator.searching.samplers import make_tpe_sampler
 from ripieno.orchestrator.searching.searcher import Scope, TrialRecord
 from ripieno.orchestrator.searching.space import Space
-from ripieno.orchestrator.searching.successive_halving_rungs import count_survivors
+from ripieno.orchestrator.searching.successive_halving_brackets import count_survivors
 from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry
 
 CONCURRENT_CANDIDATES = 4

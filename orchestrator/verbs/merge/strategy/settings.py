@@ -8,8 +8,7 @@ from math import nan
 from typing import Any
 
 from ripieno.orchestrator.searching.merge_options import EACH, MATCH
-from ripieno.orchestrator.searching.metric_direction import Mode
-from ripieno.orchestrator.searching.trial_score import WORST, to_score
+from ripieno.orchestrator.searching.trial_score import WORST, Mode, to_score
 
 NEGATIVE_FLIPS = "negative_flips"
 """The fraction of samples that the base model gets right and this model gets wrong; see the "evaluate" operation."""

@@ -25,7 +25,6 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
-from ripieno.orchestrator.searching.metric_direction import Mode
 from ripieno.orchestrator.searching.objective_work_items import (
     ENDED,
     METRIC,
@@ -35,12 +34,11 @@ from ripieno.orchestrator.searching.objective_work_items import (
     STOP_TRIAL,
     thin_points,
 )
-from ripieno.orchestrator.searching.pareto import Scores, add_to_front
 from ripieno.orchestrator.searching.pruners import Comparisons, Pruner, PruningState
 from ripieno.orchestrator.searching.searcher import Searcher, Segment
-from ripieno.orchestrator.searching.successive_halving_rungs import BUDGET_TOLERANCE
+from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_resources import Allocation, TrialResources
-from ripieno.orchestrator.searching.trial_score import WORST, to_score
+from ripieno.orchestrator.searching.trial_score import WORST, Mode, Scores, add_to_front, to_score
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import MIN_TIMEOUT_S, PATIENCE
 from ripieno.orchestrator.verbs.search.strategy.trial_table import Status, Trial, count_causes
 

@@ -27,9 +27,8 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
-from ripieno.orchestrator.searching.pareto import Scores
 from ripieno.orchestrator.searching.searcher import Searcher
-from ripieno.orchestrator.searching.trial_score import WORST, to_score
+from ripieno.orchestrator.searching.trial_score import WORST, Scores, to_score
 from ripieno.orchestrator.strategies.evaluation import FinalEvaluation, read_split_sizes
 from ripieno.orchestrator.strategies.work_request import START
 from ripieno.orchestrator.strategies.worker_metrics import select_hook_metrics

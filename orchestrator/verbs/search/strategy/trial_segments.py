@@ -9,14 +9,13 @@ from math import isfinite, nan
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import ANY, NONE, THRESHOLD, Json, Late, Place, Ref, Work, WorkResult
-from ripieno.orchestrator.searching.metric_direction import Mode
-from ripieno.orchestrator.searching.trial_score import WORST, to_score
+from ripieno.orchestrator.searching.trial_score import WORST, Mode, to_score
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.strategies.batch_assignment import CLOSE
 
 VALIDATION = "validation_"
 COSTS, SECONDS = ("parameters", "flops", "latency_s"), "seconds"
-"""Objectives that are not task metrics: model costs (see `trainers.training.inference_costs`) and training time."""
+"""Objectives that are not task metrics: model costs (see `trainers.training.compute_costs`) and training time."""
 
 PATIENCE, MIN_TIMEOUT_S = 100.0, 600.0  # timeout: this multiple of the slowest epoch so far, and at least MIN_TIMEOUT_S
 

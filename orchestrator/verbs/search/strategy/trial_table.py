@@ -11,9 +11,8 @@ from heapq import nsmallest
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import NONE, Json, Ref, WorkResult
-from ripieno.orchestrator.searching.pareto import Scores, add_to_front
 from ripieno.orchestrator.searching.searcher import Checkpoint, Segment
-from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.searching.trial_score import WORST, Scores, add_to_front
 from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrainingSegment, get_numeric_param
 
 CAUSES = 5  # failure causes listed by name

@@ -7,7 +7,7 @@ from math import isfinite
 from msgspec import Struct
 
 from ripieno.orchestrator.core.records import NONE, Ref
-from ripieno.orchestrator.searching.metric_direction import Mode
+from ripieno.orchestrator.searching.trial_score import Mode
 
 
 class BestVersion(Struct):

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from ripieno.orchestrator.searching.metric_direction import Mode
+from ripieno.orchestrator.searching.trial_score import Mode
 
 MIN_REDUCTION = 1e-8
 """Smaller reductions of the learning rate are ignored (torch's `eps`)."""

@@ -8,7 +8,7 @@ from math import ceil
 from typing import Any, Literal, TypeAlias
 
 from ripieno.orchestrator.core.records import Json, Late
-from ripieno.orchestrator.searching.metric_direction import Mode
+from ripieno.orchestrator.searching.trial_score import Mode
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import OnPlateau
 
 Interval: TypeAlias = Mapping[str, float]

@@ -1,4 +1,4 @@
-"""Conversion of the result of `Task.predict` to an Arrow table."""
+"""The result of `Task.predict` as an Arrow table, and that table as a value, which holds only tensors."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ripieno.trainers.errors import MetricsInvalid
 from ripieno.trainers.tasks.metrics import Each
+from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
 
 INDEX = "index"
 """The column with each sample's position in its dataset."""
@@ -67,3 +68,17 @@ def _to_python(value: Any) -> Any:
         return [*map(_to_python, value)]
     value = _to_numpy(value)
     return value.tolist() if isinstance(value, np.ndarray | np.generic) else value
+
+
+def encode_table(table: Any) -> Tensors:
+    """Return a `pyarrow.Table` as a compressed IPC stream."""
+    sink = pa.BufferOutputStream()
+    options = pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False)
+    with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
+        writer.write_table(table)
+    return {"arrow": torch.from_numpy(np.frombuffer(sink.getvalue(), np.uint8).copy())}
+
+
+def decode_table(value: Tensors) -> Any:
+    """Return the table of `encode_table`. It does not refer to the value's memory."""
+    return pa.ipc.open_stream(bytes(view_bytes(value["arrow"]))).read_all()
