@@ -117,7 +117,7 @@ def _fetch_registered(uri: str) -> Mapping[str, str] | str:
     """Return the registered model versions by MLflow run ID, or an error message."""
     if uri.startswith(SQLITE) and not Path(uri.removeprefix(SQLITE).partition("?")[0]).is_file():
         return "the file does not exist"
-    command = make_python_command("ripieno.orchestrator.tracking.list_registered_models")
+    command = make_python_command("ripieno.orchestrator.tracking.mlflow_queries", "versions")
     environment = os.environ | make_pythonpath_env() | {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "1"}
     try:
         done = subprocess.run(

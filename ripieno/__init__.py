@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.objectives.trial_api import Trial, TrialStopped, get_trial, report
     from ripieno.orchestrator.searching import Choice, Float, Int, Option
     from ripieno.orchestrator.spec import Spec
-    from ripieno.orchestrator.user_callback_api import Callback, RunHandle
+    from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle
     from ripieno.run_functions import load, replay, resume, run, runs, simulate
     from ripieno.run_logging import log_file, log_image, log_metrics, log_params, log_text
     from ripieno.searching import SearchResult, search
@@ -72,7 +72,7 @@ _MODULES = {
     "Client": "ripieno.orchestrator.client.client",
     "Spec": "ripieno.orchestrator.spec",
     **dict.fromkeys(("load", "replay", "resume", "run", "runs", "simulate"), "ripieno.run_functions"),
-    **dict.fromkeys(("Callback", "RunHandle"), "ripieno.orchestrator.user_callback_api"),
+    **dict.fromkeys(("Callback", "RunHandle"), "ripieno.orchestrator.user_code.callback_api"),
     **dict.fromkeys(("log_file", "log_image", "log_metrics", "log_params", "log_text"), "ripieno.run_logging"),
     **dict.fromkeys(("Choice", "Float", "Int", "Option"), "ripieno.orchestrator.searching"),
     **dict.fromkeys(("SearchResult", "search"), "ripieno.searching"),

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.simulation import Simulated
     from ripieno.orchestrator.spec import Spec
     from ripieno.orchestrator.summary.outcome import Outcome, Replayed
-    from ripieno.orchestrator.user_callback_api import Callback
+    from ripieno.orchestrator.user_code.callback_api import Callback
 
 STATE = "runs"
 """The default state folder."""
@@ -84,7 +84,7 @@ def run(
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     for callback in callbacks:
-        from ripieno.orchestrator.workers.callback_loading import require_callback
+        from ripieno.orchestrator.user_code.callback_loading import require_callback
 
         require_callback(callback)
     if debug:

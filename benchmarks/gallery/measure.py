@@ -30,9 +30,9 @@ from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stages import extract_stage
 from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.workers.in_process_task import LocalTask
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
 from ripieno.trainers import load_task
 
 SPECS = Path(__file__).parents[2] / "examples" / "gallery"

@@ -57,7 +57,7 @@ from ripieno.orchestrator.cli.user_program_options import (
     make_tracking_overrides,
 )
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.cluster.forkserver import ForkServer
@@ -296,8 +296,8 @@ def predict(
     from ripieno.orchestrator.cli.predict import build_predict_spec, copy_table, read_trained_run, require_new_file
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.user_code.working_folder import use_original_directory
     from ripieno.orchestrator.workers.ray_prestart import Prestart
-    from ripieno.orchestrator.workers.working_folder import use_original_directory
 
     log_to_stderr("warning")
     trained, to = read_trained_run(run, state), to and require_new_file(to)

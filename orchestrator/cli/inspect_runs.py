@@ -17,7 +17,7 @@ from ripieno.orchestrator.cli.run_lookup import find_run_or_bundle
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, parse_address
 from ripieno.orchestrator.client.access_file import is_remote
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.records import Submitted
@@ -296,9 +296,8 @@ def _print_decisions(folder: Path, every: bool, json: bool) -> None:
 
 
 def _print_advice(folder: Path, json: bool) -> None:
-    from ripieno.orchestrator.cli.show_advice import render_advice
+    from ripieno.orchestrator.cli.show_advice import analyze_run, render_advice
     from ripieno.orchestrator.replay.recorded_run import list_stage_folders
-    from ripieno.orchestrator.replay.speedup_advice import analyze_run
 
     for part in list_stage_folders(folder):
         found = analyze_run(part)

@@ -14,7 +14,7 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from ripieno.orchestrator.cli.interrupts import INTERRUPTED, Interrupts
 from ripieno.orchestrator.cli.shared_options import Overrides, SpecFile
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.lr_range_test import RangeTestResult

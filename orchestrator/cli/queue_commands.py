@@ -12,7 +12,7 @@ import typer
 from ripieno.orchestrator.cli.remote_commands import may_use_local_runs, should_ask_controller
 from ripieno.orchestrator.cli.shared_options import RUNS, Name, Overrides, SpecOrCommand, State
 from ripieno.orchestrator.cli.user_program_options import Cpus, Gpus, Nodes, Processes, Retries, make_command_overrides
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.client import Client

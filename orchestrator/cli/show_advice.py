@@ -1,14 +1,23 @@
-"""Output of `ripieno show RUN --advice`: a breakdown of the elapsed time, and suggestions."""
+"""`ripieno show RUN --advice`: a breakdown of the elapsed time, from the journal and file times, and suggestions."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.formatting import format_duration
-from ripieno.orchestrator.replay.speedup_advice import RunAdvice
-from ripieno.orchestrator.summary.time_breakdown import TimeCategory
+from ripieno.orchestrator.replay.journal_replay import replay_actions
+from ripieno.orchestrator.replay.recorded_run import read_replayable
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 LABELS = {
     TimeCategory.START: "start-up",
@@ -38,3 +47,32 @@ def render_advice(advised: RunAdvice) -> RenderableType:
     saving_s = advised.uses_s.get(TimeCategory.RECORD, 0.0)
     elapsed = format_duration(whole_s - saving_s) + (f", then {format_duration(saving_s)} saving" if saving_s else "")
     return Group(Text.assemble((advised.run, "bold"), f"  {elapsed}"), "", table, "", *map(Text, sentences))
+
+
+class RunAdvice(NamedTuple):
+    """Wall time in seconds by use, and advice sentences with the most useful first."""
+
+    run: str
+    uses_s: Mapping[TimeCategory, float]
+    advice: tuple[str, ...]
+
+
+def analyze_run(folder: Path) -> RunAdvice:
+    """Analyze a finished or running run. Cost: One replay of its journal."""
+    run, spent, summary = read_replayable(folder), TimeBreakdown(), Summary()
+    try:
+        for batch, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
+            spent.observe(batch, actions)
+            summary.observe(batch, actions)
+    except RunFailed:
+        pass
+    uses_s = {**spent.seconds(), TimeCategory.RECORD: _measure_artifacts_s(run.files)}
+    return RunAdvice(run.files.run, uses_s, tuple(suggest_speedups(run.spec, spent, uses_s, summary.workers)))
+
+
+def _measure_artifacts_s(files: RunFolder) -> float:
+    """Return the time spent on artifacts: from writing the model (first) to writing the outcome (last)."""
+    try:
+        return max(0.0, files.outcome.stat().st_mtime - files.model.stat().st_mtime)
+    except FileNotFoundError:
+        return 0.0

@@ -13,7 +13,7 @@ from ripieno.orchestrator.cli.json_output import print_text_or_json
 from ripieno.orchestrator.cli.run_lookup import find_run_or_bundle
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 site = typer.Typer(no_args_is_help=True, help="Run or inspect federated sites.")
 

@@ -20,8 +20,8 @@ from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment import Environment
+from ripieno.orchestrator.user_code.import_path import add_package_path
 from ripieno.orchestrator.workers.hash_seed import restart_command
-from ripieno.orchestrator.workers.task_import_path import add_package_path
 
 
 def activate_environment(

@@ -43,6 +43,7 @@ FORMS = (
     "folder of shards or a DeepSpeed checkpoint"
 )
 REGISTERED = re.compile(r"models:/[^/@]+(@[^/@]+|/[0-9]+|/latest)")
+MLFLOW_QUERIES = "ripieno.orchestrator.tracking.mlflow_queries"
 FETCH_TIMEOUT_S = 600.0
 SQLITE = "sqlite:///"
 SEARCH_REFERENCE = re.compile(r"(?P<run>[^/]+)(/top:(?P<top>[1-9][0-9]*))?")
@@ -135,10 +136,8 @@ def load_model_tensors(path: Path) -> Tensors:
 def download_search(source: str, tracking_uri: str) -> RunFolder:
     """Download the spec and trials of the search `mlflow:RUN_ID`. Raises SourceMissing."""
     run_id = _parse_run_id(source, tracking_uri)
-    program = "ripieno.orchestrator.tracking.fetch_search"
-    return RunFolder(
-        _create_cached(source, f"{run_id}-search", "downloaded from MLflow", program, tracking_uri, run_id)
-    )
+    query = MLFLOW_QUERIES, "search", tracking_uri, run_id
+    return RunFolder(_create_cached(source, f"{run_id}-search", "downloaded from MLflow", *query))
 
 
 def _find_run_folder(source: str, state: Path, name: str, verb: str = "") -> RunFolder:
@@ -218,16 +217,14 @@ def _resolve_registered(source: str, tracking_uri: str) -> str:
     if not REGISTERED.fullmatch(source):
         raise SourceMissing(source, "is not of the form models:/NAME@ALIAS or models:/NAME/VERSION")
     _require_database(source, tracking_uri)
-    return _run_module(
-        source, "resolved in MLflow", "ripieno.orchestrator.tracking.registered_model_source_run", tracking_uri, source
-    ).strip()
+    return _run_module(source, "resolved in MLflow", MLFLOW_QUERIES, "source-run", tracking_uri, source).strip()
 
 
 def _download_model(source: str, tracking_uri: str) -> Path:
     """Download the model of `mlflow:RUN_ID` and return its path."""
     run_id = _parse_run_id(source, tracking_uri)
-    program = "ripieno.orchestrator.tracking.fetch_model"
-    return _create_cached(source, f"{run_id}.safetensors", "downloaded from MLflow", program, tracking_uri, run_id)
+    query = MLFLOW_QUERIES, "model", tracking_uri, run_id
+    return _create_cached(source, f"{run_id}.safetensors", "downloaded from MLflow", *query)
 
 
 def _parse_run_id(source: str, tracking_uri: str) -> str:
@@ -273,7 +270,7 @@ def _open_cache(source: str, action: str) -> Path:
 
 
 def _run_module(source: str, action: str, program: str, *arguments: str) -> str:
-    """Run one of our modules and return its output. On failure, raise SourceMissing with "cannot be {how}"."""
+    """Run one of our modules and return its output. On failure, raise SourceMissing with "cannot be {action}"."""
     command = make_python_command(program, *arguments)
     environment = os.environ | make_pythonpath_env()
     try:

@@ -20,7 +20,7 @@ from time import monotonic
 from typing import Any, TypeAlias
 
 from ripieno.cluster.child_entry_points import make_python_command, make_pythonpath_env
-from ripieno.cluster.supervisor import CommandExit, SupervisedCommand
+from ripieno.cluster.supervised_command import CommandExit, SupervisedCommand
 from ripieno.orchestrator.objectives import function_server
 from ripieno.orchestrator.objectives.function_server import Failed, FunctionSource, Loaded, Returned, Start
 from ripieno.orchestrator.objectives.trial_api import (

@@ -23,8 +23,8 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_
 from ripieno.orchestrator.storage.run_folder import MAX_SHARED_ROOT_BYTES, SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store
+from ripieno.orchestrator.user_code.callback_loading import check_callbacks
 from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.workers.callback_loading import check_callbacks
 from ripieno.trainers.distributed.settings import build_deepspeed_config, drop_placeholders
 
 WORKING_DIR_COPIES = ("runtime_resources", "working_dir_files")
@@ -67,7 +67,7 @@ def check_environment(
 
 def check_user_code(spec: Spec, *, use_gpu: bool = False) -> Sequence[Violation]:
     """Run the checks that execute the user's code. With `use_gpu`, stages with GPUs are dry-run on this process's."""
-    from ripieno.orchestrator.workers.user_code_isolation import isolate_user_code
+    from ripieno.orchestrator.user_code.isolation import isolate_user_code
 
     with isolate_user_code():
         return [*_check_stages(spec, use_gpu=use_gpu)]

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from ripieno.orchestrator.spec.stages import resolve_stage
 from ripieno.orchestrator.spec.top_level import VERBS, Spec
 from ripieno.orchestrator.spec.validation.performance_options import validate_compute
-from ripieno.orchestrator.spec.validation.resources import validate_resources
 from ripieno.orchestrator.spec.validation.shared_sections import (
     locate_max_workers,
     validate_environment,
     validate_registered_name,
+    validate_resources,
     validate_serve,
     validate_workers,
 )

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.environment.activation import activate_environment
 from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code
-from ripieno.orchestrator.preflight.check_on_worker import check_on_worker
-from ripieno.orchestrator.preflight.check_subprocess import check_in_child
+from ripieno.orchestrator.preflight.check_in_other_process import check_in_child, check_on_worker
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.preflight.unexpected_errors import run_guarded
 from ripieno.orchestrator.spec.field_errors import validate_fields

@@ -40,6 +40,7 @@ from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.outcome import Replayed
 from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.user_code.working_folder import use_original_directory
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import PersistedValues
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
@@ -48,7 +49,6 @@ from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.in_process_task import LocalTask
 from ripieno.orchestrator.workers.task_settings import GPU
-from ripieno.orchestrator.workers.working_folder import use_original_directory
 from ripieno.trainers import find_changed_sources, fingerprint
 from ripieno.trainers.devices import find_accelerator, get_device_name
 from ripieno.trainers.dry_run import describe_user_error

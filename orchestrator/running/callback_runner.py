@@ -13,10 +13,10 @@ from ripieno.orchestrator.running.final_status import RunEnd
 from ripieno.orchestrator.running.open_run_storage import OpenRun
 from ripieno.orchestrator.storage.user_log import UserLog
 from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.user_callback_api import Callback, RunHandle
-from ripieno.orchestrator.workers.callback_loading import load_callback
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
-from ripieno.orchestrator.workers.user_code_isolation import isolate_user_code
+from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle
+from ripieno.orchestrator.user_code.callback_loading import load_callback
+from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.user_code.isolation import isolate_user_code
 from ripieno.run_logging import log_scope, log_to
 
 EVALUATED = ("validation_", "test_", "trial_", "best_", "reward")

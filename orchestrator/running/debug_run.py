@@ -41,7 +41,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.user_log import UserLog
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
-from ripieno.orchestrator.user_callback_api import Callback
+from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.workers.command_environment import CommandSettings, build_environments, expand_arguments

@@ -25,7 +25,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
-from ripieno.orchestrator.user_callback_api import Callback
+from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.workers.hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.launch import make_ray_pool_opener
 from ripieno.orchestrator.workers.ray_prestart import Prestart

@@ -27,9 +27,9 @@ from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.values.persistent_store import PersistedValues
 from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK, read_model_arguments
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
 from ripieno.trainers import Tensors, build_model, decode, load_task
 
 WEIGHTS = "last-snapshot.safetensors"

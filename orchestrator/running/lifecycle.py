@@ -73,12 +73,12 @@ from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.tracking.mlflow_preflight import warn_of_deleted_experiment
-from ripieno.orchestrator.user_callback_api import Callback
+from ripieno.orchestrator.user_code.callback_api import Callback
+from ripieno.orchestrator.user_code.working_folder import use_original_directory
 from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs, find_root_refs
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.pool_interface import OpenPool
-from ripieno.orchestrator.workers.working_folder import use_original_directory
 from ripieno.trainers import hash_sources, make_deterministic
 
 MIN_INTERVAL_S = 30.0

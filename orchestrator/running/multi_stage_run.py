@@ -34,9 +34,9 @@ from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
+from ripieno.orchestrator.user_code.working_folder import use_original_directory
 from ripieno.orchestrator.verbs.registry import list_used_splits
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
-from ripieno.orchestrator.workers.working_folder import use_original_directory
 
 
 class StageRunner(Protocol):

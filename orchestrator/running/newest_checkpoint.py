@@ -23,10 +23,10 @@ from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+from ripieno.orchestrator.user_code.working_folder import use_original_directory
 from ripieno.orchestrator.values.memory_store import MemoryValues
 from ripieno.orchestrator.values.persistent_store import PersistedValues
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.working_folder import use_original_directory
 from ripieno.trainers import Tensors
 
 PIECE_BYTES = 64 << 20

@@ -25,9 +25,9 @@ from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from ripieno.orchestrator.tracking import ModelFiles
 from ripieno.orchestrator.tracking.git_commit import get_code_commit
+from ripieno.orchestrator.user_code.import_path import list_user_folders
 from ripieno.orchestrator.workers.hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.in_process_task import read_model_arguments
-from ripieno.orchestrator.workers.task_import_path import list_user_folders
 from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.trainers import hash_sources, machine
 

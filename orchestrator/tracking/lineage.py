@@ -23,9 +23,10 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.end_of_run_record import CHILD, ParentRun
 from ripieno.orchestrator.tracking.logged_model import find_logged_model
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.run_logging import mute_logging
 from ripieno.trainers import Split, Task
+from ripieno.trainers.tensors.safetensors_encoding import view_bytes
 
 CONTEXTS = {Split.TRAIN: "training"}  # MLflow's term
 HASHED_SAMPLES = 16
@@ -65,12 +66,8 @@ def hash_split(task: Task, split: Split) -> tuple[str, int]:
     hashed = hashlib.sha256(str(count).encode())
     for number in sorted({count * part // HASHED_SAMPLES for part in range(HASHED_SAMPLES)} if count else ()):
         for leaf in tree_leaves(data[number]):
-            hashed.update(_to_bytes(leaf) if torch.is_tensor(leaf) else repr(leaf).encode())
+            hashed.update(view_bytes(leaf) if torch.is_tensor(leaf) else repr(leaf).encode())
     return hashed.hexdigest()[:32], count
-
-
-def _to_bytes(tensor: torch.Tensor) -> bytes:
-    return tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
 
 
 def _describe_datasets(

@@ -18,7 +18,7 @@ import msgspec
 from ripieno.cluster.sanitize_text import sanitize_text
 from ripieno.cluster.sessions import WorkerSession
 from ripieno.cluster.sessions.outstanding_work import ReceivedWork
-from ripieno.cluster.supervisor import CommandExit, SupervisedCommand
+from ripieno.cluster.supervised_command import CommandExit, SupervisedCommand
 from ripieno.orchestrator.core.records import ADDRESS, FIND_PORT, GRACE, HOST, Cause, Failure, Result
 from ripieno.orchestrator.pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.command_environment import (

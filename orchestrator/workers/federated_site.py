@@ -15,7 +15,7 @@ from ripieno.orchestrator.core.records import Cause, Result, Work
 from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.orchestrator.pools.executor_interface import Execute
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker import serve_work
 from ripieno.trainers.tasks.task import Task

@@ -14,11 +14,11 @@ from ripieno.orchestrator.core.records import AGGREGATOR, RESIDENT, Ref, Work, m
 from ripieno.orchestrator.pools.executor_interface import Execute
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.trainer import count_ranks
+from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.user_code.isolation import isolate_user_code
 from ripieno.orchestrator.workers.model_loading import open_previous
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor, route_to_gang
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
 from ripieno.orchestrator.workers.task_settings import TaskSettings, resolve_device
-from ripieno.orchestrator.workers.user_code_isolation import isolate_user_code
 from ripieno.orchestrator.workers.work_execution import make_executor
 from ripieno.trainers import Context, Split, Tensors, load_task, make_deterministic
 from ripieno.trainers.weights.model_file import ARGUMENTS, TASK

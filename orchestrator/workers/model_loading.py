@@ -11,7 +11,7 @@ import torch
 from safetensors import safe_open
 from torch import nn
 
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.run_logging import mute_logging
 from ripieno.trainers import Task, Tensors, build_model, load_task
 from ripieno.trainers.tasks.previous_stage import Previous

@@ -26,7 +26,7 @@ from ripieno.orchestrator.objectives.executor import ObjectiveExecutor, Objectiv
 from ripieno.orchestrator.pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.workers.worker import WorkerSettings, serve_work
 
 ENTRY = "ripieno.orchestrator.workers.objective_worker:serve"

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import msgspec
 
 from ripieno.orchestrator.core.records import WORKER
+from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.workers.output_capture import attach_to_run
-from ripieno.orchestrator.workers.task_import_path import add_import_paths
 from ripieno.trainers.compute_options import ComputeOptions
 
 if TYPE_CHECKING:

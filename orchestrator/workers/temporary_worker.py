@@ -25,6 +25,7 @@ from ripieno.orchestrator.pools.executor_interface import ONLY_OUTPUTS, Execute,
 from ripieno.orchestrator.pools.remote_pool import RemotePool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.user_code.import_path import add_import_paths, list_user_folders
 from ripieno.orchestrator.workers.hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.json_function_calls import (
     decode_arguments,
@@ -36,7 +37,6 @@ from ripieno.orchestrator.workers.json_function_calls import (
 from ripieno.orchestrator.workers.launch import find_own_host, pack_code
 from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
 from ripieno.orchestrator.workers.resources import NODES_VARIABLE, get_worker_resources
-from ripieno.orchestrator.workers.task_import_path import add_import_paths, list_user_folders
 from ripieno.orchestrator.workers.task_settings import GPU, TaskSettings
 from ripieno.orchestrator.workers.worker import WorkerSettings, describe_device, work_for_engine
 

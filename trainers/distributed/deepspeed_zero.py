@@ -11,7 +11,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.distributed.backend import Backend
 from ripieno.trainers.distributed.loss_module import LossModule
 from ripieno.trainers.distributed.optimizer import build_gang_optimizer, record_zero_gradients
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
@@ -23,16 +22,11 @@ from ripieno.trainers.weights.flat_layout import Layout
 from ripieno.trainers.weights.quantized import has_unregistered_quantized
 
 
-def build_deepspeed_backend(module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> Backend:
-    """Wrap a module in DeepSpeed. `layout` describes the unsharded module.
+class ZeroBackend:
+    """A `Backend` for DeepSpeed ZeRO. `layout` describes the unsharded module.
 
     Source: Rajbhandari et al. 2020, ZeRO, arXiv:1910.02054.
     """
-    return ZeroBackend(module, layout, training, ranks)
-
-
-class ZeroBackend:
-    """A `Backend` for DeepSpeed ZeRO."""
 
     def __init__(self, module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> None:
         # Imported late: it takes a second and reads the environment.

@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 from ripieno.trainers.distributed.backend import Backend
 from ripieno.trainers.distributed.control_flow_check import Lockstep, require_shardable
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
-from ripieno.trainers.distributed.deepspeed_zero import build_deepspeed_backend
+from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.loss_module import LossModule
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.settings import TrainerSettings
@@ -36,7 +36,7 @@ from ripieno.trainers.weights.quantized import list_quantized_parts, move_quanti
 
 BACKENDS: Mapping[str, Callable[[LossModule, Layout, TrainerSettings, Ranks], Backend]] = {
     "ddp": build_ddp_backend,
-    "deepspeed": build_deepspeed_backend,
+    "deepspeed": ZeroBackend,
     "fsdp": build_fsdp_backend,
 }
 

@@ -12,7 +12,7 @@ from ripieno.orchestrator.models.previous_stage import load_task_with_previous
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stored_specs import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.workers.user_code_isolation import isolate_user_code
+from ripieno.orchestrator.user_code.isolation import isolate_user_code
 from ripieno.trainers import Context, Split
 from ripieno.trainers.data.sample_overlap import MAX_COMPARED, datasets_overlap
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.cli.render_runs import render_text
-from ripieno.orchestrator.cli.show_advice import render_advice
+from ripieno.orchestrator.cli.show_advice import RunAdvice, render_advice
 from ripieno.orchestrator.pools.latency_models import Constant, Latency
-from ripieno.orchestrator.replay.speedup_advice import RunAdvice
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups

@@ -1,4 +1,4 @@
-"""A command that runs under the reaper, and the reading of its output."""
+"""Supervision of users' commands: no shell, bounded output, graceful termination and no surviving descendants."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class SupervisedCommand:
         self._outcome: CommandExit | Exception | None = None
         status, status_writer = os.pipe()
         self._status = os.fdopen(status, "rb")
-        reaper = [sys.executable, "-I", "-S", str(Path(__file__).with_name("reaper.py"))]
+        reaper = [sys.executable, "-I", "-S", str(Path(__file__).with_name("command_reaper.py"))]
         try:
             self._reaper = subprocess.Popen(
                 [*reaper, str(status_writer), str(os.getpid()), str(grace_s), *arguments],
