@@ -30,10 +30,8 @@ DELAYS = {
 """Column headings for the delay models of the quorum benchmark."""
 
 LABELS = {
-    "ways of 10 steps": "10 local steps",
     "scaffold": "scaffold, no momentum",
     "scaffold, momentum": "scaffold",
-    "goodput, nobody says how long it takes": "goodput, durations unknown",
     "four": "4 tasks, MLP",
     "two": "2 tasks, MLP",
     "four, convolutions": "4 tasks, CNN",
@@ -178,7 +176,7 @@ def format_headlines() -> str:
 
 MULTI_NODE = "multi_node --quick --part step,straggler,faults,bytes,peers,simulate"
 REGRET = with_error("regret, points", "± regret")
-MERGED = ("tasks", with_error("of their own fine-tunes", "deviation", 2))
+MERGED = ("tasks", with_error("normalized accuracy", "deviation", 2))
 STAGES = (
     "assignment out", "weights in", "forward/backward", "gradient out", "result in", "engine + journal", "aggregate",
 )  # fmt: skip
@@ -289,12 +287,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "gang_quorums": Table(
         "gangs --part quorums", "gangs_quorums",
-        {"Optimizer": "optimizer", "Exchange": "workers answer with", "`full`, s": "waiting for all, s",
-         "Backup workers, s": "not, s", "Speed-up": "times faster"},
+        {"Optimizer": "optimizer", "Exchange": "exchange", "`full`, s": "waiting for all, s",
+         "Backup workers, s": "backup workers, s", "Speed-up": "times faster"},
     ),
     "bell": Table(
         "local_sgd", "local_sgd", {"Time between failures": "failures"},
-        pivot=("quorum", lambda row: f"{row['of what is possible']:.2f} ({row['speed-up']:.1f}×)"),
+        pivot=("quorum", lambda row: f"{row['relative goodput']:.2f} ({row['speed-up']:.1f}×)"),
     ),
     "overlap_time": Table(
         "overlap", "overlap",
@@ -309,12 +307,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "inner",
     ),
     "compression_accuracy": Table(
-        "compression", "compression", {"Run": "way"}, "way", pivot=("compression", with_error("accuracy %", "±")),
+        "compression", "compression", {"Run": "run"}, "run", pivot=("compression", with_error("accuracy %", "±")),
     ),
     "compression_codecs": Table(
         "compression", "compression",
-        {"Codec": "codec", "Relative size": "of the bytes", "Encode, ms": "encode 10 M, ms",
-         "Decode, ms": "decode 10 M, ms", "Break-even, Gbit/s": "worth it below, Gbit/s"},
+        {"Codec": "codec", "Relative size": "relative size", "Encode, ms": "encode 10 M, ms",
+         "Decode, ms": "decode 10 M, ms", "Break-even, Gbit/s": "break-even, Gbit/s"},
         "codec",
     ),
     "federated_simulation": Table(
@@ -390,8 +388,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     },
     "merge_speed": Table(
         "merge_speed [--part 4]", "merge_speed merge_speed_4",
-        {"Method": "method", "Model, GB": "GB of a model", "Ripieno, s": "ours, s", "mergekit, s": "mergekit, s",
-         "Ripieno, MB": "private, MB", "mergekit, MB": "its "},
+        {"Method": "method", "Model, GB": "model, GB", "Ripieno, s": "ours, s", "mergekit, s": "mergekit, s",
+         "Ripieno, MB": "private, MB", "mergekit, MB": "mergekit private, MB"},
         "method",
     ),
     "pollux": Table(
@@ -400,7 +398,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "scheduler_drawn": Table(
         "scheduler --part drawn --traces FOLDER", "scheduler_drawn", {"Policy": "policy"},
-        pivot=(lambda row: f"Load {row['load of drawn workloads']}", lambda row: format(row["of las'"], ".2f")),
+        pivot=(lambda row: f"Load {row['load of sampled workloads']}", lambda row: format(row["of las'"], ".2f")),
     ),
     "philly": Table(
         "scheduler --part philly --traces FOLDER", "scheduler_philly_*",
@@ -410,8 +408,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "scheduler_idle": Table(
         "scheduler --part idle", "scheduler_idle",
-        {"Workers": "a run with", "First job, s": with_range("run, s"),
-         "Second job's wait, s": with_range("the other waits, s")},
+        {"Workers": "workers", "First job, s": with_range("run, s"),
+         "Second job's wait, s": with_range("second run waits, s")},
     ),
     "gallery": Table(
         "gallery", "gallery",

@@ -1,18 +1,20 @@
-"""Settings and fixtures for all tests. The autouse fixtures remove fixed costs from runs inside the test process."""
+"""Settings and fixtures for all tests."""
 
 import gc
 import os
+import re
 import sys
-from collections.abc import Callable, Iterator
-from functools import cache, partial
+from collections.abc import Iterator
 from pathlib import Path
 from tempfile import gettempdir
-from types import ModuleType, SimpleNamespace
-from typing import Any
 
 import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
+
+from tests.support.fixed_costs import patch_imported_modules
+
+gc.set_threshold(50_000)  # at the default of 700, collections take a fifth of the time of imports
 
 if os.environ.get("SOAK"):
     settings.register_profile("ripieno", deadline=None, max_examples=300)
@@ -24,12 +26,14 @@ settings.load_profile("ripieno")
 
 os.environ["XDG_STATE_HOME"] = str(Path(gettempdir()) / "ripieno-tests")  # keep out of the user's home
 os.environ["HF_HUB_OFFLINE"] = "1"  # read at import; the `hub` fixture lifts it
+# Idle threads of PyTorch and NumPy would spin, and take the cores from the other test processes.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 SLOW_FOLDERS = ("chaos/", "contract/", "e2e/", "integration/", "simulation/", "zoo/")
 SLOW_PREFIXES = tuple(f"tests/{prefix}" for prefix in (*SLOW_FOLDERS, "compat/test_runs_"))
+SLOW_FILE_MARK = re.compile(rb"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
 EVERY_VERB_ON_RAY = "tests/e2e/test_controller.py"
-RESULT_PACKAGES = ("ripieno.orchestrator.result_files.", "ripieno.orchestrator.verbs.")
-_drawn: dict[str, bytes] = {}
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +49,8 @@ def _is_slow(test: str) -> bool:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import the slow files for `make test`, which would deselect all of their tests."""
     if config.option.markexpr == "not slow and not soak" and collection_path.is_file():
-        return _is_slow(os.path.relpath(collection_path, config.rootpath)) or None
+        is_marked = collection_path.suffix == ".py" and SLOW_FILE_MARK.search(collection_path.read_bytes()) is not None
+        return is_marked or _is_slow(os.path.relpath(collection_path, config.rootpath)) or None
     return None
 
 
@@ -81,29 +86,19 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-@pytest.fixture(autouse=True)
-def _disable_engine_gc(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Skip the full garbage collection at the start of a run, which would take a third of a short run."""
-    if driver := sys.modules.get("ripieno.orchestrator.running.engine"):
-        idle = dict.fromkeys(["collect", "freeze", "unfreeze"], lambda: None)
-        monkeypatch.setattr(driver, "gc", SimpleNamespace(**vars(gc) | idle))
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    patch_imported_modules()
 
 
 @pytest.fixture(autouse=True)
 def _reset_generators() -> Iterator[None]:
     """Seed torch before each test, and afterwards release the global RNGs that a worker may have claimed."""
     if torch := sys.modules.get("torch"):
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)  # torch.manual_seed records a traceback for each lazy backend
     yield
     if randomness := sys.modules.get("ripieno.trainers.randomness"):
         randomness._claimed = False  # type: ignore[attr-defined]
-
-
-@pytest.fixture(autouse=True)
-def _draw_each_plot_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reuse the first plot of each file name, since plotting dominates a short run. Tests of plots undo this."""
-    for module, name, draw in _drawing(len(sys.modules)):
-        monkeypatch.setattr(module, name, partial(_once, draw))
 
 
 @pytest.fixture(scope="module")
@@ -127,26 +122,3 @@ def forked_writers(monkeypatch: pytest.MonkeyPatch) -> None:
         )
 
     monkeypatch.setattr(writer_connection, "_spawn_writer", started)
-
-
-@cache
-def _drawing(modules: int) -> list[tuple[ModuleType, str, Callable[..., None]]]:
-    """Find the plotting functions. Cached by the number of imported modules."""
-    results = [module for name, module in list(sys.modules.items()) if name.startswith(RESULT_PACKAGES)]
-    return [
-        (module, name, known)
-        for module in results
-        for name, known in vars(module).items()
-        if name.lstrip("_").startswith("draw")
-    ]
-
-
-def _once(draw: Callable[..., None], *what: Any) -> None:
-    """Call `draw`, whose last argument is the output file, unless that file name was drawn before."""
-    file: Path = what[-1]
-    if file.name in _drawn:
-        file.write_bytes(_drawn[file.name])
-    else:
-        draw(*what)
-        if file.exists():  # a plot without data writes no file
-            _drawn[file.name] = file.read_bytes()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from benchmarks.backup_workers.fashion_mnist_cnn import Cnn
-from benchmarks.backup_workers.numpy_mlp import Perceptron
+from benchmarks.backup_workers.numpy_mlp import MLP
 from benchmarks.backup_workers.simulated_training import Setting
 from ripieno.orchestrator.pools.latency_models import Change, Latency, Pareto, ShiftedExponential, Uniform
 from tests.unit.quorum.digits_regression import digits
@@ -48,14 +48,14 @@ class Group:
     round_trips: Sequence[str]
 
 
-SHEETS = (*STATIONARY, "half")
+DELAY_MODELS = (*STATIONARY, "half")
 GROUPS = (
-    Group("A", "softmax on digits, η = 8, batches of 4", (2, 3, 4, 5, 6, 8, 10, 12, 14, 16), SHEETS),
-    Group("B", "as A, η = 8 k/16", (4, 6, 8, 9, 10, 11, 12, 13, 14, 16), (*SHEETS, "tide")),
-    Group("C", "softmax, η = 4, batches of 32", (1, 2, 3, 4, 6, 8, 12, 16), SHEETS),
-    Group("D", "perceptron, η = 0.5, batches of 4", (1, 2, 3, 4, 6, 8, 12, 16), SHEETS),
-    Group("E", "perceptron, η = 1, batches of 128", (1, 2, 4, 6, 8, 12, 16), SHEETS),
-    Group("F", "as E, η = k/16", (4, 6, 8, 10, 11, 12, 13, 14, 16), (*SHEETS, "tide")),
+    Group("A", "softmax on digits, η = 8, batches of 4", (2, 3, 4, 5, 6, 8, 10, 12, 14, 16), DELAY_MODELS),
+    Group("B", "as A, η = 8 k/16", (4, 6, 8, 9, 10, 11, 12, 13, 14, 16), (*DELAY_MODELS, "tide")),
+    Group("C", "softmax, η = 4, batches of 32", (1, 2, 3, 4, 6, 8, 12, 16), DELAY_MODELS),
+    Group("D", "MLP, η = 0.5, batches of 4", (1, 2, 3, 4, 6, 8, 12, 16), DELAY_MODELS),
+    Group("E", "MLP, η = 1, batches of 128", (1, 2, 4, 6, 8, 12, 16), DELAY_MODELS),
+    Group("F", "as E, η = k/16", (4, 6, 8, 10, 11, 12, 13, 14, 16), (*DELAY_MODELS, "tide")),
     Group("noise", "as A, to a loss of 0.06", (4, 6, 8, 10, 12, 14, 16), ("α=0.7",)),
     Group("CNN", "Fashion-MNIST, momentum 0.9", (1, 2, 4, 6, 8, 12, 16), ("α=0.7", "Pareto", "slow4")),
 )
@@ -69,13 +69,13 @@ def make_setting(name: str) -> Setting:
         return Setting(Cnn(), 0.02, False, 0.65, momentum=0.9, check_every=4, limit_s=600.0)
     softmax = digits(batch=32 if name == "C" else 4)
     batch = 4 if name == "D" else 128
-    perceptron = Perceptron(softmax.images, softmax.digits, batch=batch, hidden=32)
+    mlp = MLP(softmax.images, softmax.digits, batch=batch, hidden=32)
     return {
         "A": Setting(softmax, 8.0, False, 0.10, limit_s=1_500.0),
         "B": Setting(softmax, 8.0, True, 0.10, limit_s=1_500.0),
         "C": Setting(softmax, 4.0, False, 0.15, limit_s=1_500.0),
-        "D": Setting(perceptron, 0.5, False, 0.10, limit_s=1_500.0),
-        "E": Setting(perceptron, 1.0, False, 0.10, limit_s=1_500.0),
-        "F": Setting(perceptron, 1.0, True, 0.10, limit_s=1_500.0),
+        "D": Setting(mlp, 0.5, False, 0.10, limit_s=1_500.0),
+        "E": Setting(mlp, 1.0, False, 0.10, limit_s=1_500.0),
+        "F": Setting(mlp, 1.0, True, 0.10, limit_s=1_500.0),
         "noise": Setting(softmax, 8.0, False, 0.06, limit_s=1_500.0),
     }[name]

@@ -81,13 +81,13 @@ def _load_job(file: Path, name: str) -> TracedJob:
     """Load one job, with times relative to its mean mini-batch time."""
     with file.open(newline="") as lines:
         rows = [(int(row["worker"]), int(row["time"]), float(row["batch_time_norm"])) for row in csv.DictReader(lines)]
-    mean = fmean(took for _, _, took in rows)
+    mean = fmean(duration for _, _, duration in rows)
     times: dict[int, list[float]] = {}
     iterations: dict[int, list[float]] = {}
-    for worker, iteration, took in sorted(rows):
-        times.setdefault(worker, []).append(took / mean)
-        iterations.setdefault(iteration, []).append(took / mean)
-    spread = median(_variation(together) for together in iterations.values())
+    for worker, iteration, duration in sorted(rows):
+        times.setdefault(worker, []).append(duration / mean)
+        iterations.setdefault(iteration, []).append(duration / mean)
+    spread = median(_variation(durations) for durations in iterations.values())
     return TracedJob(name, len(times), spread, times=dict(enumerate(times.values())))
 
 

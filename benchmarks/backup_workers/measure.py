@@ -75,7 +75,7 @@ def measure_traces(report: Report, folder: Path, *, quick: bool) -> None:
     report.targets += [
         Target("`dynamic` / best static k in hindsight, median over traces", median(ratios), 1.05, "lower"),
         Target(f"full / `dynamic`, median where the spread is >= {UNEQUAL}", median(unequal), 1.5, "higher"),
-        Target(f"full / `dynamic`, least where the spread is >= {UNEQUAL}", min(unequal), 1.5, "higher", "research"),
+        Target(f"full / `dynamic`, minimum where the spread is >= {UNEQUAL}", min(unequal), 1.5, "higher", "research"),
     ]
 
 
@@ -88,17 +88,17 @@ def _measure_cases(tasks: Sequence[Task]) -> list[CaseResult]:
 
 
 def _list_targets(cells: Sequence[CaseResult]) -> list[Target]:
-    still = [cell for cell in cells if cell.round_trips not in MOVING and cell.group.name != "noise"]
+    stationary = [cell for cell in cells if cell.round_trips not in MOVING and cell.group.name != "noise"]
     targets = []
-    if still:
-        ratios = [cell.ratio for cell in still]
+    if stationary:
+        ratios = [cell.ratio for cell in stationary]
         targets += [
             Target("`dynamic` / best static k, median over stationary cells", median(ratios), 1.02, "lower"),
             Target("`dynamic` / best static k, worst stationary cell", max(ratios), 1.12, "lower"),
         ]
-    if pareto := [cell.full / cell.took("dynamic") for cell in still if cell.round_trips == "Pareto"]:
+    if pareto := [cell.full / cell.took("dynamic") for cell in stationary if cell.round_trips == "Pareto"]:
         targets.append(Target("full / `dynamic`, Pareto 1.5, median of the settings", median(pareto), 3.0, "higher"))
-        targets.append(Target("full / `dynamic`, Pareto 1.5, least of the settings", min(pareto), 3.0, "higher"))
+        targets.append(Target("full / `dynamic`, Pareto 1.5, minimum over settings", min(pareto), 3.0, "higher"))
     for cell in cells:
         name = f"{cell.group.name}, {cell.round_trips}: `dynamic` / best static k"
         if cell.round_trips == "half":

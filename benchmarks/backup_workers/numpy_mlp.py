@@ -11,7 +11,7 @@ Array = NDArray[np.float64]
 
 
 @dataclass(frozen=True)
-class Perceptron:
+class MLP:
     """A digit classifier with `hidden` ReLU units, for images [samples, pixels] whose last pixel is 1.
 
     Batches are drawn i.i.d. The weights are one vector: [pixels, hidden], then [hidden + 1, classes], with biases last.

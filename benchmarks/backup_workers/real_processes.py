@@ -80,16 +80,16 @@ def measure_wall_clock(report: Report, *, quick: bool) -> None:
     """Add the wall-clock rows. `quick` uses one seed instead of five."""
     seeds = range(1 if quick else 5)
     for case, (inject, target) in CASES.items():
-        took = {name: [_run(quorum, inject, seed) for seed in seeds] for name, quorum in QUORUMS.items()}
-        seconds = {name: [arrival.took_s or float("nan") for arrival in arrivals] for name, arrivals in took.items()}
+        timings = {name: [_run(quorum, inject, seed) for seed in seeds] for name, quorum in QUORUMS.items()}
+        seconds = {name: [arrival.took_s or float("nan") for arrival in arrivals] for name, arrivals in timings.items()}
         ratios = sorted(full / dynamic for full, dynamic in zip(seconds["full"], seconds["dynamic"], strict=True))
         report.rows.append(
             {
                 "processes": case,
                 **{f"{name}, s": median(each) for name, each in seconds.items()},
-                "mean k": fmean(_mean_k(took["dynamic"])),
+                "mean k": fmean(_mean_k(timings["dynamic"])),
                 "full / dynamic": median(ratios),
-                "least and most": f"{ratios[0]:.2f} to {ratios[-1]:.2f}",
+                "range": f"{ratios[0]:.2f} to {ratios[-1]:.2f}",
                 "seeds": len(seeds),
             }
         )

@@ -14,7 +14,7 @@ import numpy as np
 from sklearn.datasets import load_breast_cancer, load_wine
 from sklearn.preprocessing import StandardScaler
 
-from benchmarks.backup_workers.numpy_mlp import Perceptron
+from benchmarks.backup_workers.numpy_mlp import MLP
 from benchmarks.backup_workers.simulated_training import Setting, train
 from ripieno.orchestrator.core.interfaces import Quorum
 from ripieno.orchestrator.pools.latency_models import Change, Latency, Trace, Uniform
@@ -50,7 +50,7 @@ ROUND_TRIPS: Mapping[str, Latency] = {
     "5 slow": Latency(lognormal(0.1), factors=dict.fromkeys(range(5), 3.5)),
     "6 slow down": Latency(lognormal(0.25), changes=[Change(25.0, frozenset(range(6)), 6.0)]),
     "gamma, 7 slow down": Latency(erlang(3), changes=[Change(30.0, frozenset(range(7)), 4.0)]),
-    "come and go": Latency(
+    "joins and departures": Latency(
         lognormal(0.15),
         changes=[
             Change(20.0, frozenset(range(10)), 5.0),
@@ -78,7 +78,7 @@ def settings() -> Mapping[str, Setting]:
         "cancer": Setting(Softmax(cancer_data, malignant, 4, classes=2), 1.0, False, 0.06, limit_s=LIMIT_S),
         "clouds": Setting(Softmax(cloud_data, labels, 4, classes=4), 0.5, False, 0.575, limit_s=LIMIT_S),
         "clouds, η ∝ k": Setting(Softmax(cloud_data, labels, 16, classes=4), 0.5, True, 0.57, limit_s=LIMIT_S),
-        "net, η ∝ k": Setting(Perceptron(wine_data, kinds, 16, 12, classes=3), 0.3, True, 0.03, limit_s=LIMIT_S),
+        "net, η ∝ k": Setting(MLP(wine_data, kinds, 16, 12, classes=3), 0.3, True, 0.03, limit_s=LIMIT_S),
     }
 
 

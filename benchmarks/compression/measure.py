@@ -83,7 +83,7 @@ def measure(*, quick: bool) -> Report:
     report = Report("compression", {"quick": quick, "seeds": len(seeds), "numbers": NUMBERS})
     for name in CODECS:
         _add(report, _measure_cost(name))
-        report.targets.append(Target(f"{name}: of the bytes", report.rows[-1]["of the bytes"], SHARES[name], "lower"))
+        report.targets.append(Target(f"{name}: relative size", report.rows[-1]["relative size"], SHARES[name], "lower"))
     for run_kind, settings in RUN_KINDS.items():
         plain = [_measure_accuracy(settings, "", seed, quick) for seed in seeds]
         for name in ("", *CODECS, *([REFUSED] if settings.otherwise else [])):
@@ -91,7 +91,7 @@ def measure(*, quick: bool) -> Report:
             lost = [before - after for before, after in zip(plain, reached, strict=True)]
             half = STUDENT[len(seeds)] * stdev(lost) / sqrt(len(seeds))
             metrics = {"accuracy %": fmean(reached), "points lost": fmean(lost), "±": half}
-            _add(report, {"way": run_kind, "compression": name or "none", **metrics})
+            _add(report, {"run": run_kind, "compression": name or "none", **metrics})
             if name in CODECS:
                 kind: Kind = "target" if name == "int8" else "research"
                 report.targets.append(Target(f"{run_kind}, {name}: points lost", fmean(lost), LOST, "lower", kind))
@@ -107,17 +107,20 @@ def _measure_cost(name: str) -> dict[str, Any]:
     """Measure a codec's size and median CPU time on one core, for a gradient with a residual."""
     codec = make_codec({"name": name}).fitted(lambda: LAYERS)
     gradient, before = torch.randn(2, NUMBERS)
-    codes = {key: torch.empty(like.shape, dtype=like.dtype) for key, like in describe_codes(codec, NUMBERS).items()}
+    codes = {
+        key: torch.empty(template.shape, dtype=template.dtype)
+        for key, template in describe_codes(codec, NUMBERS).items()
+    }
     lost = torch.empty(NUMBERS)
     encoded_s = median(_time_calls(lambda: encode(codec, gradient, before, codes, lost)))
     decoded_s = median(_time_calls(lambda: decode(codec, codes, gradient)))
     sent_bytes = sum(code.nbytes for code in codes.values())
     return {
         "codec": name,
-        "of the bytes": sent_bytes / gradient.nbytes,
+        "relative size": sent_bytes / gradient.nbytes,
         "encode 10 M, ms": 1e3 * encoded_s,
         "decode 10 M, ms": 1e3 * decoded_s,
-        "worth it below, Gbit/s": 8e-9 * (gradient.nbytes - sent_bytes) / (encoded_s + decoded_s),
+        "break-even, Gbit/s": 8e-9 * (gradient.nbytes - sent_bytes) / (encoded_s + decoded_s),
     }
 
 
@@ -137,7 +140,7 @@ def _measure_accuracy(run_kind: RunKind, compression: str, seed: int, quick: boo
     with TemporaryDirectory(dir="/dev/shm") as folder:
         spec = Spec.model_validate(
             {
-                "task": "benchmarks.compression.task:Perceptron",
+                "task": "benchmarks.compression.task:MLP",
                 run_kind.verb: section,
                 "seed": seed,
                 "state": folder,

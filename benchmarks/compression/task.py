@@ -10,7 +10,7 @@ from ripieno import Split, Task
 from ripieno.data import fashion_mnist
 
 
-class Perceptron(Task):
+class MLP(Task):
     """An MLP with 101,770 parameters."""
 
     def model(self) -> nn.Module:

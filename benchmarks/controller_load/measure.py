@@ -72,7 +72,10 @@ def measure_load(clients: int, runs: int) -> Report:
         Target("runs started twice", sum(count > 1 for count in starts.values()), 0, "lower"),
         Target("seconds until the standby leads", led_s - cut_s, 30.0, "lower"),
         Target("seconds for `list`, p99", p99_s["list"], 1.0, "lower"),
-        *(Target(f"seconds to refuse a {what}", took_s, 0.5, "lower") for what, took_s in results["refusals"].items()),
+        *(
+            Target(f"seconds to refuse a {request_kind}", took_s, 0.5, "lower")
+            for request_kind, took_s in results["refusals"].items()
+        ),
     ]
     return report
 

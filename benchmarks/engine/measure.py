@@ -59,9 +59,9 @@ def measure(*, quick: bool) -> Report:
             {
                 "workers": workers,
                 "items/s": rate,
-                "items a loop": rate / loops,
+                "items per loop": rate / loops,
                 "items/s at reference speed": rate / loops * REFERENCE_LOOPS_PER_S,
-                "journal bytes an item": bytes_,
+                "journal bytes per item": bytes_,
             }
         )
     report.rows.extend(_measure_record_sizes())
@@ -70,7 +70,7 @@ def measure(*, quick: bool) -> Report:
     slowest = min(rates[workers] for workers in WORKERS[:-1]) / loops * REFERENCE_LOOPS_PER_S
     report.targets = [
         Target("items/s at 10 to 1,000 workers, at reference speed", slowest, 50_000, "higher"),
-        Target("cost an item, 10,000 workers / 100 workers", rates[100] / rates[10_000], 2.5, "lower"),
+        Target("cost per item, 10,000 workers / 100 workers", rates[100] / rates[10_000], 2.5, "lower"),
         Target("slowest `dynamic` refresh from 10 to 10,000 workers, ms", max(refresh.values()), 20, "lower"),
     ]
     return report

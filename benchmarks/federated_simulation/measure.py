@@ -48,11 +48,13 @@ def measure(*, quick: bool, part: str = "") -> Report:
     report = Report("federated_simulation", {**settings, **peers})
     for model in [part] if part else MODELS:
         rounds = MODELS[model]["quick" if quick else "rounds"]
-        took = _measure_systems(report, model, rounds, cores, repetitions)
+        timings = _measure_systems(report, model, rounds, cores, repetitions)
         for peer, target in TARGETS[model]:
             name = f"{model}: clients/s / those of {peer}"
-            report.targets.append(Target(name, _ratio(took[TOGETHER], took[peer], "clients_per_s"), target, "higher"))
-        whole = _ratio(took[TOGETHER], took["pfl-research"], "whole_s")
+            report.targets.append(
+                Target(name, _ratio(timings[TOGETHER], timings[peer], "clients_per_s"), target, "higher")
+            )
+        whole = _ratio(timings[TOGETHER], timings["pfl-research"], "whole_s")
         report.targets.append(Target(f"{model}: whole run / pfl-research's", whole, 1.3, "lower"))
     return report
 
@@ -63,7 +65,7 @@ def _measure_systems(
     """Measure every system and add its row."""
     order = [system for system in SYSTEMS for _ in range(repetitions)]
     random.Random(0).shuffle(order)
-    took: dict[str, list[Timing]] = {system: [] for system in SYSTEMS}
+    timings: dict[str, list[Timing]] = {system: [] for system in SYSTEMS}
     failed: dict[str, str] = {}
     for system in order:
         with tempfile.TemporaryDirectory(prefix="simulation-", ignore_cleanup_errors=True) as folder:
@@ -72,9 +74,9 @@ def _measure_systems(
             except SystemFailed as error:
                 failed[system] = str(error)
                 continue
-        took[system].append(one)
+        timings[system].append(one)
         print(f"{time.strftime('%H:%M:%S')} {model}, {system}: {one}", file=sys.stderr, flush=True)
-    for system, all_took in took.items():
+    for system, all_took in timings.items():
         report.rows.append(
             {
                 "model": model,
@@ -86,7 +88,7 @@ def _measure_systems(
                 "failed": failed.get(system, "-"),
             }
         )
-    return took
+    return timings
 
 
 def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
@@ -94,7 +96,7 @@ def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
     return {name: median(some), f"{name}: from": min(some), f"{name}: to": max(some)}
 
 
-def _ratio(ours: Sequence[Timing], theirs: Sequence[Timing], what: str) -> float:
+def _ratio(ours: Sequence[Timing], baseline: Sequence[Timing], field: str) -> float:
     """Return the ratio of medians; NaN, which misses every target, if a system did not run."""
-    both = [[getattr(one, what) for one in took] for took in (ours, theirs)]
+    both = [[getattr(one, field) for one in timings] for timings in (ours, baseline)]
     return median(both[0]) / median(both[1]) if all(both) else float("nan")

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.fedlaw import pfllib_reproduction
 from benchmarks.harness import Report, Target
-from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LR, OPTIMIZER, Perceptron
+from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LR, MLP, OPTIMIZER
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.aggregation import RULES
@@ -100,7 +100,7 @@ WITHOUT_PROXY = [name for name, method in METHODS.items() if not RULES[method.ru
 
 
 @dataclass(frozen=True)
-class Fashion(Perceptron):
+class Fashion(MLP):
     """The task with a given number of training images."""
 
     samples: int = WHOLE.samples
@@ -112,7 +112,7 @@ class Fashion(Perceptron):
 @cache
 def _images(split: Split, samples: int) -> Images:
     """Load the images, once per process."""
-    images = Perceptron().data(split)
+    images = MLP().data(split)
     most = samples if split is Split.TRAIN else len(images)
     return Images(images.pixels[:most], images.labels[:most], images.mean, images.deviation)
 
@@ -200,14 +200,16 @@ def _list_targets(found: Mapping[tuple[str, FederationSettings], float]) -> list
     places = list(dict.fromkeys(where for _, where in found))
     targets = []
     for where in places:
-        of = {method: found[method, where] for method in METHODS}
+        by_method = {method: found[method, where] for method in METHODS}
         if where.taking_part == CLIENTS and where.epochs == 1:
-            best = max(WITHOUT_PROXY, key=lambda method: of[method])
-            above = of["fedlaw"] - of[best]
+            best = max(WITHOUT_PROXY, key=lambda method: by_method[method])
+            above = by_method["fedlaw"] - by_method[best]
             targets.append(Target(f"fedlaw over {best}, the best without a proxy set, {where}", above, 0.0, "higher"))
-        targets.append(Target(f"fedlaw over fedavg, {where}", of["fedlaw"] - of["fedavg"], -1.0, "higher"))
+        targets.append(
+            Target(f"fedlaw over fedavg, {where}", by_method["fedlaw"] - by_method["fedavg"], -1.0, "higher")
+        )
         name = f"fedawa over fedavg, where its paper has 1 to 4, {where}"
-        targets.append(Target(name, of["fedawa"] - of["fedavg"], 0.0, "higher", "research"))
+        targets.append(Target(name, by_method["fedawa"] - by_method["fedavg"], 0.0, "higher", "research"))
     if places:
         least = {
             method: min(found[method, where] - found["fine_tuning", where] for where in places) for method in LEARNED

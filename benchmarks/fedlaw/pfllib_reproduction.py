@@ -89,8 +89,8 @@ def _resume_training(federation: Federation) -> list[float]:
         while TESTED_EVERY * len(accuracies) < ROUNDS and monotonic() < end:
             accuracies.append(_train_to_evaluation(federation))
             state = {"accuracies": accuracies, "work_id": federation.work_id}
-            beside = {name: torch.tensor(value, dtype=torch.float64) for name, value in state.items()}
-            write_durably(file, encode({**federation.weights, **beside}))
+            state_tensors = {name: torch.tensor(value, dtype=torch.float64) for name, value in state.items()}
+            write_durably(file, encode({**federation.weights, **state_tensors}))
     return accuracies
 
 

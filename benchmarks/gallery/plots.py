@@ -68,7 +68,7 @@ def physics(model: nn.Module, axes: Axes) -> None:
     spring = import_module("physics")
     times = torch.linspace(0, spring.END_S, 200)[:, None]
     axes.plot(times, spring.exact(times), color="grey", linewidth=5, label="exact")
-    axes.plot(times, spring.Spring().place(model, times), label="learnt")
+    axes.plot(times, spring.Spring().place(model, times), label="learned")
     axes.legend()
 
 

@@ -24,7 +24,7 @@ from ripieno.orchestrator.verbs.state_machine_factory import build_core
 WORKERS, SLOWER = 3, 5
 MODEL = {"width": 64, "layers": 2, "heads": 4}
 TARGET_LOSS, SMOOTHED = 3.0, 30
-ANSWERS = {"gradients": 1, "ways of 10 steps": 10}
+ANSWERS = {"gradients": 1, "10 local steps": 10}
 OPTIMIZERS = {"adamw": {"name": "adamw", "lr": 0.002}, "sgd": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
 EPOCHS = {"adamw": 0.1, "sgd": 0.15}
 FULL = "full"
@@ -38,21 +38,21 @@ def measure(*, quick: bool) -> Report:
     cells = [(name, answer, quorum) for name in names for answer in ANSWERS for quorum in (FULL, "")]
     order = cells * repetitions
     random.Random(0).shuffle(order)
-    took: dict[Any, list[float]] = {cell: [] for cell in cells}
+    timings: dict[Any, list[float]] = {cell: [] for cell in cells}
     for cell in order:
-        took[cell].append(_measure_time_to_target(*cell))
-        print(f"{' '.join(cell)}: {took[cell][-1]:.1f} s", file=sys.stderr, flush=True)
+        timings[cell].append(_measure_time_to_target(*cell))
+        print(f"{' '.join(cell)}: {timings[cell][-1]:.1f} s", file=sys.stderr, flush=True)
     for name, answer, _ in cells[::2]:
-        waiting, ours = took[name, answer, FULL], took[name, answer, ""]
+        waiting, ours = timings[name, answer, FULL], timings[name, answer, ""]
         ratio = median(waiting) / median(ours)
         report.rows.append(
             {
                 "optimizer": name,
-                "workers answer with": answer,
+                "exchange": answer,
                 "waiting for all, s": median(waiting),
                 "from": min(waiting),
                 "to": max(waiting),
-                "not, s": median(ours),
+                "backup workers, s": median(ours),
                 "ours, from": min(ours),
                 "ours, to": max(ours),
                 "times faster": ratio,

@@ -42,22 +42,22 @@ def measure(*, quick: bool, part: Literal["", "ddp", "fsdp", "deepspeed", "quoru
     settings = {"quick": quick, "repetitions": repetitions, "local_steps": LOCAL_STEPS, "processes": PROCESSES}
     systems = {cell: start for cell, start in SYSTEMS.items() if part in ("", cell[0])}
     report = Report("gangs", settings)
-    took: dict[tuple[str, str], list[Timing]] = {cell: [] for cell in systems}
+    timings: dict[tuple[str, str], list[Timing]] = {cell: [] for cell in systems}
     for repetition in range(repetitions):
         for cell in random.Random(repetition).sample(list(systems), len(systems)):
-            took[cell].append(systems[cell](cell[0], model))
-            print(json.dumps([*cell, *took[cell][-1]]), file=sys.stderr, flush=True)
-    for (engine, system), found in took.items():
-        ours = took[engine, OURS]
+            timings[cell].append(systems[cell](cell[0], model))
+            print(json.dumps([*cell, *timings[cell][-1]]), file=sys.stderr, flush=True)
+    for (engine, system), found in timings.items():
+        ours = timings[engine, OURS]
         row: dict[str, Any] = {"trainer": engine, "started by": system}
         row |= _spread("start-up, s", [one.start_up_s for one in found])
         row |= _spread("step, ms", [1000 * one.step_s for one in found])
         row["tokens/s"] = BATCH * Bytes.window / median(one.step_s for one in found)
         if system != OURS:
             row |= _spread(
-                "our start-up / its", [a.start_up_s / b.start_up_s for a, b in zip(ours, found, strict=True)]
+                "start-up / baseline", [a.start_up_s / b.start_up_s for a, b in zip(ours, found, strict=True)]
             )
-            row |= _spread("our step / its", [a.step_s / b.step_s for a, b in zip(ours, found, strict=True)])
+            row |= _spread("step / baseline", [a.step_s / b.step_s for a, b in zip(ours, found, strict=True)])
         report.rows.append(row)
     report.targets.extend(_targets(report.rows))
     return report
@@ -70,6 +70,6 @@ def _spread(name: str, values: list[float]) -> dict[str, float]:
 def _targets(rows: list[dict[str, Any]]) -> Iterator[Target]:
     for row in rows:
         if row["started by"] == PLAIN:
-            yield Target(f"step of {row['trainer']} / the plain loop's", row["our step / its"], 1.03, "lower")
+            yield Target(f"step of {row['trainer']} / the plain loop's", row["step / baseline"], 1.03, "lower")
         if row["started by"] == RAY_TRAIN:
-            yield Target("start-up / Ray Train's", row["our start-up / its"], 0.2, "lower")
+            yield Target("start-up / Ray Train's", row["start-up / baseline"], 0.2, "lower")

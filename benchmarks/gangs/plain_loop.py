@@ -77,16 +77,16 @@ def train(engine: str, steps: int, arguments: dict[str, int], file: Path) -> Non
     rank, ranks = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     step = {"ddp": ddp, "fsdp": fsdp, "deepspeed": deepspeed}[engine](TASK.model(**arguments))
-    data, took, first_s = TASK.data(Split.TRAIN), list[float](), 0.0
+    data, step_times, first_s = TASK.data(Split.TRAIN), list[float](), 0.0
     for number in range(steps):
         started_s = time.perf_counter()
         samples = [data[number * BATCH + one] for one in range(rank, BATCH, ranks)]
         step(torch.stack([seen for seen, _ in samples]), torch.stack([following for _, following in samples]))
-        took.append(time.perf_counter() - started_s)
+        step_times.append(time.perf_counter() - started_s)
         if number + 1 == LOCAL_STEPS:
             first_s = time.time()
     if rank == 0:
-        file.write_text(json.dumps([first_s, median(took[LOCAL_STEPS:])]))
+        file.write_text(json.dumps([first_s, median(step_times[LOCAL_STEPS:])]))
 
 
 if __name__ == "__main__":

@@ -89,12 +89,12 @@ def run_ray_train(folder: Path, kills: Sequence[Kill], window_s: float, checkpoi
 
 def _read_logs(folder: Path, window_s: float, hits: Sequence[float]) -> History:
     ranks = [list(_lines(file)) for file in sorted(folder.glob("rank-*.log"))]
-    steps = [at for rank in ranks for at, what, _ in rank if what not in ("start", "checkpoint")]
+    steps = [at for rank in ranks for at, event, _ in rank if event not in ("start", "checkpoint")]
     first = min(steps)
     events = sorted([*ranks[0], *((at, "killed", "") for at in hits)])
     kept, checkpoint = [], 0
-    for at, what, value in events:
-        match what:
+    for at, event, value in events:
+        match event:
             case "killed":
                 kept.append(AppliedGradients(at - first, checkpoint * model_and_data.WORKERS, None))
             case "checkpoint":
@@ -109,8 +109,8 @@ def _read_logs(folder: Path, window_s: float, hits: Sequence[float]) -> History:
 
 def _lines(file: Path) -> Iterator[tuple[float, str, str]]:
     for line in file.read_text().splitlines():
-        at, what, value = line.split()
-        yield float(at), what, value
+        at, event, value = line.split()
+        yield float(at), event, value
 
 
 def _environment(folder: Path) -> dict[str, str]:

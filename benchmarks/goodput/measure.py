@@ -198,5 +198,5 @@ def _data() -> Iterator[Path]:
         shutil.rmtree(folder)
 
 
-def _log(what: str) -> None:
-    print(f"{time.strftime('%H:%M:%S')} {what}", file=sys.stderr, flush=True)
+def _log(event: str) -> None:
+    print(f"{time.strftime('%H:%M:%S')} {event}", file=sys.stderr, flush=True)

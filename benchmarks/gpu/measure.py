@@ -96,7 +96,7 @@ def _time_host_round_trip(size: int, device: torch.device) -> dict[str, float]:
     shared = torch.empty(size).share_memory_()
     pinned = [torch.empty(min(PIECE, size), pin_memory=device.type == "cuda") for _ in range(2)]
 
-    def in_one_go() -> None:
+    def single_copy() -> None:
         shared.copy_(on_device)
         back.copy_(shared)
 
@@ -110,7 +110,7 @@ def _time_host_round_trip(size: int, device: torch.device) -> dict[str, float]:
         _copy_on(*arriving.pop())
         back.copy_(shared, non_blocking=True)
 
-    return {"in one go, ms": _time_ms(in_one_go, device), "overlapped, ms": _time_ms(overlapped, device)}
+    return {"single copy, ms": _time_ms(single_copy, device), "overlapped, ms": _time_ms(overlapped, device)}
 
 
 def _copy_on(piece: Tensor, target: Tensor, arrived: Any) -> None:
@@ -121,9 +121,9 @@ def _copy_on(piece: Tensor, target: Tensor, arrived: Any) -> None:
 
 def _time_ms(copy: Callable[[], None], device: torch.device) -> float:
     """Return the median of ten timings."""
-    took = []
+    timings = []
     for _ in range(10):
         started_s = read_clock_s(device)
         copy()
-        took.append(read_clock_s(device) - started_s)
-    return 1000 * median(took)
+        timings.append(read_clock_s(device) - started_s)
+    return 1000 * median(timings)

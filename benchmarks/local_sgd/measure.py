@@ -5,7 +5,7 @@ of applied steps. A step takes one second. A worker is five times slower for a t
 stretch. It fails every hour or every ten minutes on average, loses its current work and returns after three minutes.
 
 - goodput: applied steps / steps of eight undisturbed workers.
-- of what is possible: applied steps / steps of these eight workers if they never waited.
+- relative goodput: applied steps / steps of these eight workers if they never waited.
 - speed-up: over `full` with the same seed, in time to a loss 3 % above the final loss of `full`.
 """
 
@@ -47,10 +47,10 @@ FAILURES = {"none": inf, "1 h": 3600.0, "10 min": 600.0}
 
 @dataclass(frozen=True, slots=True)
 class Disturbances:
-    """Seeded disturbances. `slow` and `away` hold each worker's intervals of being slow and absent."""
+    """Seeded disturbances. `slow` and `outages` hold each worker's intervals of being slow and absent."""
 
     slow: Sequence[Sequence[tuple[float, float]]]
-    away: Sequence[Sequence[tuple[float, float]]]
+    outages: Sequence[Sequence[tuple[float, float]]]
 
     @classmethod
     def draw(cls, seed: int, failure_s: float) -> Disturbances:
@@ -73,7 +73,7 @@ class Disturbances:
         return Latency(Constant(step_s), changes=sorted(changes, key=lambda change: change.at_s), by_kind=at_once)
 
     def faults(self) -> Faults:
-        absences = [(f"worker-{worker}", episode) for worker, away in enumerate(self.away) for episode in away]
+        absences = [(f"worker-{worker}", episode) for worker, outages in enumerate(self.outages) for episode in outages]
         return Faults(
             leaves=[(a, worker) for worker, (a, _) in absences], joins=[(b, worker) for worker, (_, b) in absences]
         )
@@ -81,19 +81,21 @@ class Disturbances:
     def possible(self, until_s: float) -> float:
         """Count the steps that the workers complete by `until_s` if they never wait."""
         found = 0.0
-        for slow, away in zip(self.slow, self.away, strict=True):
-            cuts = sorted({0.0, until_s, *(at_s for episode in (*slow, *away) for at_s in episode if at_s < until_s)})
+        for slow, outages in zip(self.slow, self.outages, strict=True):
+            cuts = sorted(
+                {0.0, until_s, *(at_s for episode in (*slow, *outages) for at_s in episode if at_s < until_s)}
+            )
             for begin_s, end_s in pairwise(cuts):
-                if not _within(begin_s, away):
+                if not _within(begin_s, outages):
                     found += (end_s - begin_s) / (SLOW if _within(begin_s, slow) else 1.0)
         return found
 
 
 class Row(NamedTuple):
     goodput: float
-    of_possible: float
+    relative_goodput: float
     loss: float
-    played: VirtualRun
+    virtual_run: VirtualRun
 
 
 def measure(*, quick: bool) -> Report:
@@ -107,13 +109,13 @@ def measure(*, quick: bool) -> Report:
         }
         full = found["full"]
         for name, rows in found.items():
-            speed_ups = [_speed_up(row.played, whole.played) for row, whole in zip(rows, full, strict=False)]
+            speed_ups = [_speed_up(row.virtual_run, whole.virtual_run) for row, whole in zip(rows, full, strict=False)]
             report.rows.append(
                 {
                     "failures": failures,
                     "quorum": name,
                     "goodput": fmean(row.goodput for row in rows),
-                    "of what is possible": fmean(row.of_possible for row in rows),
+                    "relative goodput": fmean(row.relative_goodput for row in rows),
                     "loss": fmean(row.loss for row in rows),
                     "± standard error": _error(rows),
                     "speed-up": fmean(speed_ups),
@@ -127,42 +129,47 @@ def measure(*, quick: bool) -> Report:
 
 def _add_targets(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
     bell, full, each = (found[name] for name in ("bell", "full", "full, each step"))
-    possible = fmean(row.of_possible for row in bell)
+    possible = fmean(row.relative_goodput for row in bell)
     report.targets.append(
         Target(
-            f"failures {failures}: bell, of what is possible", possible, 0.9 if failures == "10 min" else 0.95, "higher"
+            f"failures {failures}: bell, relative goodput", possible, 0.9 if failures == "10 min" else 0.95, "higher"
         )
     )
     if failures == "1 h":
-        worst = fmean(row.of_possible for row in each)
-        report.targets.append(Target("failures 1 h: full at each step, of what is possible", worst, 0.45, "lower"))
-    apart = fmean(row.loss for row in bell) - fmean(row.loss for row in full)
+        worst = fmean(row.relative_goodput for row in each)
+        report.targets.append(Target("failures 1 h: full at each step, relative goodput", worst, 0.45, "lower"))
+    loss_gap = fmean(row.loss for row in bell) - fmean(row.loss for row in full)
     errors = sqrt(_error(bell) ** 2 + _error(full) ** 2)
     report.targets.append(
-        Target(f"failures {failures}: loss above full's, standard errors", apart / errors, 2, "lower")
+        Target(f"failures {failures}: loss above full's, standard errors", loss_gap / errors, 2, "lower")
     )
 
 
 def _row(more: dict[str, Any], failure_s: float, seed: int) -> Row:
     disturbances, spec = Disturbances.draw(seed, failure_s), _spec(more, seed)
     assert spec.train is not None
-    played = run_virtually(
+    virtual_run = run_virtually(
         spec,
         TaskLearner(LocalTask(spec), WORKERS),
         latency=disturbances.latency(spec.train.local_steps),
         faults=disturbances.faults(),
     )
-    assert played.finished, played.failed
-    steps = played.samples / BATCH
-    losses = [point.loss for point in played.points[-LAST * STEPS // spec.train.local_steps :]]
-    return Row(steps / (WORKERS * played.now_s), steps / disturbances.possible(played.now_s), fmean(losses), played)
+    assert virtual_run.finished, virtual_run.failed
+    steps = virtual_run.samples / BATCH
+    losses = [point.loss for point in virtual_run.points[-LAST * STEPS // spec.train.local_steps :]]
+    return Row(
+        steps / (WORKERS * virtual_run.now_s),
+        steps / disturbances.possible(virtual_run.now_s),
+        fmean(losses),
+        virtual_run,
+    )
 
 
 def _spec(more: dict[str, Any], seed: int) -> Spec:
     samples = ROUNDS * WORKERS * STEPS * BATCH
     return Spec.model_validate(
         {
-            "task": "benchmarks.local_sgd.task:Perceptron",
+            "task": "benchmarks.local_sgd.task:MLP",
             "seed": seed,
             "train": {
                 "workers": WORKERS,
@@ -179,13 +186,13 @@ def _spec(more: dict[str, Any], seed: int) -> Spec:
     )
 
 
-TASK = {"task": "benchmarks.local_sgd.task:Perceptron", "train": {"workers": 1}}
+TASK = {"task": "benchmarks.local_sgd.task:MLP", "train": {"workers": 1}}
 
 
-def _speed_up(played: VirtualRun, full: VirtualRun) -> float:
+def _speed_up(virtual_run: VirtualRun, full: VirtualRun) -> float:
     """Return the speed-up over `full`; 0 if the run never reaches the loss."""
     target = 1.03 * full.points[-1].loss
-    own_s, full_s = played.reached_s(target), full.reached_s(target)
+    own_s, full_s = virtual_run.reached_s(target), full.reached_s(target)
     assert full_s is not None
     return 0.0 if own_s is None else full_s / own_s
 

@@ -10,7 +10,7 @@ from ripieno import Split, Task
 from ripieno.data import fashion_mnist
 
 
-class Perceptron(Task):
+class MLP(Task):
     """An MLP with 25,450 parameters. Cost: 0.2 ms per step of 16 images on one core."""
 
     def model(self) -> nn.Module:

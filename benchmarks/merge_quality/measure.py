@@ -63,12 +63,12 @@ def measure(*, quick: bool) -> Report:
                 "tasks": first["tasks"],
                 "method": first["method"],
                 "accuracy": fmean(run[number]["accuracy"] for run in runs),
-                "of their own fine-tunes": fmean(shares),
+                "normalized accuracy": fmean(shares),
                 "deviation": stdev(shares) if len(shares) > 1 else 0.0,
                 "alpha": ", ".join(f"{run[number]['alpha']:g}" for run in runs),
             }
         )
-    reached = {(row["tasks"], row["method"]): row["of their own fine-tunes"] for row in report.rows}
+    reached = {(row["tasks"], row["method"]): row["normalized accuracy"] for row in report.rows}
     for better, worse in PUBLISHED:
         lead = reached["four", better] - reached["four", worse]
         report.targets.append(Target(f"{better} over {worse}, four tasks: lead", lead, 0.0, "higher", "research"))
@@ -81,9 +81,9 @@ def measure(*, quick: bool) -> Report:
 def _merges(seed: int) -> Iterator[Mapping[str, Any]]:
     """Yield one row per method and set of tasks. The six pairs are averaged."""
     whole = tuple(range(len(TASKS)))
-    perceptrons, convolutions = fine_tune_all(model, seed), fine_tune_all(build_cnn, seed)
-    yield from _merge_sets(perceptrons, "four", [whole], METHODS)
-    yield from _merge_sets(perceptrons, "two", list(combinations(whole, 2)), METHODS)
+    mlps, convolutions = fine_tune_all(model, seed), fine_tune_all(build_cnn, seed)
+    yield from _merge_sets(mlps, "four", [whole], METHODS)
+    yield from _merge_sets(mlps, "two", list(combinations(whole, 2)), METHODS)
     yield from _merge_sets(convolutions, "four, convolutions", [whole], METHODS)
     yield from _merge_sets(train_unrelated(model, seed), "trained apart", [(0, 1)], APART)
     yield from _merge_sets(train_unrelated(build_cnn, seed), "trained apart, convolutions", [(0, 1)], APART)
@@ -118,4 +118,6 @@ def _merge_sets(
 def _compute_accuracies(network: Network, weights: Weights, parts: Sequence[tuple[Data, float]]) -> tuple[float, float]:
     """Return the mean accuracy and the mean accuracy relative to the fine-tunes, whose accuracies are in `parts`."""
     reached = [(accuracy(weights, part, network), own) for part, own in parts]
-    return fmean(mine for mine, _ in reached), fmean(mine / own for mine, own in reached)
+    return fmean(merged_accuracy for merged_accuracy, _ in reached), fmean(
+        merged_accuracy / own for merged_accuracy, own in reached
+    )

@@ -39,7 +39,7 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
     if part not in SIZES:
         raise ValueError(f"{part!r} is not a part of merge_speed; allowed: {', '.join(SIZES)}")
     size, repetitions = (QUICK_BYTES, 1) if quick else SIZES[part]
-    settings = {"quick": quick, "GB of a model": size / GB, "repetitions": repetitions, "peer": launch.REQUIREMENTS}
+    settings = {"quick": quick, "model, GB": size / GB, "repetitions": repetitions, "peer": launch.REQUIREMENTS}
     report = Report("merge_speed", settings)
     with TemporaryDirectory(prefix="merge-speed-") as name:
         folder = Path(name)
@@ -50,14 +50,14 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
             report.rows.append(row)
             report.targets += [
                 Target(f"{case.method}: times faster", row["times faster"], FASTER[case.method], "higher"),
-                Target(f"{case.method}: of mergekit's private memory", row["of its memory"], 0.5, "lower"),
+                Target(f"{case.method}: private memory / mergekit's", row["memory / mergekit"], 0.5, "lower"),
             ]
         if size > SMALL_BYTES:
             report.targets.extend(_compare_with_small(folder, size, repetitions, report.rows))
         copied = _fastest(launch.run_copy(folder, _clear(folder / "copy")) for _ in range(repetitions))
     ours, cp = 3 * size / GB / report.rows[0]["ours, s"], 2 * size / GB / copied.wall_s
     report.rows.append({"uniform reads and writes, GB/s": ours, "cp does": cp})
-    report.targets.append(Target("uniform: reads and writes, of what cp does", ours / cp, 0.5, "higher"))
+    report.targets.append(Target("uniform: I/O throughput / cp's", ours / cp, 0.5, "higher"))
     return report
 
 
@@ -70,37 +70,37 @@ def _compare_with_small(
     random_checkpoints.write(small, SMALL_BYTES)
     os.sync()
     for case, row in zip(CASES, rows, strict=True):
-        took = _fastest(launch.run_ripieno(case, small, _clear(folder / "merged")) for _ in range(repetitions))
-        ratio = row["ours, s"] / size * SMALL_BYTES / took.wall_s
-        yield Target(f"{case.method}: a GB of a large model beside one of a small one", ratio, 1.1, "lower")
+        timing = _fastest(launch.run_ripieno(case, small, _clear(folder / "merged")) for _ in range(repetitions))
+        ratio = row["ours, s"] / size * SMALL_BYTES / timing.wall_s
+        yield Target(f"{case.method}: time per GB, large / small model", ratio, 1.1, "lower")
 
 
 def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
-    took: list[list[Timing]] = [[], []]
+    timing: list[list[Timing]] = [[], []]
     off: list[list[float]] = [[], []]
     for _ in range(repetitions):
         for number, merge in enumerate((launch.run_ripieno, launch.run_mergekit)):
-            took[number].append(merge(case, folder, folder / "merged"))
+            timing[number].append(merge(case, folder, folder / "merged"))
             off[number] = [_measure_inexact_share(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
             shutil.rmtree(folder / "merged")  # otherwise its dirty pages would slow down the next case
-        if took[1][-1].wall_s > ONCE_S:
+        if timing[1][-1].wall_s > ONCE_S:
             break
-    ours, peer = map(_fastest, took)
+    ours, peer = map(_fastest, timing)
     return {
         "method": case.method,
-        "runs": len(took[0]),
+        "runs": len(timing[0]),
         "ours, s": ours.wall_s,
         "mergekit, s": peer.wall_s,
         "times faster": peer.wall_s / ours.wall_s,
         "CPU, s": ours.cpu_s,
-        "its": peer.cpu_s,
+        "mergekit CPU, s": peer.cpu_s,
         "private, MB": ours.private_bytes // 10**6,
-        "its ": peer.private_bytes // 10**6,
-        "of its memory": ours.private_bytes / peer.private_bytes,
-        "numbers not the nearest, %": off[0][0],
-        "its  ": off[1][0],
-        "off by a step more, %": off[0][1],
-        "its   ": off[1][1],
+        "mergekit private, MB": peer.private_bytes // 10**6,
+        "memory / mergekit": ours.private_bytes / peer.private_bytes,
+        "misrounded, %": off[0][0],
+        "mergekit misrounded, %": off[1][0],
+        "off by one more ULP, %": off[0][1],
+        "mergekit off by one more ULP, %": off[1][1],
     }
 
 
@@ -121,7 +121,7 @@ def _measure_inexact_share(case: Case, folder: Path, merged: Path, steps: float)
 
 
 def _fastest(times: Iterable[Timing]) -> Timing:
-    return min(times, key=lambda took: took.wall_s)
+    return min(times, key=lambda timing: timing.wall_s)
 
 
 def _clear(folder: Path) -> Path:

@@ -62,7 +62,7 @@ class Population:
         return find_noise_multiplier(self.batch_size / self.images, steps, epsilon, DELTA)
 
 
-OF: Mapping[str, Population] = {
+POPULATIONS: Mapping[str, Population] = {
     "clients": Population(5_000, 0.05, images=10, batch_size=10, rounds=20),
     "samples": Population(10, 1, images=500, batch_size=50, rounds=10),
 }
@@ -71,7 +71,7 @@ OF: Mapping[str, Population] = {
 def accuracy(level: str, epsilon: float, seed: int, rounds: int) -> float:
     """Return the test accuracy in percent after `rounds` rounds."""
     make_deterministic(1)
-    population = OF[level]
+    population = POPULATIONS[level]
     privacy = {"clip_norm": 1.0, "noise_multiplier": population.noise(level, epsilon)}
     context, rng = Context(Linear(population.clients * population.images), seed), Random(seed)
     weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
@@ -111,17 +111,20 @@ def _make_params(population: Population, client: int, seed: int) -> dict[str, An
 def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     """Return one row per privacy level and ε. `quick` uses one seed and a tenth of the rounds, with unchanged noise."""
     seeds = 1 if quick else SEEDS
-    cells = [(level, epsilon) for level in OF for epsilon in EPSILONS]
+    cells = [(level, epsilon) for level in POPULATIONS for epsilon in EPSILONS]
     found: list[dict[str, Any]] = []
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
-        rounds = {level: population.rounds // (10 if quick else 1) for level, population in OF.items()}
+        rounds = {level: population.rounds // (10 if quick else 1) for level, population in POPULATIONS.items()}
         futures = [
             [processes.submit(accuracy, *cell, seed, rounds[cell[0]]) for seed in range(seeds)] for cell in cells
         ]
         for (level, epsilon), ends in zip(cells, futures, strict=True):
             reached = [end.result() for end in ends]
             spread = {"sd": round(stdev(reached), 1)} if seeds > 1 else {}
-            noise = {"epsilon": "∞" if isinf(epsilon) else epsilon, "noise_multiplier": OF[level].noise(level, epsilon)}
+            noise = {
+                "epsilon": "∞" if isinf(epsilon) else epsilon,
+                "noise_multiplier": POPULATIONS[level].noise(level, epsilon),
+            }
             found.append({"privacy of": level, **noise, "accuracy %": round(fmean(reached), 1), **spread})
     return found, []

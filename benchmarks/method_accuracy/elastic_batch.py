@@ -43,5 +43,5 @@ def _end(seed: int, optimizer: Mapping[str, Any], settings: Mapping[str, Any]) -
     """Return the steps, test accuracy and test loss of one run."""
     section = {"batch_size": SAMPLES, "epochs": EPOCHS, "optimizer": optimizer, **settings}
     spec = Spec.model_validate({"task": "tests.support.digits_task:Digits", "seed": seed, "train": section})
-    played = run_virtually(spec, TaskLearner(LocalTask(spec), WORKERS), latency=FREE, faults=Faults())
-    return len(played.points), played.metrics["test_accuracy"], played.metrics["test_loss"]
+    virtual_run = run_virtually(spec, TaskLearner(LocalTask(spec), WORKERS), latency=FREE, faults=Faults())
+    return len(virtual_run.points), virtual_run.metrics["test_accuracy"], virtual_run.metrics["test_loss"]

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from benchmarks.harness import Target
-from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LAST, LR, QUICK_ROUNDS, ROUNDS, SHEET, Perceptron
+from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LAST, LR, MLP, QUICK_ROUNDS, REFERENCE, ROUNDS
 from benchmarks.method_accuracy.reference_values import make_agreement_target
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.data.client_partition import Dirichlet, partition
@@ -40,7 +40,7 @@ def accuracy(parts: Sequence[Tensor], seed: int, rounds: int) -> float:
     """Return the test accuracy in percent, averaged over the last rounds. Cost: 5 s."""
     train, test = (_load_split(split) for split in (Split.TRAIN, Split.TEST))
     torch.manual_seed(seed)
-    model, reached = Perceptron().model(), []
+    model, reached = MLP().model(), []
     for number in range(rounds):
         start = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
         mean = torch.zeros_like(start)
@@ -61,7 +61,7 @@ def accuracy(parts: Sequence[Tensor], seed: int, rounds: int) -> float:
 
 
 def _load_split(split: Split) -> tuple[Tensor, Tensor]:
-    data = Perceptron().data(split)
+    data = MLP().data(split)
     images, labels = zip(*(data[index] for index in range(len(data))), strict=True)
     return torch.stack(images), torch.tensor(labels)
 
@@ -69,13 +69,13 @@ def _load_split(split: Split) -> tuple[Tensor, Tensor]:
 def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     """Return one row per partitioning method."""
     make_deterministic(1)
-    data, seeds = Perceptron().data(Split.TRAIN), range(QUICK_SEEDS if quick else SEEDS)
+    data, seeds = MLP().data(Split.TRAIN), range(QUICK_SEEDS if quick else SEEDS)
     found, targets = [], []
-    for name, parts_of in (("given samples", partition_once), ("the partition is drawn anew", partition_with_redraws)):
-        reached = [accuracy(parts_of(seed, data), seed, QUICK_ROUNDS if quick else ROUNDS) for seed in seeds]
+    for name, make_partition in (("given samples", partition_once), ("resampled partition", partition_with_redraws)):
+        reached = [accuracy(make_partition(seed, data), seed, QUICK_ROUNDS if quick else ROUNDS) for seed in seeds]
         metrics = {"accuracy %": round(fmean(reached), 1), "sd": round(stdev(reached), 1)}
         by_seed = ", ".join(f"{value:.1f}" for value in reached)
         found.append({"clients below ten samples": name, "α": ALPHA, **metrics, "by seed": by_seed})
         if not quick:
-            targets.append(make_agreement_target(f"FedAvg, {name}", reached, *SHEET["FedAvg", ALPHA], "research"))
+            targets.append(make_agreement_target(f"FedAvg, {name}", reached, *REFERENCE["FedAvg", ALPHA], "research"))
     return found, targets

@@ -34,7 +34,7 @@ METHODS: Mapping[str, Mapping[str, Any]] = {
     "FedLAW, λ only": {**FEDLAW, "learn": "lambda"},
     "FedLAW, γ only": {**FEDLAW, "learn": "gamma"},
 }
-SHEET: Mapping[tuple[str, float], tuple[float, float]] = {
+REFERENCE: Mapping[tuple[str, float], tuple[float, float]] = {
     ("FedAvg", 0.1): (77.1, 4.1),
     ("FedAvg", 1.0): (80.7, 0.5),
     ("FedAvg + fine-tuning", 0.1): (81.4, 0.8),
@@ -49,7 +49,7 @@ SHEET: Mapping[tuple[str, float], tuple[float, float]] = {
 """Reference accuracies in percent from a separate prototype: mean and deviation of three seeds, rounds 36 to 40."""
 
 
-class Perceptron(Task):
+class MLP(Task):
     """A 784-200-200-10 MLP on 10,000 images in [0, 1]. Falls back to digits if Fashion-MNIST is not installed."""
 
     def model(self) -> nn.Module:
@@ -116,7 +116,7 @@ class Setting:
 
     @cached_property
     def _context(self) -> Context:
-        return Context(Perceptron(), self.seed)
+        return Context(MLP(), self.seed)
 
 
 def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
@@ -135,7 +135,7 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     return [_row(cell, rounds, values) for cell, values in found.items()], targets if quick else [
         *targets,
         *(
-            make_agreement_target(f"{cell[0]}, α = {cell[1]:g}", values, *SHEET[cell], "research")
+            make_agreement_target(f"{cell[0]}, α = {cell[1]:g}", values, *REFERENCE[cell], "research")
             for cell, values in found.items()
         ),
     ]
@@ -143,10 +143,10 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
 
 def _row(cell: tuple[str, float], rounds: int, reached: Sequence[float]) -> dict[str, Any]:
     method, alpha = cell
-    mean, deviation = SHEET[cell]
+    mean, deviation = REFERENCE[cell]
     spread = {"sd": round(stdev(reached), 1)} if len(reached) > 1 else {}
     accuracy = {"accuracy %": round(fmean(reached), 1), **spread}
-    return {"method": method, "α": alpha, "rounds": rounds, **accuracy, "sheet %": mean, "sheet's sd": deviation}
+    return {"method": method, "α": alpha, "rounds": rounds, **accuracy, "reference %": mean, "reference sd": deviation}
 
 
 def _gains(mean: Mapping[tuple[str, float], float]) -> list[Target]:

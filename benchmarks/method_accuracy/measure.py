@@ -33,6 +33,6 @@ def measure(*, quick: bool, part: str = "") -> Report:
     report = Report("method_accuracy", {"quick": quick, "parts": [part] if part else [*PARTS]})
     for name in [part] if part else PARTS:
         rows, targets = PARTS[name](quick)
-        report.rows.extend({"sheet": name, **row} for row in rows)
+        report.rows.extend({"part": name, **row} for row in rows)
         report.targets.extend(targets)
     return report

@@ -131,7 +131,7 @@ METHODS: Mapping[str, tuple[str, Mapping[str, Any], Sequence[float]]] = {
     "TIES, density .5": ("ties", {"density": 0.5}, GRID),
     "Iso-C": ("iso_c", {}, WIDE_GRID),
 }
-SHEET: Mapping[tuple[str, str], tuple[float, float | None]] = {
+REFERENCE: Mapping[tuple[str, str], tuple[float, float | None]] = {
     ("A", "base"): (0.423, 0.029),
     ("B", "base"): (0.458, 0.035),
     ("A", "uniform mean"): (0.496, 0.010),
@@ -272,21 +272,21 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     runs = [list(four_tasks(seed)) for seed in seeds]
     for number, (setting, label, _, _) in enumerate(runs[0]):
         values = [run[number][3] for run in runs]
-        mean, (sheet, deviation) = fmean(values), SHEET[setting, label]
+        mean, (reference, deviation) = fmean(values), REFERENCE[setting, label]
         means[setting, label] = mean
         found.append(
             {
                 "table": f"four tasks, {setting}",
                 "method": label,
-                "normalised accuracy": mean,
+                "normalized accuracy": mean,
                 "deviation": stdev(values) if len(values) > 1 else 0.0,
                 "best α": ", ".join(f"{run[number][2]:g}" for run in runs),
-                "in the sheet": sheet,
+                "reference": reference,
                 "its deviation": "" if deviation is None else f"{deviation}",
             }
         )
         if deviation is not None and not quick:
-            targets.append(make_agreement_target(f"{label}, {setting}", values, sheet, deviation))
+            targets.append(make_agreement_target(f"{label}, {setting}", values, reference, deviation))
     for setting in FINE_TUNES:
         lead = means[setting, "Iso-C"] - means[setting, "task arithmetic"]
         targets.append(Target(f"Iso-C over task arithmetic, {setting}: lead", lead, 0.0, "higher"))
@@ -300,8 +300,8 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
                 "model": name,
                 "clean": fmean(run[name][0] for run in stock),
                 "corrupted": fmean(run[name][1] for run in stock),
-                "in the sheet, clean": clean,
-                "in the sheet, corrupted": worse,
+                "reference, clean": clean,
+                "reference, corrupted": worse,
             }
         )
     for count in (2, 4):

@@ -28,9 +28,9 @@ from ripieno.trainers.merging import InMemory, Kept, Plan, merge, method_of, ope
 from ripieno.trainers.merging.io.weight_patch_writer import write_signature
 
 NOISE = 0.4
-SHEET: Mapping[str, tuple[float, float]] = {
+REFERENCE: Mapping[str, tuple[float, float]] = {
     "the model": (0.851, 0.552),
-    "trained on with noise": (0.838, 0.779),
+    "fine-tuned with noise": (0.838, 0.779),
     "patched": (0.841, 0.771),
     "patched by half": (0.850, 0.704),
     "another model": (0.852, 0.478),
@@ -43,9 +43,15 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     """Return the rows with their reference values, which do not apply to the fallback dataset, digits."""
     make_deterministic(1)
     found = [dict(_measure(seed)) for seed in range(QUICK_SEEDS if quick else SEEDS)]
-    means = {name: tuple(fmean(run[name][column] for run in found) for column in (0, 1)) for name in SHEET}
+    means = {name: tuple(fmean(run[name][column] for run in found) for column in (0, 1)) for name in REFERENCE}
     table = [
-        {"model": name, "clean": clean, "noisy": worse, "in the sheet, clean": SHEET[name][0], "noisy ": SHEET[name][1]}
+        {
+            "model": name,
+            "clean": clean,
+            "noisy": worse,
+            "reference, clean": REFERENCE[name][0],
+            "reference, noisy": REFERENCE[name][1],
+        }
         for name, (clean, worse) in means.items()
     ]
     gain, loss = means["patched"][1] - means["the model"][1], means["the model"][0] - means["patched"][0]
@@ -69,7 +75,7 @@ def _measure(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
         write_signature(InMemory("robust", robust), InMemory("clean", clean), patch)
         models = {
             "the model": clean,
-            "trained on with noise": robust,
+            "fine-tuned with noise": robust,
             "patched": _apply_patch(clean, patch, 1.0),
             "patched by half": _apply_patch(clean, patch, 0.5),
             "another model": other,

@@ -91,10 +91,10 @@ def _accuracies(epochs: int, seeds: int) -> Iterator[dict[str, Any]]:
 
 
 def _accuracy(train: dict[str, Any], seed: int) -> float:
-    spec = _spec("local_sgd.task:Perceptron", train, seed=seed)
-    played = run_virtually(spec, TaskLearner(LocalTask(spec), WORKERS), latency=Latency(), faults=Faults())
-    assert played.finished, played.failed
-    return 100 * played.metrics["test_accuracy"]
+    spec = _spec("local_sgd.task:MLP", train, seed=seed)
+    virtual_run = run_virtually(spec, TaskLearner(LocalTask(spec), WORKERS), latency=Latency(), faults=Faults())
+    assert virtual_run.finished, virtual_run.failed
+    return 100 * virtual_run.metrics["test_accuracy"]
 
 
 def _spec(task: str, train: dict[str, Any], **more: Any) -> Spec:

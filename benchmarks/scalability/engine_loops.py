@@ -84,7 +84,7 @@ class NoValues:
 class NoSnapshots:
     """A snapshot policy that never takes one."""
 
-    def save(self, wakes: int, state: Json) -> Snapshot:
+    def save(self, entries: int, state: Json) -> Snapshot:
         raise AssertionError("no snapshot is due")
 
 

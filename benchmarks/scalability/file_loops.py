@@ -116,8 +116,8 @@ FILES = (
     Loop("runs in a folder, listed", _runs),
     Loop("wakes, journalled", _appends),
     Loop("wakes, read", _read),
-    Loop("wakes before the last hundred", _tails, "at most one segment of 8 MB is skipped"),
-    Loop("rounds of a federation, as tables and pictures", _rounds),
-    Loop("clients, as a table and a picture", _clients),
-    Loop("trials, as a table and a picture", _trials),
+    Loop("journal entries before the last hundred", _tails, "at most one segment of 8 MB is skipped"),
+    Loop("rounds of a federation, as tables and plots", _rounds),
+    Loop("clients, as a table and a plot", _clients),
+    Loop("trials, as a table and a plot", _trials),
 )

@@ -23,9 +23,9 @@ from tests.support.digits_task import Digits
 
 GRADIENT_S = 1.0
 CPUS = 7  # six workers, and half a CPU for the aggregator
-EPOCHS, EPOCHS_BESIDE = 6.0, 0.5  # an epoch has forty gradients
+EPOCHS, SECOND_RUN_EPOCHS = 6.0, 0.5  # an epoch has forty gradients
 REPETITIONS = 5
-LOOK_EVERY_S = 0.02
+POLL_INTERVAL_S = 0.02
 WORKERS: Mapping[str, Any] = {"two workers": 2, "two to six": {"min": 2, "max": 6}}
 
 
@@ -50,22 +50,24 @@ class Timing(NamedTuple):
 
 def measure(report: Report, *, quick: bool) -> None:
     """Add one row per entry of WORKERS."""
-    took: dict[str, list[Timing]] = {name: [] for name in WORKERS}
+    timings: dict[str, list[Timing]] = {name: [] for name in WORKERS}
     with start_cluster(CPUS) as cluster:
         client = Client(cluster.state)
         for repetition in range(1 if quick else REPETITIONS):
             for name, workers in WORKERS.items():
-                took[name].append(_time_runs(client, workers, f"{repetition}-{name.replace(' ', '-')}"))
-    for name, each in took.items():
-        row: dict[str, Any] = {"a run with": name}
-        for what, values in zip(("run, s", "the other waits, s", "the other, s"), zip(*each, strict=True), strict=True):
-            row |= {what: median(values), f"{what}: from": min(values), f"{what}: to": max(values)}
+                timings[name].append(_time_runs(client, workers, f"{repetition}-{name.replace(' ', '-')}"))
+    for name, each in timings.items():
+        row: dict[str, Any] = {"workers": name}
+        for label, values in zip(
+            ("run, s", "second run waits, s", "second run, s"), zip(*each, strict=True), strict=True
+        ):
+            row |= {label: median(values), f"{label}: from": min(values), f"{label}: to": max(values)}
         report.rows.append({**row, "repetitions": len(each)})
-    fixed, elastic = (median(one.whole for one in took[name]) for name in WORKERS)
-    waited_s = max(one.waited for one in took["two to six"])
+    fixed, elastic = (median(one.whole for one in timings[name]) for name in WORKERS)
+    waited_s = max(one.waited for one in timings["two to six"])
     report.targets += [
         Target("a run with idle GPUs / without", elastic / fixed, 1.0, "lower"),
-        Target("who can use them waits, longest, rounds", waited_s / GRADIENT_S, 1.0, "lower"),
+        Target("longest wait of the second run, rounds", waited_s / GRADIENT_S, 1.0, "lower"),
     ]
 
 
@@ -73,7 +75,7 @@ def _time_runs(client: Client, workers: Any, name: str) -> Timing:
     run = client.submit(_spec(workers, EPOCHS), name=name)
     most = workers if isinstance(workers, int) else workers["max"]
     _wait_until(client, run, lambda status: status.done > 0 and status.workers == most)
-    beside = client.submit(_spec(2, EPOCHS_BESIDE), name=f"{name}-beside")
+    beside = client.submit(_spec(2, SECOND_RUN_EPOCHS), name=f"{name}-beside")
     started = _wait_until(client, beside, lambda status: status.status is not Status.WAITING)
     ends = [client.wait(one) for one in (beside, run)]
     assert all(end.status is Status.DONE for end in ends), ends
@@ -83,7 +85,7 @@ def _time_runs(client: Client, workers: Any, name: str) -> Timing:
 
 def _wait_until(client: Client, run: str, condition: Callable[[Submitted], bool]) -> Submitted:
     while not condition(status := client.run(run)):
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
     return status
 
 

@@ -22,7 +22,7 @@ from ripieno.orchestrator.scheduling import Backfill, Fifo, Goodput, Job, Las, P
 DRAWN = 10
 POLICIES: Mapping[str, tuple[Policy, float]] = {
     "goodput": (Goodput(), 1.0),
-    "goodput, nobody says how long it takes": (Goodput(by="served"), 1.0),
+    "goodput, durations unknown": (Goodput(by="served"), 1.0),
     "goodput, half of the jobs rigid": (Goodput(), 0.5),
     "las": (Las(), 0.0),
     "backfill": (Backfill(), 0.0),
@@ -32,7 +32,7 @@ POLICIES: Mapping[str, tuple[Policy, float]] = {
 
 PROTOTYPE = {
     "goodput": {0.5: 1453.0, 1.0: 2469.0, 1.5: 3008.0, 2.0: 3964.0},
-    "goodput, nobody says how long it takes": {0.5: 1469.0, 1.0: 2641.0, 1.5: 3482.0, 2.0: 5042.0},
+    "goodput, durations unknown": {0.5: 1469.0, 1.0: 2641.0, 1.5: 3482.0, 2.0: 5042.0},
 }
 """Mean completion in seconds of the rule's prototype. The target is at most 1.03 times this."""
 
@@ -78,15 +78,15 @@ def _measure_workloads(report: Report, traces: Path, quick: bool) -> None:
                 for number in numbers
             }
             means = {number: mean(job.completion_s for job in jobs) for number, jobs in ended.items()}
-            theirs = {number: mean(published["pollux"][number].values()) for number in numbers}
+            pollux = {number: mean(published["pollux"][number].values()) for number in numbers}
             longest_h = max(job.longest_wait_s for jobs in ended.values() for job in jobs) / 3600
             report.rows.append(
                 {
                     "load": load,
                     "policy": name,
                     "mean completion, s": mean(means.values()),
-                    "of Pollux's": mean(means.values()) / mean(theirs.values()),
-                    "better in": f"{sum(means[number] < theirs[number] for number in numbers)} of {len(numbers)}",
+                    "of Pollux's": mean(means.values()) / mean(pollux.values()),
+                    "better in": f"{sum(means[number] < pollux[number] for number in numbers)} of {len(numbers)}",
                     "longest without a GPU, h": longest_h,
                 }
             )
@@ -107,7 +107,7 @@ def _measure_sampled_workloads(report: Report, traces: Path, quick: bool) -> Non
     simulator, seeds = Simulator(traces), range(2 if quick else DRAWN)
     for load in (1.0, 2.0):
         means: dict[str, list[float]] = {}
-        for name in ("las", "goodput", "goodput, nobody says how long it takes"):
+        for name in ("las", "goodput", "goodput, durations unknown"):
             policy, elastic = POLICIES[name]
             ended = (
                 simulator.simulate(simulator.sample_workload(load, seed), policy, partial(_is_elastic, elastic))
@@ -117,7 +117,7 @@ def _measure_sampled_workloads(report: Report, traces: Path, quick: bool) -> Non
             ratios = [ours / las for ours, las in zip(means[name], means["las"], strict=True)]
             report.rows.append(
                 {
-                    "load of drawn workloads": load,
+                    "load of sampled workloads": load,
                     "policy": name,
                     "mean completion, s": mean(means[name]),
                     "of las'": mean(ratios),

@@ -34,13 +34,19 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
         shares = dict.fromkeys({arrival.user for arrival in arrivals}, 1.0)
         for name, policy in POLICIES.items():
             started_s = time.process_time()
-            played = simulate_trace(squeezed, policy(), nodes, GPUS, shares=shares, failure_h=FAILURE_H)
-            used = played.used * nodes * GPUS * squeezed[-1].arrived_s / most_gpu_s
+            simulated = simulate_trace(squeezed, policy(), nodes, GPUS, shares=shares, failure_h=FAILURE_H)
+            used = simulated.used * nodes * GPUS * squeezed[-1].arrived_s / most_gpu_s
             took_s = time.process_time() - started_s
             report.rows.append(
-                {"load": part, "policy": name, **_summarize(played), "of what could be": used, "CPU, s": took_s}
+                {
+                    "load": part,
+                    "policy": name,
+                    **_summarize(simulated),
+                    "utilization / achievable": used,
+                    "CPU, s": took_s,
+                }
             )
-            name = f"Philly, load {part}: {name}, GPUs used of what could be"
+            name = f"Philly, load {part}: {name}, GPU utilization / achievable"
             report.targets.append(Target(name, used, LEAST_USED, "higher"))
 
 
@@ -58,16 +64,18 @@ def _compress_arrivals(arrivals: Sequence[Arrival], load: float, gpus: int) -> S
     return [arrival._replace(arrived_s=float(part * window_s)) for arrival, part in zip(arrivals, when, strict=True)]
 
 
-def _summarize(played: TraceResult) -> Mapping[str, float]:
-    took, waited = (np.array([getattr(job, name) for job in played.outcomes]) for name in ("took_s", "waited_s"))
+def _summarize(simulated: TraceResult) -> Mapping[str, float]:
+    durations, waited = (
+        np.array([getattr(job, name) for job in simulated.outcomes]) for name in ("took_s", "waited_s")
+    )
     return {
-        "mean completion, s": float(took.mean()),
-        "p99 completion, s": float(np.percentile(took, 99)),
+        "mean completion, s": float(durations.mean()),
+        "p99 completion, s": float(np.percentile(durations, 99)),
         "mean wait, s": float(waited.mean()),
         "p99 wait, s": float(np.percentile(waited, 99)),
-        "GPUs used": played.used,
-        "fairness": played.fairness,
-        "stopped": sum(job.stopped for job in played.outcomes),
+        "GPUs used": simulated.used,
+        "fairness": simulated.fairness,
+        "stopped": sum(job.stopped for job in simulated.outcomes),
     }
 
 
@@ -80,11 +88,11 @@ def _bound_gpu_s(arrivals: Sequence[Arrival], gpus: int) -> float:
     arrived_s, lasts_s, wide = (np.array([float(arrival[field]) for arrival in arrivals]) for field in (2, 4, 3))
     left_s, most_gpu_s = START_S + lasts_s, 0.0
     for now_s in np.arange(0.0, arrived_s[-1], CYCLE_S):
-        here = np.flatnonzero((arrived_s < now_s + CYCLE_S) & (left_s > 0))
-        here = here[np.argsort(-left_s[here])]
-        wanted = np.minimum(left_s[here], CYCLE_S) * wide[here]
+        active = np.flatnonzero((arrived_s < now_s + CYCLE_S) & (left_s > 0))
+        active = active[np.argsort(-left_s[active])]
+        wanted = np.minimum(left_s[active], CYCLE_S) * wide[active]
         before = np.cumsum(wanted) - wanted
-        had = np.clip(gpus * CYCLE_S - before, 0.0, wanted)
-        left_s[here] -= had / wide[here]
-        most_gpu_s += had.sum()
+        granted = np.clip(gpus * CYCLE_S - before, 0.0, wanted)
+        left_s[active] -= granted / wide[active]
+        most_gpu_s += granted.sum()
     return float(most_gpu_s)

@@ -48,17 +48,17 @@ class Simulator:
             for number, row in enumerate(workload)
         ]
         alone_s = {job.id: self._compute_solo_s(row) for job, row in zip(jobs, workload, strict=True)}
-        now_s, arrived, here = 0, 0, list[SimulatedJob]()
-        while here or arrived < len(jobs):
-            for job in here:
+        now_s, arrived, active = 0, 0, list[SimulatedJob]()
+        while active or arrived < len(jobs):
+            for job in active:
                 job.run(CYCLE_S, now_s)
             now_s += CYCLE_S
-            here = [job for job in here if job.done_s is None]
+            active = [job for job in active if job.done_s is None]
             while arrived < len(jobs) and jobs[arrived].arrived_s <= now_s:
-                here.append(jobs[arrived])
+                active.append(jobs[arrived])
                 arrived += 1
-            placed = policy.place(State(now_s, NODES, GPUS_PER_NODE, [job.to_job(alone_s[job.id]) for job in here]))
-            for job in here:
+            placed = policy.place(State(now_s, NODES, GPUS_PER_NODE, [job.to_job(alone_s[job.id]) for job in active]))
+            for job in active:
                 if (held := placed.get(job.id, {})) != job.held:
                     job.move(held, now_s)
         return jobs

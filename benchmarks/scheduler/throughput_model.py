@@ -109,9 +109,9 @@ class _Fit:
         slopes[:count, 0], slopes[:count, 1] = seconds[0] / passes, seconds[1] * self.samples / passes
         part = np.exp(overlap * of_passes - total)
         slopes[count:-3, :2] = slopes[:count, :2] * part[:, None]
-        for at, here in ((2, self.across_nodes), (4, self.within_node)):
+        for at, mask in ((2, self.across_nodes), (4, self.within_node)):
             slopes[count:-3, at], slopes[count:-3, at + 1] = (
-                (1 - part) * here * seconds_ / exchange for seconds_ in (first, per_gpu)
+                (1 - part) * mask * seconds_ / exchange for seconds_ in (first, per_gpu)
             )
         slopes[count:-3, 6] = -total / overlap**2 + (part * of_passes + (1 - part) * of_exchange) / overlap
         slopes[-3, 6] = 1e-2 * overlap

@@ -91,7 +91,7 @@ class Application:
         below, above = max(b for b in self._noise if b <= batch), min(b for b in self._noise if b >= batch)
         part = 0.0 if below == above else (batch - below) / (above - below)
         low, high = self._noise[below][epoch], self._noise[above][epoch]
-        return Noise(*(part * upper + (1 - part) * here for here, upper in zip(low, high, strict=True)))
+        return Noise(*(part * upper + (1 - part) * lower for lower, upper in zip(low, high, strict=True)))
 
     def batches(self, gpus: int) -> Batches | None:
         """Return the batch configurations worth trying; None if the workload cannot use this many GPUs."""

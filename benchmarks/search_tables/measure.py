@@ -110,8 +110,10 @@ def _rows(suite: str, budget: int, searches: Sequence[Search], methods: Sequence
     found = [_accuracies(search, budget) for search in searches]
     best = [max(row["best"] for row in search.values()) for search in searches]
     for method in methods:
-        regrets = [max(most, *of.values()) - of[method] for of, most in zip(found, best, strict=True)]
-        ranks = [_rank(of, method) for of in found]
+        regrets = [
+            max(most, *by_method.values()) - by_method[method] for by_method, most in zip(found, best, strict=True)
+        ]
+        ranks = [_rank(by_method, method) for by_method in found]
         yield {
             "world": suite,
             "budget, trainings": budget,
@@ -145,11 +147,13 @@ def _list_targets(suite: str, budget: int, searches: Sequence[Search]) -> Iterat
     found = [_accuracies(search, budget) for search in searches]
     after = f"points, after {budget} trainings"
     for of_world, one, other in PAIRS:
-        if of_world == suite and (lead := [of[one] - of[other] for of in found if {one, other} <= of.keys()]):
+        if of_world == suite and (
+            lead := [by_method[one] - by_method[other] for by_method in found if {one, other} <= by_method.keys()]
+        ):
             yield Target(f"{suite}: {one} - {other}, {after}", fmean(lead), -_half_interval(lead), "higher")
     leads: dict[str, list[float]] = {}
-    for of, search in zip(found, searches, strict=True):
-        if suite == "tables" and {POLICY, "random"} <= of.keys():
-            leads.setdefault(search[POLICY]["task"], []).append(of[POLICY] - of["random"])
+    for by_method, search in zip(found, searches, strict=True):
+        if suite == "tables" and {POLICY, "random"} <= by_method.keys():
+            leads.setdefault(search[POLICY]["task"], []).append(by_method[POLICY] - by_method["random"])
     for task, lead in sorted(leads.items()):
         yield Target(f"{task}: {POLICY} - random, {after}", fmean(lead), 0.0, "higher")

@@ -24,7 +24,7 @@ PROGRAM = Path(__file__).with_name("function_program.py")
 METHODS = ("random", "asha")
 WITHIN_S = 1200.0
 OURS, TUNE_FUNCTION, TUNE_CLASS, OPTUNA = "Ripieno", "Ray Tune, function", "Ray Tune, class", "Optuna, SQLite"
-COLUMNS = ("trials/s", "steps a trial", "last / first third", "whole, s")
+COLUMNS = ("trials/s", "steps per trial", "last / first third", "whole, s")
 
 
 def measure_function(*, quick: bool) -> Report:
@@ -52,7 +52,7 @@ def _run_program(system: str, method: str, trials: int) -> Mapping[str, Any]:
             subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True, timeout=WITHIN_S)
         except subprocess.SubprocessError as error:
             return {"why": f"the run failed: {error} {str(getattr(error, 'stderr', '') or '')[-300:]}"}
-        return {**json.loads(Path(folder, "figures.json").read_bytes()), "whole, s": time.monotonic() - started_s}
+        return {**json.loads(Path(folder, "metrics.json").read_bytes()), "whole, s": time.monotonic() - started_s}
 
 
 def _list_targets(rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
@@ -64,7 +64,7 @@ def _list_targets(rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
             rates = [row["trials/s"] for row in rows if row["system"].startswith(peer) and row["method"] == method]
             fastest = nan if any(map(isnan, rates)) else max(rates)
             yield Target(f"trials/s over {peer}, {subject}", most["trials/s"] / fastest, factor, "higher")
-        yield Target(f"cost a trial, last / first third, {subject}", most["last / first third"], 1.5, "lower")
+        yield Target(f"cost per trial, last / first third, {subject}", most["last / first third"], 1.5, "lower")
         if most is not fewest:
             growth = fewest["trials/s"] / most["trials/s"]
-            yield Target(f"cost a trial, {subject} / {fewest['trials']:,}", growth, 1.5, "lower")
+            yield Target(f"cost per trial, {subject} / {fewest['trials']:,}", growth, 1.5, "lower")

@@ -1,4 +1,4 @@
-"""One search over a no-op objective: `python function_program.py SYSTEM METHOD TRIALS` writes figures.json.
+"""One search over a no-op objective: `python function_program.py SYSTEM METHOD TRIALS` writes metrics.json.
 
 With random search, a trial returns one value. With ASHA, it reports up to nine, and is compared at steps 1 and 3.
 """
@@ -35,7 +35,7 @@ def search_with_ripieno(steps: int, trials: int) -> dict[str, float]:
     ends_s, third = sorted(result.trials["ended_s"].to_pylist()), trials // 3
     return {
         "trials/s": trials / (ends_s[-1] - result.trials["began_s"][0].as_py()),
-        "steps a trial": max(1.0, sum(result.trials["epochs"].to_pylist()) / trials),
+        "steps per trial": max(1.0, sum(result.trials["epochs"].to_pylist()) / trials),
         "last / first third": (ends_s[-1] - ends_s[-1 - third]) / (ends_s[third] - ends_s[0]),
     }
 
@@ -72,7 +72,7 @@ def search_with_tune(steps: int, trials: int, *, function: bool) -> dict[str, fl
     assert not results.errors, results.errors
     reported = sum(result.metrics["training_iteration"] for result in results)
     ray.shutdown()
-    return {"trials/s": trials / (times_s[-1] - times_s[0]), "steps a trial": reported / trials}
+    return {"trials/s": trials / (times_s[-1] - times_s[0]), "steps per trial": reported / trials}
 
 
 def search_with_optuna(steps: int, trials: int) -> dict[str, float]:
@@ -99,7 +99,7 @@ def search_with_optuna(steps: int, trials: int) -> dict[str, float]:
     started_s = time.monotonic()
     study.optimize(objective, n_trials=trials)
     rate = trials / (time.monotonic() - started_s)
-    return {"trials/s": rate, "steps a trial": sum(trial.last_step or 1 for trial in study.trials) / trials}
+    return {"trials/s": rate, "steps per trial": sum(trial.last_step or 1 for trial in study.trials) / trials}
 
 
 def main(system: str, method: str, trials: int) -> dict[str, float]:
@@ -110,4 +110,4 @@ def main(system: str, method: str, trials: int) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    Path("figures.json").write_text(json.dumps(main(sys.argv[1], sys.argv[2], int(sys.argv[3]))), encoding="utf-8")
+    Path("metrics.json").write_text(json.dumps(main(sys.argv[1], sys.argv[2], int(sys.argv[3]))), encoding="utf-8")

@@ -1,7 +1,7 @@
 """Search overhead: trials per second with no-op trials, against Ray Tune and Optuna.
 
 Ripieno runs with journal and tracking on, in a project whose MLflow database already exists. Wall-clock times are
-unreliable on a busy machine, so `engine, µs a trial` is CPU time scaled to the reference machine.
+unreliable on a busy machine, so `engine, µs per trial` is CPU time scaled to the reference machine.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ def _project() -> TemporaryDirectory[str]:
 
 
 def _measure_ripieno(method: str, slots: int, trials: int) -> Row:
-    took = time_search(Path(_project().name, "runs"), method, trials, WORKERS, slots)
+    timing = time_search(Path(_project().name, "runs"), method, trials, WORKERS, slots)
     speed = loops_per_s(clock=time.process_time) / REFERENCE_LOOPS_PER_S
     return {
-        "trials/s": trials / took.search_s,
-        "engine, µs a trial": took.engine_s / trials * speed * 1e6,
-        "recorded after, s": took.after_s,
+        "trials/s": trials / timing.search_s,
+        "engine, µs per trial": timing.engine_s / trials * speed * 1e6,
+        "recorded after, s": timing.after_s,
     }
 
 
@@ -91,7 +91,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
     found = {(key, size): SYSTEMS[key][0](size) for key, size in random.Random(0).sample(selected, len(selected))}
     for (system, method, slots), size in selected:
         row = {"system": system, "method": method, "slots": slots, "trials": size}
-        empty = {"trials/s": nan, "engine, µs a trial": nan, "recorded after, s": nan, "why": ""}
+        empty = {"trials/s": nan, "engine, µs per trial": nan, "recorded after, s": nan, "why": ""}
         report.rows.append({**row, **empty, **found[(system, method, slots), size]})
     report.targets = list(
         _list_targets(
@@ -105,9 +105,11 @@ def _list_targets(rows: Mapping[tuple[tuple[str, str, int], int], Row], sizes: t
     for method in ("random", "asha"):
         time_search = {size: rows.get((("Ripieno", method, SLOTS), size)) for size in sizes}
         if (most := time_search[sizes[-1]]) and (fewest := time_search[sizes[0]]):
-            yield Target(f"trials/s, {method}, {SLOTS} slots a worker", most["trials/s"], 5_000, "higher")
-            cost = "engine, µs a trial"
-            yield Target(f"cost a trial, {method}, {sizes[-1]:,} / {sizes[0]}", most[cost] / fewest[cost], 1.5, "lower")
+            yield Target(f"trials/s, {method}, {SLOTS} slots per worker", most["trials/s"], 5_000, "higher")
+            cost = "engine, µs per trial"
+            yield Target(
+                f"cost per trial, {method}, {sizes[-1]:,} / {sizes[0]}", most[cost] / fewest[cost], 1.5, "lower"
+            )
             yield Target(f"recorded after, s, {method}, {sizes[-1]:,} trials", most["recorded after, s"], 10, "lower")
     one, peer = rows.get((("Ripieno", "tpe", SLOTS), 1_000)), rows.get((("Optuna, in memory", "tpe", 1), 1_000))
     if one and peer:

@@ -53,10 +53,10 @@ def measure(*, quick: bool, part: str = "") -> Report:
             UNTRACKED: partial(time_run, tracked=False),
             PEER: time_ray_train,
         }
-        took = _measure_systems(report, alone, repetitions)
+        timings = _measure_systems(report, alone, repetitions)
         report.targets += [
-            Target("to the first round / TorchTrainer's", _ratio(took, OURS, PEER, 0), 0.5, "lower"),
-            Target("whole process of ten rounds / TorchTrainer's", _ratio(took, OURS, PEER, 1), 0.7, "lower"),
+            Target("to the first round / TorchTrainer's", _ratio(timings, OURS, PEER, 0), 0.5, "lower"),
+            Target("whole process of ten rounds / TorchTrainer's", _ratio(timings, OURS, PEER, 1), 0.7, "lower"),
         ]
     if part != "alone":
         with start_cluster() as cluster:
@@ -66,8 +66,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
             }
             _measure_systems(report, systems, 1)
             del report.rows[-2:]
-            took = _measure_systems(report, systems, repetitions)
-        ratio = _ratio(took, SUBMITTED, PEER_THERE, 0)
+            timings = _measure_systems(report, systems, repetitions)
+        ratio = _ratio(timings, SUBMITTED, PEER_THERE, 0)
         report.targets.append(Target("submit to the first round / TorchTrainer's, warm cluster", ratio, 1 / 3, "lower"))
     return report
 
@@ -78,7 +78,7 @@ def _measure_systems(
     """Measure each system and add its row."""
     order = [system for system in systems for _ in range(repetitions)]
     random.Random(0).shuffle(order)
-    took: dict[System, list[Timing]] = {system: [] for system in systems}
+    timings: dict[System, list[Timing]] = {system: [] for system in systems}
     failed: dict[System, str] = {}
     for system in order:
         with tempfile.TemporaryDirectory(prefix="start-up-", ignore_cleanup_errors=True) as folder:
@@ -87,20 +87,20 @@ def _measure_systems(
             except SystemFailed as error:
                 failed[system] = str(error)
                 continue
-        took[system].append(one)
+        timings[system].append(one)
         print(f"{time.strftime('%H:%M:%S')} {system.name}: {one}", file=sys.stderr, flush=True)
-    report.rows += [_row(system, took[system], failed.get(system, "-")) for system in took]
-    return took
+    report.rows += [_row(system, timings[system], failed.get(system, "-")) for system in timings]
+    return timings
 
 
-def _row(system: System, took: Sequence[Timing], failed: str) -> dict[str, Any]:
-    firsts, wholes = [one.first_s for one in took], [one.whole_s for one in took]
+def _row(system: System, timings: Sequence[Timing], failed: str) -> dict[str, Any]:
+    firsts, wholes = [one.first_s for one in timings], [one.whole_s for one in timings]
     return {
         "system": system.name,
         "MLflow": "yes" if system.tracked else "no",
         **_spread("first round, s", firsts),
         **_spread("whole, s", wholes),
-        "runs": len(took),
+        "runs": len(timings),
         "failed": failed,
     }
 
@@ -110,8 +110,8 @@ def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
     return {name: median(some), f"{name}: from": min(some), f"{name}: to": max(some)}
 
 
-def _ratio(took: Mapping[System, Sequence[Timing]], time_run: System, theirs: System, what: int) -> float:
-    """Return the ratio of medians of the field `what`; infinite, which misses the target, if a system failed."""
-    if not (took[time_run] and took[theirs]):
+def _ratio(timings: Mapping[System, Sequence[Timing]], time_run: System, baseline: System, column: int) -> float:
+    """Return the ratio of medians of the field `column`; infinite, which misses the target, if a system failed."""
+    if not (timings[time_run] and timings[baseline]):
         return float("inf")
-    return median(one[what] for one in took[time_run]) / median(one[what] for one in took[theirs])
+    return median(one[column] for one in timings[time_run]) / median(one[column] for one in timings[baseline])

@@ -15,15 +15,15 @@ def main() -> int:
     wrong = []
     for seed in range(int(sys.argv[1]), int(sys.argv[2]) + 1):
         schedule = draw_schedule(seed)
-        what = f"{seed}: {schedule.case}, {', '.join(sorted(schedule.faults))}"
+        label = f"{seed}: {schedule.case}, {', '.join(sorted(schedule.faults))}"
         with TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as folder:
             try:
                 survived = run_schedule(schedule, Path(folder))
             except Exception:
                 traceback.print_exc()
-                wrong.append(what)
+                wrong.append(label)
             else:
-                print(f"{what}: {survived.kills} deaths of the engine; {survived.failed or 'done'}", flush=True)
+                print(f"{label}: {survived.kills} deaths of the engine; {survived.failed or 'done'}", flush=True)
     print(f"{len(wrong)} did not hold", *wrong, sep="\n")
     return 1 if wrong else 0
 

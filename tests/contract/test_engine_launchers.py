@@ -45,7 +45,7 @@ class EnginesContract:
         first = make_entry()
         journal = RunFolder(Path(entry.cwd) / entry.run).journal
         wait_until((journal / "segment-000002.log").exists, PATIENCE_S)
-        assert engines.alive(structs.replace(first, pid=0, born_s=0.0)), "its controller died before it could note that"
+        assert engines.alive(structs.replace(first, pid=0, born_s=0.0)), "its controller died before recording the pid"
         engines.stop(first)
         wait_until(lambda: not engines.alive(first), PATIENCE_S)
         assert engines.end(first).outcome == "interrupted"

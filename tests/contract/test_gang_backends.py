@@ -21,10 +21,10 @@ from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
 from ripieno.orchestrator.workers.ray_prestart import TRAINER_MODULES, WORKER_MODULES
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, Tensors, run_kind
-from tests.support.gpt_task import Weighed
+from tests.support.gpt_task import ZeroWeights
 from tests.support.two_host_worker import simulate_peer_host
 
-TASK = "tests.support.gpt_task:Weighed"
+TASK = "tests.support.gpt_task:ZeroWeights"
 OPTIMIZER = {"name": "adamw", "lr": 0.01}
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
 STEPS = {"batch_size": 10, "stop_after": 3, "optimizer": OPTIMIZER, "clip_norm": 0.5, "model": {}}
@@ -66,29 +66,31 @@ class Worker:
     """One that is several processes, or alone."""
 
     def __init__(self, trainer: dict[str, Any] | None, ranks: int = 2) -> None:
-        self.values, self.ranks, self.asked = MemoryValues(), ranks, 0
+        self.values, self.ranks, self.requests = MemoryValues(), ranks, 0
         self.trainer = {"optimizer": OPTIMIZER, "clip_norm": 0.5, **(trainer or {})}
         self._params = {} if trainer is None else {"trainer": self.trainer}
-        self._context = Context(Weighed(), seed=1)
+        self._context = Context(ZeroWeights(), seed=1)
         self._gang: Execute | None = None
         if trainer is not None:
             self._gang = make_gang_executor(TaskSettings(TASK, seed=1, ranks=ranks), self.values)
 
-    def do(self, kind: str, params: dict[str, Any], **inputs: Tensors) -> tuple[dict[str, Tensors], dict[str, float]]:
-        self.asked += 1
+    def execute(
+        self, kind: str, params: dict[str, Any], **inputs: Tensors
+    ) -> tuple[dict[str, Tensors], dict[str, float]]:
+        self.requests += 1
         if self._gang is None:
-            outputs, metrics = run_kind(kind, inputs, params, self._context.for_work(self.asked))
+            outputs, metrics = run_kind(kind, inputs, params, self._context.for_work(self.requests))
             return dict(outputs), dict(metrics)
-        refs = {name: Ref(f"{self.asked}.given.{name}") for name in inputs}
+        refs = {name: Ref(f"{self.requests}.given.{name}") for name in inputs}
         for name, value in inputs.items():
             self.values.put(refs[name], value)
-        found, metrics = self._gang(Work(self.asked, 0, kind, refs, {**self._params, **params}))
+        found, metrics = self._gang(Work(self.requests, 0, kind, refs, {**self._params, **params}))
         return {name: self.values.get(ref) for name, ref in found.items()}, dict(metrics)
 
 
 @pytest.fixture(scope="module")
 def weights() -> Tensors:
-    return run_kind("init", {}, {"model": {}}, Context(Weighed(), seed=1))[0]["weights"]
+    return run_kind("init", {}, {"model": {}}, Context(ZeroWeights(), seed=1))[0]["weights"]
 
 
 @pytest.fixture(scope="module")
@@ -121,31 +123,35 @@ def alone() -> Worker:
 
 
 def test_steps_equal_those_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
-    (expected, theirs), (found, metrics) = (one.do("local_steps", FIRST, weights=weights) for one in (alone, gang))
+    (expected, reference), (found, metrics) = (
+        one.execute("local_steps", FIRST, weights=weights) for one in (alone, gang)
+    )
     assert_close(found["gradient"], expected["gradient"])
-    assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+    assert metrics == pytest.approx({**reference, "ranks": gang.ranks}, rel=1e-4)
 
 
 def test_the_gradient_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
     params = {**BLOCK, "trainer": {**gang.trainer, "optimizer": None, "clip_norm": None}}
-    (expected, theirs), (found, metrics) = (one.do("gradient", params, weights=weights) for one in (alone, gang))
+    (expected, reference), (found, metrics) = (
+        one.execute("gradient", params, weights=weights) for one in (alone, gang)
+    )
     assert_close(found["gradient"], expected["gradient"])
-    assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+    assert metrics == pytest.approx({**reference, "ranks": gang.ranks}, rel=1e-4)
 
 
 def test_training_resumes_from_the_optimizer_state(gang: Worker, alone: Worker, weights: Tensors) -> None:
     both = []
     for one in (alone, gang):
-        first, _ = one.do("local_steps", FIRST, weights=weights)
+        first, _ = one.execute("local_steps", FIRST, weights=weights)
         moved = {**weights, "parameters": weights["parameters"] - first["gradient"]["parameters"]}
-        both.append(one.do("local_steps", SECOND, weights=moved, inner=first["inner"])[0]["gradient"])
+        both.append(one.execute("local_steps", SECOND, weights=moved, inner=first["inner"])[0]["gradient"])
     assert_close(both[1], both[0])
 
 
 def test_weights_loaded_after_an_evaluation_take_effect(gang: Worker, weights: Tensors) -> None:
-    before, _ = gang.do("local_steps", FIRST, weights=weights)
-    gang.do("evaluate", VALIDATION, weights={**weights, "parameters": weights["parameters"] * 2})
-    again, _ = gang.do("local_steps", FIRST, weights=weights)
+    before, _ = gang.execute("local_steps", FIRST, weights=weights)
+    gang.execute("evaluate", VALIDATION, weights={**weights, "parameters": weights["parameters"] * 2})
+    again, _ = gang.execute("local_steps", FIRST, weights=weights)
     assert torch.equal(again["gradient"]["parameters"], before["gradient"]["parameters"])
 
 
@@ -153,24 +159,24 @@ def test_trials_equal_those_of_one_process(gang: Worker, alone: Worker) -> None:
     """Both from initial weights and resumed with optimizer state."""
     ends = []
     for one in (alone, gang):
-        first, _ = one.do("trial", {**TRIAL, "start": 0.0, "end": 0.4})
-        ends.append(one.do("trial", {**TRIAL, "start": 0.4, "end": 1.2}, **first))
-    (expected, theirs), (found, metrics) = ends
+        first, _ = one.execute("trial", {**TRIAL, "start": 0.0, "end": 0.4})
+        ends.append(one.execute("trial", {**TRIAL, "start": 0.4, "end": 1.2}, **first))
+    (expected, reference), (found, metrics) = ends
     assert found["weights"].keys() == expected["weights"].keys()
     assert_close(found["weights"], expected["weights"])
-    assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+    assert metrics == pytest.approx({**reference, "ranks": gang.ranks}, rel=1e-4)
 
 
 def test_a_client_update_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
-    alone.asked = gang.asked  # the sample order depends on the work ID
+    alone.requests = gang.requests  # the sample order depends on the work ID
     client = {"client": "a", "simulated": None, "epochs": 2, "batch_size": 20, "optimizer": SGD, "model": {}}
     client["trainer"] = {**gang.trainer, "clip_norm": None}  # federated clients do not clip gradients
     for params in (client, {**client, "stop_after": 3}):
-        (expected, theirs), (found, metrics) = (
-            one.do("local_update", params, weights=weights) for one in (alone, gang)
+        (expected, reference), (found, metrics) = (
+            one.execute("local_update", params, weights=weights) for one in (alone, gang)
         )
         assert_close(found["update"], expected["update"])
-        assert metrics == pytest.approx({**theirs, "ranks": gang.ranks}, rel=1e-4)
+        assert metrics == pytest.approx({**reference, "ranks": gang.ranks}, rel=1e-4)
 
 
 def test_a_trial_whose_model_does_not_fit_is_a_result(fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,13 +187,13 @@ def test_a_trial_whose_model_does_not_fit_is_a_result(fork_server: ForkServer, m
 
 
 def test_evaluation_equals_that_of_one_process(gang: Worker, alone: Worker, weights: Tensors) -> None:
-    (_, expected), (_, found) = (one.do("evaluate", VALIDATION, weights=weights) for one in (alone, gang))
+    (_, expected), (_, found) = (one.execute("evaluate", VALIDATION, weights=weights) for one in (alone, gang))
     assert found == pytest.approx(expected, rel=1e-5)
 
 
 def test_passes_of_few_samples_add_up(gang: Worker, weights: Tensors) -> None:
-    whole, _ = gang.do("local_steps", FIRST, weights=weights)
-    parts, _ = gang.do("local_steps", {**FIRST, "micro_batch_size": 2}, weights=weights)
+    whole, _ = gang.execute("local_steps", FIRST, weights=weights)
+    parts, _ = gang.execute("local_steps", {**FIRST, "micro_batch_size": 2}, weights=weights)
     assert_close(parts["gradient"], whole["gradient"], buffers=False)
 
 
@@ -200,7 +206,7 @@ def test_passes_of_few_samples_add_up(gang: Worker, weights: Tensors) -> None:
         ("fsdp", 0, "local_steps"),
     ],
 )
-def test_in_half_precision_it_halves_the_scale_of_the_loss_until_no_gradient_overflows(
+def test_float16_halves_the_loss_scale_until_no_gradient_overflows(
     fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, weights: Tensors, engine: str, stage: int, kind: str
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
@@ -208,8 +214,8 @@ def test_in_half_precision_it_halves_the_scale_of_the_loss_until_no_gradient_ove
     half = Worker({"engine": engine, "options": options, "precision": "float16", "clip_norm": None})
     half.trainer["optimizer"] = None if kind == "gradient" else {"name": "sgd", "lr": 0.1}
     params = {"gradient": BLOCK, "local_steps": FIRST}[kind]
-    found, metrics = half.do(kind, {**params, "precision": "float16", "loss_scale": 2.0**40}, weights=weights)
-    whole, _ = half.do(kind, {**params, "precision": "float16", "loss_scale": 1.0}, weights=weights)
+    found, metrics = half.execute(kind, {**params, "precision": "float16", "loss_scale": 2.0**40}, weights=weights)
+    whole, _ = half.execute(kind, {**params, "precision": "float16", "loss_scale": 1.0}, weights=weights)
     assert 1 < metrics["loss_scale"] < 2.0**40
     difference = found["gradient"]["parameters"] - whole["gradient"]["parameters"]
     assert difference.norm() < 0.1 * whole["gradient"]["parameters"].norm()
@@ -220,7 +226,7 @@ def test_evaluation_uses_full_precision_whatever_the_training_precision(
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
     half = Worker({"engine": "deepspeed", "options": {"stage": 2, "config": {}}, "precision": "bfloat16"})
-    (_, expected), (_, found) = (one.do("evaluate", VALIDATION, weights=weights) for one in (alone, half))
+    (_, expected), (_, found) = (one.execute("evaluate", VALIDATION, weights=weights) for one in (alone, half))
     assert found == pytest.approx(expected, rel=1e-5)
 
 
@@ -238,7 +244,7 @@ def after_three(workers: Sequence[Worker], weights: Tensors) -> Tensors:
     """Return the result of three successive workers, each resuming from the previous one."""
     inner: dict[str, Tensors] = {}
     for worker, params in zip(workers, (FIRST, SECOND, {**FIRST, "blocks": [[1, 0, 3]]}), strict=True):
-        outputs, _ = worker.do("local_steps", params, weights=weights, **inner)
+        outputs, _ = worker.execute("local_steps", params, weights=weights, **inner)
         weights = {**weights, "parameters": weights["parameters"] - outputs["gradient"]["parameters"]}
         inner = {"inner": outputs["inner"]}
     return outputs["gradient"]
@@ -270,7 +276,9 @@ def test_deepspeed_steps_parameter_groups_as_one_process(
     sharded = Worker({"engine": "deepspeed", "options": options, "optimizer": optimizer})
     updates = []
     for worker in (sharded, Worker(None)):
-        first, _ = worker.do("local_steps", {**FIRST, "optimizer": optimizer}, weights=weights)
-        second, _ = worker.do("local_steps", {**SECOND, "optimizer": optimizer}, weights=weights, inner=first["inner"])
+        first, _ = worker.execute("local_steps", {**FIRST, "optimizer": optimizer}, weights=weights)
+        second, _ = worker.execute(
+            "local_steps", {**SECOND, "optimizer": optimizer}, weights=weights, inner=first["inner"]
+        )
         updates.append(second["gradient"])
     assert_close(*updates)

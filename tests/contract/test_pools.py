@@ -43,13 +43,13 @@ class History:
 
     def __init__(self, pool: Pool) -> None:
         self.pool = pool
-        self.wakes: list[EventBatch] = []
+        self.batches: list[EventBatch] = []
         self.free: dict[str, int] = {}
         self.given: dict[tuple[int, int], Assignment] = {}
 
     @property
     def events(self) -> list[Event]:
-        return [event for batch in self.wakes for event in batch.events]
+        return [event for batch in self.batches for event in batch.events]
 
     @property
     def results(self) -> list[Result]:
@@ -57,7 +57,7 @@ class History:
 
     def wait(self, deadline_s: float | None = None) -> EventBatch:
         batch = self.pool.wait(deadline_s)
-        self.wakes.append(batch)
+        self.batches.append(batch)
         for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self.free[event.worker] = event.slots
@@ -71,8 +71,8 @@ class History:
         for _ in range(10_000):
             if done():
                 return
-            self.wait(self.wakes[-1].now_s + 30 if self.wakes else 30.0)
-        raise AssertionError(f"not after 10,000 wakes: {self.wakes[-3:]}")
+            self.wait(self.batches[-1].now_s + 30 if self.batches else 30.0)
+        raise AssertionError(f"not after 10,000 wakes: {self.batches[-3:]}")
 
     def give(self, work: Work, attempt: int = 1) -> Assignment:
         self.until(lambda: any(self.free.values()))
@@ -127,7 +127,7 @@ class PoolContract:
 
     def test_a_deadline_returns_an_empty_event_batch(self, history: History) -> None:
         history.until(lambda: len(history.free) == WORKERS)
-        deadline_s = history.wakes[-1].now_s + 0.01
+        deadline_s = history.batches[-1].now_s + 0.01
         batch = history.wait(deadline_s)
         while batch.events:  # drain the remaining joins
             batch = history.wait(deadline_s)
@@ -137,11 +137,11 @@ class PoolContract:
         for number in range(10):
             history.give(work(number))
         history.until(lambda: len(history.results) >= 10)
-        times = [batch.now_s for batch in history.wakes]
+        times = [batch.now_s for batch in history.batches]
         assert times == sorted(times)
         assert all(
             event.received_s <= batch.now_s
-            for batch in history.wakes
+            for batch in history.batches
             for event in batch.events
             if isinstance(event, Result)
         )
@@ -157,10 +157,10 @@ class PoolContract:
         self, history: History, make: Callable[[], Pool]
     ) -> None:
         outstanding = [history.give(work(number), attempt=2) for number in range(2)]
-        now_s, present = history.wakes[-1].now_s, sorted(history.free)
+        now_s, present = history.batches[-1].now_s, sorted(history.free)
         history.pool.close()
         history.pool = make()
-        history.pool.reconcile(outstanding, present, batches_handled=len(history.wakes), now_s=now_s)
+        history.pool.reconcile(outstanding, present, batches_handled=len(history.batches), now_s=now_s)
         first = history.wait()
         results = [event for event in first.events if isinstance(event, Result)]
         assert [(result.work_id, result.attempt) for result in results] == [(0, 2), (1, 2)]
@@ -208,7 +208,7 @@ class TestFaultyVirtualPool:
         for number in range(60):
             history.give(work(number))
         history.until(lambda: any(isinstance(event, Left) for event in history.events))
-        for batch in history.wakes:
+        for batch in history.batches:
             left: set[str] = set()
             for event in batch.events:
                 if isinstance(event, Left):
@@ -230,7 +230,7 @@ class TestVirtualFaults:
         history = self.history(Faults(hang=1.0, lost_after_s=7.0, back_s=2.0))
         history.pool.cancel([0])  # the worker does not receive this
         history.until(lambda: bool(history.results))
-        last = history.wakes[-1]
+        last = history.batches[-1]
         (result,) = history.results
         assert (last.now_s, result.failure and result.failure.cause) == (7.0, Cause.TIMEOUT)
         assert last.events == (result, Left("worker-0", Cause.TIMEOUT))

@@ -81,9 +81,9 @@ def test_no_job_waits_for_lower_priorities_and_protected_jobs_keep_their_gpus(na
         jobs = Ranked.observe(state).jobs
         given_up = state.gpus - sum(sum(held.values()) for held in placed.values())
         for priority in range(3):  # lowest first; given_up counts the GPUs of lower priorities
-            here = [job for job in jobs if job.priority == priority]
-            assert all(job.sizes[0] > given_up or job.id in placed for job in here)
-            for job in here:
+            same_priority = [job for job in jobs if job.priority == priority]
+            assert all(job.sizes[0] > given_up or job.id in placed for job in same_priority)
+            for job in same_priority:
                 size, kept = sum(placed.get(job.id, {}).values()), job.sizes[0] if job.held and job.keeps else 0
                 assert size >= kept
                 given_up += size - kept
@@ -115,11 +115,13 @@ def test_fifo_with_shares_is_as_fair_as_whole_gpus_allow(users: list[tuple[int, 
     ]
     shares = {str(user): float(weight) for user, (weight, _) in enumerate(users)}
     placed = Fifo().place(State(0.0, 1, gpus, jobs, shares))
-    had = Counter(name.partition("-")[0] for name in placed)
+    placements = Counter(name.partition("-")[0] for name in placed)
     assert len(placed) == min(gpus, len(jobs))
     for user, (weight, count) in enumerate(users):
-        if had[str(user)] < count:
-            assert all(had[other] - 1 <= shares[other] * had[str(user)] / weight + 1e-9 for other in had)
+        if placements[str(user)] < count:
+            assert all(
+                placements[other] - 1 <= shares[other] * placements[str(user)] / weight + 1e-9 for other in placements
+            )
 
 
 def test_a_share_is_the_same_for_one_wide_run_and_many_small_ones() -> None:

@@ -76,9 +76,9 @@ class ValuesContract:
             values.put(A, {"x": torch.tensor([-0.0])})
 
     def test_modifying_a_tensor_after_put_does_not_change_the_value(self, values: TieredValues) -> None:
-        mine = tensors()
-        values.put(A, mine)
-        mine["weight"].zero_()
+        original = tensors()
+        values.put(A, original)
+        original["weight"].zero_()
         assert same(values.get(A), tensors())
 
     def test_a_value_computed_in_preallocated_memory_behaves_like_any_other(self, values: TieredValues) -> None:
@@ -222,7 +222,7 @@ class TestPersisted:
         first.put(A, tensors(1))
         first.persist([A])
         second = MemoryValues(PersistedValues(files))
-        assert A not in second, "nobody has vouched for it"
+        assert A not in second, "stored values are not trusted until their checksums are known"
         second.register_checksums(first.checksums([A]))
         assert same(second.get(A), tensors(1))
         with pytest.raises(ValueConflict):

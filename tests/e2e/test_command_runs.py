@@ -113,8 +113,10 @@ def test_the_ranks_get_the_variables_that_torchrun_sets(tmp_path):
         "RANK LOCAL_RANK GROUP_RANK ROLE_RANK ROLE_NAME WORLD_SIZE LOCAL_WORLD_SIZE GROUP_WORLD_SIZE ROLE_WORLD_SIZE"
     )
     for rank in range(4):
-        ours, theirs = (json.loads((tmp_path / f"{program}{rank}").read_text()) for program in ("python", "torchrun"))
-        assert {name: ours[name] for name in names.split()} == {name: theirs[name] for name in names.split()}
+        ours, reference = (
+            json.loads((tmp_path / f"{program}{rank}").read_text()) for program in ("python", "torchrun")
+        )
+        assert {name: ours[name] for name in names.split()} == {name: reference[name] for name in names.split()}
         assert ours["PATH"].startswith(sys.prefix)
 
 

@@ -45,12 +45,12 @@ SPEC = {
 }
 PARENTS = {"count": 2, "start_epochs": 1.0, "epochs": 1.0, "batch_size": 100}
 SPACE = {"optimizer.lr": {"log": [0.01, 1.0]}}
-OF_ANN: Mapping[str, Mapping[str, Any]] = {
+ANNS_RUNS: Mapping[str, Mapping[str, Any]] = {
     "elastic": {"train": {**TRAIN, "workers": {"min": 1, "max": 2}}},
     "federated": {"federate": {"workers": 1, "clients": 2, "rounds": 2, "local": {"batch_size": 100}}},
     "searched": {"search": {"workers": 1, "method": "random", "trials": 2, "epochs": 1.0, "space": SPACE}},
 }
-OF_BEN: Mapping[str, Mapping[str, Any]] = {
+BENS_RUNS: Mapping[str, Mapping[str, Any]] = {
     "merged": {"merge": {"workers": 1, "parents": PARENTS, "method": "uniform"}},
     "trained": {"train": TRAIN},
 }
@@ -65,17 +65,17 @@ class Shell:
         self._environment = {"OMP_NUM_THREADS": "1", "RAY_ADDRESS": ray}
         self.queue = Queue(folder / "runs", database)
 
-    def types(self, *words: str) -> str:
+    def run(self, *words: str) -> str:
         """Run `ripieno` with these arguments, require success and return its output."""
-        output = self.folder / "said"
+        output = self.folder / "output"
         output.unlink(missing_ok=True)
         with start_command(*words, output=output, folder=self.folder, environment=self._environment) as process:
             assert process.wait(PATIENCE_S) == 0, process.read_output()
             return process.read_output()
 
-    def starts_controller(self) -> subprocess.Popen[bytes]:
-        """Start a controller as a user would. Its output goes to the file `leads`."""
-        with (self.folder / "leads").open("wb") as output:
+    def start_controller(self) -> subprocess.Popen[bytes]:
+        """Start a controller as a user would. Its output goes to the file `leader`."""
+        with (self.folder / "leader").open("wb") as output:
             return subprocess.Popen(
                 make_python_command("ripieno", "controller", "--database", self.database),
                 cwd=self.folder,
@@ -83,13 +83,13 @@ class Shell:
                 stdout=output,
             )
 
-    def starts_another(self) -> Command:
+    def start_standby(self) -> Command:
         """Start a standby controller whose engines come from the same fork server."""
         return self._stack.enter_context(
             Command(
-                f"{__name__}:another_controller",
+                f"{__name__}:run_standby",
                 self.database,
-                output=self.folder / "stands by",
+                output=self.folder / "standby",
                 folder=self.folder,
                 environment=self._environment,
             )
@@ -97,12 +97,12 @@ class Shell:
 
     def processes(self) -> list[psutil.Process]:
         """Return all other processes that work in this folder, including orphans."""
-        here = []
+        found = []
         for process in psutil.process_iter():
             with suppress(psutil.Error, OSError):
                 if process.pid != os.getpid() and Path(process.cwd()).is_relative_to(self.folder):
-                    here.append(process)
-        return here
+                    found.append(process)
+        return found
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ def soon(condition: Callable[[], bool]) -> None:
     wait_until(condition, PATIENCE_S)
 
 
-def another_controller(database: str) -> None:
+def run_standby(database: str) -> None:
     """Entry point of the standby controller."""
     engine_processes.start_warm_fork_server = lambda: nullcontext(get_fork_server())
     forkserver_entry_point.command(json.dumps(["controller", "--database", database]))
@@ -136,33 +136,33 @@ def test_all_runs_end_once_though_a_controller_and_an_engine_are_killed(
 ) -> None:
     monkeypatch.chdir(shell.folder)
     (shell.folder / "train.json").write_text(json.dumps(SPEC))
-    leads = shell.starts_controller()
-    soon(lambda: "listening at" in (shell.folder / "leads").read_text())
-    stands_by = shell.starts_another()
-    output = shell.types("submit", "train.json", "--name", "held", "--detach")
+    leader = shell.start_controller()
+    soon(lambda: "listening at" in (shell.folder / "leader").read_text())
+    standby = shell.start_standby()
+    output = shell.run("submit", "train.json", "--name", "held", "--detach")
     assert "held" in output.splitlines(), output  # gRPC may add warnings on a busy machine
     soon(lambda: (shell.folder / "runs" / "held" / "journal" / "segment-000002.log").exists())
     soon(lambda: shell.queue.get("held").pid != 0)
     held = shell.queue.get("held")
     os.kill(held.pid, signal.SIGKILL)
     client = Client()
-    for user, specs in (("ann", OF_ANN), ("ben", OF_BEN)):
+    for user, specs in (("ann", ANNS_RUNS), ("ben", BENS_RUNS)):
         monkeypatch.setenv("LOGNAME", user)
         for run, verb in specs.items():
             client.submit({**SPEC, "task": "tests.support.digits_task:Digits", "train": None, **verb}, name=run)
     shell.queue.add(structs.replace(held, run="wide", status=Status.WAITING, pid=0, each=float(CPUS)))
     soon(lambda: shell.queue.get("held").pid not in (0, held.pid))
 
-    soon(lambda: "takes over if" in stands_by.read_output())
+    soon(lambda: "takes over if" in standby.read_output())
     soon(lambda: "needs" in shell.queue.get("wide").why)
-    leads.kill()
-    leads.wait()
-    soon(lambda: "listening at" in stands_by.read_output())
-    assert re.search("wide +waiting .* needs ", shell.types("list"))
+    leader.kill()
+    leader.wait()
+    soon(lambda: "listening at" in standby.read_output())
+    assert re.search("wide +waiting .* needs ", shell.run("list"))
     client.cancel("wide")
     shell.hold.unlink()
-    assert "test accuracy" in shell.types("logs", "--follow", "held")
-    for run in ("held", *OF_ANN, *OF_BEN):
+    assert "test accuracy" in shell.run("logs", "--follow", "held")
+    for run in ("held", *ANNS_RUNS, *BENS_RUNS):
         assert client.wait(run).status == "done"
         files = RunFolder(shell.folder / "runs" / run)
         records = Counter(map(type, JournalReader(files.journal, run).records()))
@@ -170,4 +170,4 @@ def test_all_runs_end_once_though_a_controller_and_an_engine_are_killed(
         memory = get_shared_memory_path(files.path)
         soon(lambda memory=memory: not [*memory.parent.glob(f"*{memory.name}*")])  # type: ignore[misc]
     assert shell.queue.get("wide").status == "cancelled"
-    soon(lambda: {process.pid for process in shell.processes()} == {stands_by.pid})
+    soon(lambda: {process.pid for process in shell.processes()} == {standby.pid})

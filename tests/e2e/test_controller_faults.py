@@ -19,7 +19,7 @@ from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from tests.e2e.test_controller import OF_ANN, OF_BEN, SPEC
+from tests.e2e.test_controller import ANNS_RUNS, BENS_RUNS, SPEC
 from tests.support.blocking_task import write_blocking_task
 from tests.support.controller_deployment import CPUS, PATIENCE_S, eventually, start_deployment
 from tests.support.postgresql import find_programs
@@ -31,7 +31,7 @@ NODES = 3
 
 def specs() -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Return one user's specs: all verbs and gangs of two sizes, a third of them tracked."""
-    verbs = [*OF_ANN.items(), *OF_BEN.items(), ("wide", {"train": {**SPEC["train"], "workers": 3}})]
+    verbs = [*ANNS_RUNS.items(), *BENS_RUNS.items(), ("wide", {"train": {**SPEC["train"], "workers": 3}})]
     for number, (name, verb) in enumerate(islice(cycle(verbs), RUNS)):
         tracking = {"enabled": number % 3 == 0}
         yield f"{name}-{number}", {**SPEC, "tracking": tracking, "train": None, "schedule": {"retries": 9}, **verb}
@@ -57,11 +57,11 @@ def test_thirty_runs_end_once_whatever_is_killed(tmp_path: Path, monkeypatch: py
         for _ in range(3):  # two of them will be killed
             deployment.start_controller()
 
-        def had() -> Counter[str]:
+        def count_faults() -> Counter[str]:
             going_on = [entry for entry in queue.open() if entry.status is Status.RUNNING]
             return sum((Counter({entry.user: entry.size(entry.workers)}) for entry in going_on), Counter())
 
-        eventually(lambda: had() == SHARES)
+        eventually(lambda: count_faults() == SHARES)
         hold.unlink()
         faults = [deployment.kill_controller, deployment.kill_controller, deployment.kill_node, deployment.kill_head]
         faults += [deployment.kill_mlflow, deployment.kill_database]

@@ -49,7 +49,7 @@ LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
 """Minutes of training are the same in seconds."""
 
-FAR = re.compile(r"bert-base|r-7f3a2c")
+NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c")
 """References that are unavailable here: Hub models and placeholder runs."""
 
 
@@ -73,7 +73,11 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
     typed = ["set -e", "ripieno run examples/fashion_mnist/train.yaml"]  # pages assume that a run exists
     for block in blocks(page):
         if block.language == "sh":
-            typed += [line for line in block.text.splitlines() if not OF_CI.search(line) and not FAR.search(line)]
+            typed += [
+                line
+                for line in block.text.splitlines()
+                if not OF_CI.search(line) and not NEEDS_OUTSIDE_RESOURCES.search(line)
+            ]
         elif block.language == "python" and page.name == "quickstart.md":
             typed += ["cat > task.py <<'END'", block.text, "END"]
     typed = [LONG.sub(SHORT, line) for line in typed]

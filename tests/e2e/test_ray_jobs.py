@@ -120,7 +120,7 @@ def test_a_gracefully_stopped_job_prints_how_to_resume(head: Head, tmp_path: Pat
     until(lambda: have_exited([driver]))
     output = logs(head, "patient")
     assert f"ripieno resume {RUN}" in output
-    assert "tracking_incomplete" not in output, "who writes the record ends with the run, not before"
+    assert "tracking_incomplete" not in output, "the MLflow writer must outlive the run"
     outcome = load_outcome(training.run)
     assert outcome is not None
     assert outcome.outcome == "interrupted"
@@ -129,7 +129,7 @@ def test_a_gracefully_stopped_job_prints_how_to_resume(head: Head, tmp_path: Pat
 @pytest.mark.soak
 def test_a_state_folder_inside_the_jobs_working_directory_is_rejected(head: Head) -> None:
     job = submit(head, ripieno("run", EXAMPLE, "--set", "state=./runs"))
-    assert job.returncode == 1, "the command line of Ray knows no other code"
+    assert job.returncode == 1, "Ray's CLI exits with 1 for any failure"
     assert "failed with exit code 2" in job.stdout
     assert "working directory" in job.stdout
     assert "nothing was started" in job.stdout

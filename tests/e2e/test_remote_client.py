@@ -163,7 +163,7 @@ def test_submit_read_logs_fix_continue_merge_and_download(laptop):
     write_files(folder, {"extended.py": EXTENDED.replace("< 12", "> 0")})
     laptop.run(*first)
     write_files(folder, {"extended.py": EXTENDED})
-    assert "extended.py" in laptop.run(*first, code=2), "a run that is done cannot take other code"
+    assert "extended.py" in laptop.run(*first, code=2), "a finished run rejects changed code"
 
     laptop.run("submit", "train.json", "--name", "b", "--set", "train.start=run:a", "--set", "tracking.enabled=false")
     merge = {"task": "task:T", "resources": SPEC["resources"], "tracking": {"enabled": False}}

@@ -20,7 +20,7 @@ from tests.support.remote_worker import wait_until
 pytestmark = pytest.mark.skipif(bool(find_missing_requirement()), reason=find_missing_requirement())
 
 
-class Apart(FaultyRun):
+class RemoteWorkersRun(FaultyRun):
     """Only the aggregator is launched on the engine's host."""
 
     host = format_address(0)
@@ -55,7 +55,7 @@ def test_a_two_host_worker_takes_the_same_steps_as_on_one_host(hosts: Hosts, tmp
 
 
 def test_values_cross_between_hosts_and_a_cable_may_be_pulled(hosts: Hosts, tmp_path: Path) -> None:
-    stage = Apart(tmp_path, "apart")
+    stage = RemoteWorkersRun(tmp_path, "apart")
     stage.namespaces = hosts[0].list_namespaces("net")
     with stage:
         stage.until(lambda: count_joins(stage, "aggregator-0")() == 1)
@@ -63,7 +63,7 @@ def test_values_cross_between_hosts_and_a_cable_may_be_pulled(hosts: Hosts, tmp_
             stage.start_external_worker(f"worker-{number}", hosts[number].list_namespaces("net", "mnt"))
         for number in (1, 2):
             stage.until_more(count_results(stage, f"worker-{number}"), 3)
-            assert list(hosts[number].locate("/dev/shm").iterdir()) != [], "its values lie in its own"
+            assert list(hosts[number].locate("/dev/shm").iterdir()) != [], "each host stores values in its own /dev/shm"
 
         hosts[2].partition()
         stage.until(lambda: count_departures(stage, "worker-2")() == 1)

@@ -47,7 +47,7 @@ def test_weights_equal_the_replay_after_sites_and_server_are_killed(ray_cluster:
             assert "left: the engine" in site.read_output()
     after = stage.answered("update")
     assert after[: len(before)] == before
-    assert after.count("north") == ROUNDS, "nothing that was journalled is done again"
+    assert after.count("north") == ROUNDS, "journaled rounds are not repeated"
     require_ended_as_its_replay(stage.state)
 
 
@@ -76,7 +76,7 @@ def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path:
 
         resume_to_the_end(stage, sites, stack)
         for site in sites.values():
-            assert "failed" not in site.read_output(), "what a site is asked, again or not, it can answer"
+            assert "failed" not in site.read_output(), "a site can answer repeated requests"
     require_ended_as_its_replay(stage.state)
 
 

@@ -97,7 +97,7 @@ def test_a_run_is_cancelled_by_keyboard_after_a_controller_outage(tmp_path: Path
     window.wait_for_selector("#problem:empty", state="attached")
     window.get_by_role("button", name="Cancel…").press("Enter")
     window.keyboard.press("Tab")
-    assert queue.get("waits").wish is DesiredState.RUN, "it asks first"
+    assert queue.get("waits").wish is DesiredState.RUN, "the page asks for confirmation first"
     window.keyboard.press("Enter")
     wait_until(lambda: queue.get("waits").wish is DesiredState.CANCEL, PATIENCE_S)
     stack.close()

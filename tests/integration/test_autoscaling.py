@@ -32,14 +32,14 @@ def test_a_node_is_added_for_a_waiting_run_and_removed_when_idle(tmp_path: Path,
         )
         queue.add(Entry(run="run", spec={}, cwd="", folder="", kind="GPU A100", submitted_s=0.0))
 
-        def goes_on() -> bool:
+        def is_progressing() -> bool:
             heartbeats.reconcile_requested.wait(RECONCILE_S)
             controller.reconcile(1.0)
             return "run" in engines.running
 
-        assert not goes_on()
+        assert not is_progressing()
         assert re.search("1 A100 GPUs.* none", queue.get("run").why)
-        wait_until(goes_on, within_s=120)
+        wait_until(is_progressing, within_s=120)
         assert queue.get("run").part == "GPU A100 zone=a"
         engines.ended("run", "done")
         controller.reconcile(2.0)

@@ -90,9 +90,9 @@ def test_sites_of_an_earlier_release_train_but_do_not_evaluate(old):
 
 
 def test_one_dishonest_site_changes_neither_the_median_nor_the_names_nor_the_model():
-    lies = {"samples": 1e100, "metric.accuracy": 1e100, "metric.invented": 1.0}
+    forged = {"samples": 1e100, "metric.accuracy": 1e100, "metric.invented": 1.0}
     honest, _, _ = run_federation(lambda client, metrics: metrics, clients="sites")
-    values, _, _ = run_federation(lambda client, metrics: lies if client[-1] == "0" else metrics, clients="sites")
+    values, _, _ = run_federation(lambda client, metrics: forged if client[-1] == "0" else metrics, clients="sites")
     assert values.keys() == honest.keys()
     for name in ("clients_accuracy_median", "test_loss"):
         assert values[name] == honest[name]
@@ -129,7 +129,7 @@ def test_an_invalid_evaluation_of_a_site_is_rejected(more):
         {"together": 2},
     ],
 )
-def test_options_whose_promise_it_would_break_are_refused(other):
+def test_options_that_conflict_with_client_evaluation_are_rejected(other):
     with pytest.raises(SpecInvalid) as refused:
         check_statically(make_spec(**other))
     assert ("federate", "evaluate_clients") in [problem.keys for problem in refused.value.problems]

@@ -46,12 +46,12 @@ def soak(*values):
 def test_sharded_workers_train_as_plain_ones_and_replay_bit_for_bit(tmp_path, trainer, more, sharded):
     train, watcher = {"workers": 2, "batch_size": 5, "quorum": "full", **more}, Watcher()
     spec = make_spec(tmp_path, "Tiny", trainer=trainer, exchange="collective", **train)
-    together = start(spec, open_pool=forked, observers=[watcher])
-    require_replay(together)
+    ganged = start(spec, open_pool=forked, observers=[watcher])
+    require_replay(ganged)
     watcher.require_equal_replicas()
     assert {result.metrics["sharded"] for result in watcher.answers("join")} == {float(sharded)}
     alone = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
-    assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
+    assert ganged.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
 
 
 @pytest.mark.parametrize("trainer", ["fsdp", soak({"deepspeed": {"stage": 3}})])

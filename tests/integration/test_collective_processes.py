@@ -39,12 +39,12 @@ class Workers(LocalProcesses):
         self.environment, self.only = environment or {}, only
 
     def set_members(self, members, watcher):
-        apart = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
+        unshared = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
         changed = [
             replace(member, argument=argument, environment={**member.environment, **self.environment})
             if self.only in (None, member.name)
             else replace(member, argument=argument)
-            for member, argument in zip(members, apart, strict=True)
+            for member, argument in zip(members, unshared, strict=True)
         ]
         super().set_members(changed, watcher)
 
@@ -80,7 +80,7 @@ class StopAfterRounds(StopAfter):
         self.left -= len(actions.closed)
 
 
-def make_spec(state, task="tests.support.digits_task:MotleyDigits", times=None, **train):
+def make_spec(state, task="tests.support.digits_task:MixedDigits", times=None, **train):
     spec = digits_spec(state, **{"workers": 3, "exchange": "collective", "epochs": 1, "batch_size": 50, **train})
     return spec.model_copy(update={"task": task, "times": spec.times.model_copy(update=times or {})})
 

@@ -13,7 +13,7 @@ from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
 
 
-class Waves(nn.Module):
+class ComplexNet(nn.Module):
     """The first parameter has an odd size, and one complex weight is tied."""
 
     def __init__(self):
@@ -28,7 +28,7 @@ class Waves(nn.Module):
 
 class Complex(Digits):
     def model(self):
-        return Waves()
+        return ComplexNet()
 
 
 @pytest.mark.parametrize(("name", "optimizer"), [("sgd", torch.optim.SGD), ("adam", torch.optim.Adam)])
@@ -39,7 +39,7 @@ def test_one_worker_takes_the_steps_of_the_plain_loop(tmp_path, name, optimizer)
     )
     trained = ripieno.load(start(spec, open_pool=open_inline_pool).run, state=tmp_path)
     torch.manual_seed(spec.seed)
-    plain, (images, labels) = Waves(), Digits().data(Split.TRAIN).tensors
+    plain, (images, labels) = ComplexNet(), Digits().data(Split.TRAIN).tensors
     stepping = optimizer(plain.parameters(), lr=0.01)
     for indices in make_permutation(len(labels), spec.seed, 0).split(100):
         stepping.zero_grad()

@@ -119,8 +119,10 @@ def test_the_choice_is_the_same_under_faults_and_after_a_resume_and_replays(tmp_
 
 
 def test_training_starts_from_the_decoded_weights(tmp_path, compressed):
-    still = {"name": "sgd", "lr": 1e-30}
-    spec = digits_spec(tmp_path, start=str(compressed.model_file), model={"width": 48}, optimizer=still, epochs=0.1)
+    negligible_lr = {"name": "sgd", "lr": 1e-30}
+    spec = digits_spec(
+        tmp_path, start=str(compressed.model_file), model={"width": 48}, optimizer=negligible_lr, epochs=0.1
+    )
     assert (
         start(check(spec.model_dump(mode="json")), open_pool=open_inline_pool).metrics["test_loss"]
         == compressed.metrics["test_loss"]

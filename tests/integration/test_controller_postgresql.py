@@ -40,10 +40,10 @@ def server() -> Iterator[Server]:
 def test_one_controller_leads_and_the_next_takes_over_when_it_or_its_connection_dies(
     server: Server, tmp_path: Path
 ) -> None:
-    here, other = Queue(tmp_path / "a", server.url), Queue(tmp_path / "b", server.url)
-    assert UserStore(other).identity() == UserStore(here).identity()
-    here.add(Entry(run="run", spec={"seed": 1}, cwd="", folder="", kind="CPU", submitted_s=1e9 + 0.25))
-    assert other.get("run") == here.get("run")
+    own, other = Queue(tmp_path / "a", server.url), Queue(tmp_path / "b", server.url)
+    assert UserStore(other).identity() == UserStore(own).identity()
+    own.add(Entry(run="run", spec={"seed": 1}, cwd="", folder="", kind="CPU", submitted_s=1e9 + 0.25))
+    assert other.get("run") == own.get("run")
     with pytest.raises(NameTaken):
         other.add(Entry(run="run", spec={"seed": 2}, cwd="", folder="", kind="CPU", submitted_s=0.0))
 
@@ -57,7 +57,7 @@ def test_one_controller_leads_and_the_next_takes_over_when_it_or_its_connection_
             lost.set()
 
     thread = Thread(target=second, daemon=True)
-    with acquire_leadership(here, lambda: pytest.fail("nobody else is at it")) as lead:
+    with acquire_leadership(own, lambda: pytest.fail("nobody else is at it")) as lead:
         thread.start()
         assert stands_by.wait(100)
         assert lead.is_leading()
@@ -67,10 +67,10 @@ def test_one_controller_leads_and_the_next_takes_over_when_it_or_its_connection_
     assert lost.wait(100)
     thread.join()
     with pytest.raises(QueueUnusable) as raised:
-        here.open()
+        own.open()
     assert "test@127.0.0.1" in str(raised.value)
     server.start()
-    assert [entry.run for entry in here.open()] == ["run"]
+    assert [entry.run for entry in own.open()] == ["run"]
 
 
 def test_a_leader_that_may_have_been_replaced_stops_writing(server: Server, tmp_path: Path) -> None:

@@ -39,13 +39,13 @@ def test_a_universal_checkpoint_is_its_parameters_and_buffers(tmp_path: Path) ->
 
 
 def test_a_checkpoint_that_would_run_something_is_refused(tmp_path: Path) -> None:
-    saved(tmp_path, {"module": {}, "param_shapes": None, "more": Touches(tmp_path / "touched")})
+    saved(tmp_path, {"module": {}, "param_shapes": None, "more": RunsCodeWhenUnpickled(tmp_path / "touched")})
     with pytest.raises(SourceMissing, match=r"\w+\.mkdir.*zero_to_fp32"):
         find_model_file(str(tmp_path), tmp_path)
     assert not (tmp_path / "touched").exists()
 
 
-class Touches:
+class RunsCodeWhenUnpickled:
     """Makes a folder when it is unpickled."""
 
     def __init__(self, folder: Path) -> None:

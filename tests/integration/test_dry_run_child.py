@@ -49,11 +49,11 @@ def test_violations_equal_those_of_an_in_process_dry_run(tmp_path: Path) -> None
         "train": {"workers": 1, "model": {"depht": 2}},
         "state": str(tmp_path),
     }
-    with pytest.raises(SpecInvalid) as here:
+    with pytest.raises(SpecInvalid) as in_process:
         check(spec)
     with pytest.raises(SpecInvalid) as raised:
         check(spec, prestart=lambda spec: get_fork_server())
-    assert raised.value.problems == here.value.problems
+    assert raised.value.problems == in_process.value.problems
 
 
 def test_a_task_that_kills_the_process_is_a_problem_of_the_task(tmp_path: Path) -> None:

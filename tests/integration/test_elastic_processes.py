@@ -29,14 +29,14 @@ class ObservedRun:
     def __init__(self, paced: Path | None = None) -> None:
         """The file `paced` is removed once three workers were used, and one of them is then killed."""
         self.processes, self.paced = LocalProcesses(get_fork_server()), paced
-        self.went: list[Left] = []
+        self.departures: list[Left] = []
         self.used: set[str] = set()
 
     def open_pool(self, started: Started, spec: Spec, values: SharedFolder) -> Pool:
         return open_remote_pool(started, spec, values, self.processes)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
-        self.went += [event for event in batch.events if isinstance(event, Left)]
+        self.departures += [event for event in batch.events if isinstance(event, Left)]
         self.used.update(
             completed.result.worker for completed in actions.completed if completed.work.counts is Counts.QUORUM
         )
@@ -67,7 +67,7 @@ def test_a_run_starts_with_its_minimum_workers_and_uses_all(tmp_path: Path, monk
     spec = digits_spec(tmp_path, workers={"min": 1, "max": 3}, epochs=5, evaluate_every={"epochs": 5})
     watched.run(with_task(spec, "PacedDigits"))
     assert watched.used == {"worker-0", "worker-1", "worker-2"}
-    assert [left.worker for left in watched.went] == ["worker-0"]
+    assert [left.worker for left in watched.departures] == ["worker-0"]
 
 
 def test_a_worker_that_hangs_in_user_code_is_killed_and_the_run_continues(
@@ -78,5 +78,5 @@ def test_a_worker_that_hangs_in_user_code_is_killed_and_the_run_continues(
     monkeypatch.setenv("HANG_ONCE", str(hang))
     watched = ObservedRun()
     watched.run(with_task(digits_spec(tmp_path, workers=2, epochs=4), "HangingDigits", hard_deadline_s=10.0))
-    assert {left.cause for left in watched.went} == {Cause.TIMEOUT}
+    assert {left.cause for left in watched.departures} == {Cause.TIMEOUT}
     assert not hang.exists()

@@ -25,7 +25,7 @@ from tests.support.remote_worker import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Ray's own
 AGGREGATOR_0, WORKERS = f"{AGGREGATOR}-0", ("worker-0", "worker-1", "worker-2")
-QUICK_TO_NOTICE = {
+FAST_FAILURE_DETECTION = {
     "RAY_health_check_initial_delay_ms": "1000",
     "RAY_health_check_period_ms": "500",
     "RAY_health_check_timeout_ms": "1000",
@@ -44,7 +44,7 @@ def paced(tmp_path: Path) -> Path:
 @pytest.fixture
 def cluster(paced: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """A head without CPUs that notices a lost node within two seconds."""
-    for name, value in {**QUICK_TO_NOTICE, "PACED_WHILE": str(paced)}.items():
+    for name, value in {**FAST_FAILURE_DETECTION, "PACED_WHILE": str(paced)}.items():
         monkeypatch.setenv(name, value)
     with start_ray_cluster(cpus=0) as cluster:
         yield cluster
@@ -61,7 +61,7 @@ class ActionScript:
         self.rounds = 0
         self.present: set[str] = set()
         self.used: set[str] = set()  # workers whose gradients were used since then
-        self.went: list[Left] = []
+        self.departures: list[Left] = []
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in batch.events:
@@ -69,7 +69,7 @@ class ActionScript:
                 self.present.add(event.worker)
             elif isinstance(event, Left):
                 self.present.discard(event.worker)
-                self.went.append(event)
+                self.departures.append(event)
         self.rounds += len(actions.closed)
         self.used.update(
             completed.result.worker for completed in actions.completed if completed.work.counts is Counts.QUORUM
@@ -114,10 +114,10 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
     def lose_node() -> None:
         next(removals)(nodes.pop(0))
 
-    def at_its_least(run: ActionScript) -> bool:
+    def at_minimum(run: ActionScript) -> bool:
         return run.present == {AGGREGATOR_0, "worker-0"} and run.rounds >= 3
 
-    def in_full(run: ActionScript) -> bool:
+    def at_maximum(run: ActionScript) -> bool:
         return run.used == {*WORKERS}
 
     on_cluster = make_ray_pool_opener(Prestart(cluster.address))
@@ -126,13 +126,13 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
         with pytest.raises(NoPlace, match=r" 1 s.*`ripieno resume r`"):
             start(make_spec(tmp_path, epochs=20), open_pool=on_cluster, name="r")
     add_node()
-    fate = ActionScript([*[(at_its_least, add_node), (in_full, lose_node)] * losses, (at_its_least, paced.unlink)])
-    outcome = resume(tmp_path / "runs" / "r", open_pool=on_cluster, observers=[fate])
-    assert not fate.acts, "the run ended before its fate was fulfilled"
-    lost = [left for left in fate.went if left.cause is Cause.LOST_NODE]
+    script = ActionScript([*[(at_minimum, add_node), (at_maximum, lose_node)] * losses, (at_minimum, paced.unlink)])
+    outcome = resume(tmp_path / "runs" / "r", open_pool=on_cluster, observers=[script])
+    assert not script.acts, "the run ended before all faults were injected"
+    lost = [left for left in script.departures if left.cause is Cause.LOST_NODE]
     assert sorted(left.worker for left in lost) == sorted([AGGREGATOR_0, "worker-0"] * losses)
-    made_room = [left.worker for left in fate.went if left not in lost]
-    assert sorted(made_room) == sorted(["worker-1", "worker-2"] * losses)
+    preempted = [left.worker for left in script.departures if left not in lost]
+    assert sorted(preempted) == sorted(["worker-1", "worker-2"] * losses)
     assert outcome.outcome == "done", outcome.reason
     again = replay(outcome.folder)
     assert again.same

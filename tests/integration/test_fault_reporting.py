@@ -98,8 +98,8 @@ def test_with_too_few_workers_a_run_waits_and_then_fails_with_the_reason(tmp_pat
 
 def test_a_run_that_lacked_workers_resumes_when_they_return(tmp_path: Path, ripieno: Ripieno) -> None:
     begin(tmp_path, min_workers=4)
-    away = Faults(leaves=[(3.0, "worker-0")], joins=[(9.0, "worker-7")])
-    code, output, _ = ripieno("resume", RUN, faults=away)
+    replacement = Faults(leaves=[(3.0, "worker-0")], joins=[(9.0, "worker-7")])
+    code, output, _ = ripieno("resume", RUN, faults=replacement)
     assert code == 0, output
 
 

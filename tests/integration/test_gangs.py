@@ -62,7 +62,7 @@ def test_weights_equal_the_replay_after_a_rank_is_killed(
     monkeypatch.setenv("KILL_ONCE", str(once))
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
     train = {"workers": 2, "trainer": "ddp", "batch_size": 5, "local_steps": 2, "quorum": "full", "epochs": 1}
-    spec = make_spec(tmp_path, "Mortal", hosts=hosts, **train)
+    spec = make_spec(tmp_path, "KilledRank", hosts=hosts, **train)
     lost = Departures()
     outcome = start(spec, open_pool=forked, observers=[lost])
     assert (outcome.outcome, lost.causes) == ("done", [Cause.LOST_WORKER])
@@ -121,11 +121,11 @@ def test_gangs_save_network_traffic_like_single_process_workers(
         **more,
     }
     alone = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
-    together = start(make_spec(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
-    assert together.outcome == "done", together.reason
-    assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
-    assert dict(together.rows).get("answers") == dict(alone.rows).get("answers")
-    assert replay(together.folder).weights_sha256 == together.weights_sha256
+    ganged = start(make_spec(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
+    assert ganged.outcome == "done", ganged.reason
+    assert ganged.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-3)
+    assert dict(ganged.rows).get("answers") == dict(alone.rows).get("answers")
+    assert replay(ganged.folder).weights_sha256 == ganged.weights_sha256
 
 
 @pytest.mark.parametrize(
@@ -139,9 +139,9 @@ def test_a_trained_model_is_fine_tuned_with_a_part_of_it_frozen(
     base = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
     train |= {"start": str(base.folder / "model.safetensors"), "frozen": ["*blocks.0.*"]}
     alone = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)
-    together = start(make_spec(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
-    assert together.outcome == "done", together.reason
-    assert together.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-5)
+    ganged = start(make_spec(tmp_path, "Tiny", trainer=trainer, **train), open_pool=forked)
+    assert ganged.outcome == "done", ganged.reason
+    assert ganged.metrics["test_loss"] == pytest.approx(alone.metrics["test_loss"], rel=1e-5)
 
 
 class Steps:

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.filterwarnings("ignore")]  # Ray's o
 
 @pytest.fixture
 def once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Whichever process of number 1 finds it is killed; see `Mortal`."""
+    """Whichever process of number 1 finds it is killed; see `KilledRank`."""
     path = tmp_path / "once"
     monkeypatch.setenv("KILL_ONCE", str(path))
     return path
@@ -44,13 +44,13 @@ def test_weights_equal_those_of_one_host_after_a_rank_on_the_second_node_is_kill
     tmp_path: Path, once: Path, cluster: Cluster
 ) -> None:
     train = {"workers": 1, "trainer": "fsdp", "batch_size": 5, "local_steps": 2, "epochs": 1}
-    here = start(make_spec(tmp_path, "Mortal", **train), open_pool=forked)
+    local = start(make_spec(tmp_path, "KilledRank", **train), open_pool=forked)
     once.touch()
     lost = Departures()
-    on_nodes = make_spec(tmp_path, "Mortal", hosts=2, **train)
+    on_nodes = make_spec(tmp_path, "KilledRank", hosts=2, **train)
     outcome = start(on_nodes, open_pool=make_ray_pool_opener(Prestart(cluster.address)), observers=[lost])
     assert (outcome.outcome, lost.causes) == ("done", [Cause.LOST_WORKER]), outcome.reason
-    assert outcome.weights_sha256 == here.weights_sha256 != ""
+    assert outcome.weights_sha256 == local.weights_sha256 != ""
     assert replay(outcome.folder).weights_sha256 == outcome.weights_sha256
 
 
@@ -64,9 +64,9 @@ def test_a_two_node_member_restarts_elsewhere_when_one_node_is_lost(cluster: Clu
         launcher.set_members([member], Mock(died=lambda member, _: lost.append(launcher.is_node_lost(member))))
         wait_until(lambda: file.exists() and file.read_text() == "begun with 1 ", within_s=120)
         (table,) = placement_group_table().values()
-        has = table["bundles_to_node_id"].values()
+        node_ids = table["bundles_to_node_id"].values()
         cluster.remove_node(
-            next(node for node in cluster.worker_nodes if node.node_id in has),
+            next(node for node in cluster.worker_nodes if node.node_id in node_ids),
             allow_graceful=False,
         )
         wait_until(lambda: file.read_text() == "begun with 1 " * 2, within_s=120)

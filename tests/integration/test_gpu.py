@@ -15,7 +15,7 @@ from ripieno.orchestrator.workers.local_ranks import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import GPU, TaskSettings
 from ripieno.trainers import Context, run_kind
-from tests.support.gpt_task import Sleepy
+from tests.support.gpt_task import HangingRank
 from tests.unit.worker.test_gang import PARAMS, TASK
 
 pytestmark = [
@@ -76,7 +76,7 @@ def test_adapters_learn_on_a_quantized_base(tmp_path, quantization):
 @two_gpus
 def test_the_rank_that_hangs_is_named(tmp_path):
     with closing(SharedFolder(tmp_path / "values", create=True)) as folder:
-        SharedValues(folder).put(Ref("w"), run_kind("init", {}, {"model": {}}, Context(Sleepy(), 1))[0]["weights"])
+        SharedValues(folder).put(Ref("w"), run_kind("init", {}, {"model": {}}, Context(HangingRank(), 1))[0]["weights"])
         gang = Gang(TaskSettings(TASK, 1, device=GPU, ranks=2), folder.path, min_timeout_s=2.0)
         params = {**PARAMS, "trainer": {**PARAMS["trainer"], "engine": "fsdp"}}
         for number in (1, 2):

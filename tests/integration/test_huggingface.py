@@ -157,12 +157,16 @@ def test_an_exported_pipeline_scores_what_the_run_reported(
     scores = [{one["label"]: one["score"] for one in classify([row["text"]])[0]} for row in rows]
     if name == "Topics":
         likelihoods = [
-            [p if n in row["topics"] else 1 - p for n, p in of.items()] for of, row in zip(scores, rows, strict=True)
+            [p if n in row["topics"] else 1 - p for n, p in probabilities.items()]
+            for probabilities, row in zip(scores, rows, strict=True)
         ]
-        right = [min(of) > 0.5 for of in likelihoods]
+        right = [min(probabilities) > 0.5 for probabilities in likelihoods]
     else:
-        likelihoods = [[of[row["label"]]] for of, row in zip(scores, rows, strict=True)]
-        right = [max(of.values()) == of[row["label"]] for of, row in zip(scores, rows, strict=True)]
+        likelihoods = [[probabilities[row["label"]]] for probabilities, row in zip(scores, rows, strict=True)]
+        right = [
+            max(probabilities.values()) == probabilities[row["label"]]
+            for probabilities, row in zip(scores, rows, strict=True)
+        ]
     assert outcome.metrics["test_loss"] == pytest.approx(-torch.tensor(likelihoods).log().mean().item(), abs=1e-5)
     assert outcome.metrics["test_accuracy"] == pytest.approx(sum(right) / len(rows))
 

@@ -34,7 +34,7 @@ from tests.support.remote_pool import OwnedPool
 from tests.support.remote_worker import make_trivial_executor
 from tests.support.sessions import RawWorker, raw_worker
 from tests.support.sites import load_credentials, make_authority, make_site_settings, open_channel
-from tests.unit.engine.test_result_validation import METRICS as FIGURES
+from tests.unit.engine.test_result_validation import METRICS as UPDATE_METRICS
 
 NO_CREDENTIALS = SessionCredentials(run="", secret="", socket="", folder="")
 
@@ -283,7 +283,7 @@ def test_the_reason_of_a_refusal_can_be_journalled_and_is_short(place: SitePool,
     text = json.dumps(header).encode()
     for part in split("0.update", memoryview(struct.pack("<Q", len(text)) + text + bytes(16))):
         north.send(chunk=part)
-    north.send(result=make_result(0, outputs={"update": "0.update"}, metrics=dict.fromkeys(FIGURES, 1.0)))
+    north.send(result=make_result(0, outputs={"update": "0.update"}, metrics=dict.fromkeys(UPDATE_METRICS, 1.0)))
     with capture_logs() as logs:
         result = place.result(0)
     assert result.failure is not None

@@ -53,7 +53,7 @@ def test_weights_and_metrics_equal_those_of_an_equivalent_plain_task(tmp_path: P
 def test_weights_and_metrics_equal_those_of_the_trainer(tmp_path: Path) -> None:
     import lightning
 
-    from tests.support.lightning_tasks import Elaborate, SampledData
+    from tests.support.lightning_tasks import AllLoggingStyles, SampledData
 
     train = {**RUN["train"], "workers": 1, "batch_size": 200, "epochs": 3, "model": {"width": 8}}
     spec = {**RUN, "task": "tests.support.lightning_tasks:Sampled", "state": str(tmp_path), "train": train}
@@ -62,7 +62,7 @@ def test_weights_and_metrics_equal_those_of_the_trainer(tmp_path: Path) -> None:
     assert replay(outcome.folder).same
 
     torch.manual_seed(0)
-    module, data = Elaborate(8), SampledData()
+    module, data = AllLoggingStyles(8), SampledData()
     trainer = lightning.Trainer(max_epochs=3, accelerator="cpu", num_sanity_val_steps=0, **QUIET)
     trainer.fit(module, data)
     torch.testing.assert_close(ripieno.load(outcome.run, state=tmp_path).state_dict(), module.state_dict())
@@ -239,7 +239,7 @@ def test_a_hook_of_lightning_1_that_the_module_calls_itself_is_accepted():
     def validation_step(self, batch):
         self.validation_step_end(2.0)
 
-    task = make_task(validation_step=validation_step, validation_step_end=lambda self, it: self.log("val_loss", it))
+    task = make_task(validation_step=validation_step, validation_step_end=lambda self, loss: self.log("val_loss", loss))
     assert task.metrics(task.model(), (torch.ones(2, 64), None)) == {"loss": 2.0}
 
 

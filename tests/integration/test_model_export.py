@@ -61,7 +61,9 @@ def test_adapters_are_federated_open_on_their_base_and_are_merged(
         ripieno.load(run, state=tmp_path / "runs")(text, labels=text).loss for run in ("one", "other", merged.run)
     ]
     assert min(losses[:2]) - 0.01 < losses[2] < max(losses[:2]) + 0.01
-    assert sum(file.stat().st_size for file in (tmp_path / "adapter").iterdir()) < 20_000, "the base is not in it"
+    assert sum(file.stat().st_size for file in (tmp_path / "adapter").iterdir()) < 20_000, (
+        "the adapter folder excludes the base weights"
+    )
 
 
 def test_a_model_without_a_save_method_reports_the_path_of_its_weights(tmp_path: Path) -> None:

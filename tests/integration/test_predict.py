@@ -119,7 +119,7 @@ def test_new_files_are_read_like_the_training_table(tables, label):
     assert table["id"] == [f"id-{number}" for number in range(30)] * 2
     truth = [KINDS[bool(total > 0)] for total in points.sum(1)]
     assert (table.get("target"), table.get("other")) == tuple(
-        truth if label == it else None for it in ("kind", "other")
+        truth if label == column else None for column in ("kind", "other")
     )
 
 

@@ -37,7 +37,9 @@ ROWS = tasks.films(Split.TEST)
 def predict(task, *, labeled):
     """Return the columns for the test rows, from the split or from a file with only the texts, and the model."""
     with open("new.jsonl", "w") as file:  # noqa: PTH123
-        file.writelines(json.dumps({"id": n, **{it: row[it] for it in task.text}}) + "\n" for n, row in enumerate(ROWS))
+        file.writelines(
+            json.dumps({"id": n, **{column: row[column] for column in task.text}}) + "\n" for n, row in enumerate(ROWS)
+        )
     context = Context(task, 0, evaluation_batch=7)
     params = {"model": {}, "split": "test", "count": len(ROWS), "files": [] if labeled else ["new.jsonl"]}
     rows = run_kind("predict_rows", {"weights": context.model({}).weights()}, params, context)[0]["rows"]

@@ -86,7 +86,7 @@ def test_gangs_train_adapters_on_a_replicated_base(pair, engine, quantization):
     model = {"quantization": quantization}
     for seed in (0, 1):
         inputs = {"weights": Context(Quantized(), 0).with_seed(seed).new_model(model).weights()}
-        gradient = pair.do("gradient", inputs, model=model, trainer=ENGINES[engine], **BATCH)["gradient"]
+        gradient = pair.execute("gradient", inputs, model=model, trainer=ENGINES[engine], **BATCH)["gradient"]
         torch.testing.assert_close(gradient[PARAMETERS], compute_plain_gradient(quantization, seed))
 
 

@@ -149,11 +149,11 @@ def test_a_stopped_worker_is_noticed_within_two_heartbeats_and_rejoins_when_cont
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
     wait_until((tmp_path / "go.begun").exists)
     stopped = psutil.Process(launcher.pids()["worker-0"])
-    before_s = place.history.wakes[-1].now_s
+    before_s = place.history.batches[-1].now_s
     stopped.suspend()
     left = place.event(Left)
     assert left.worker == "worker-0"
-    assert place.history.wakes[-1].now_s - before_s < 2 * place.pool.endpoint.heartbeat_s + 1
+    assert place.history.batches[-1].now_s - before_s < 2 * place.pool.endpoint.heartbeat_s + 1
     stopped.resume()
     assert place.event(Joined).worker == "worker-0"
     (tmp_path / "go").touch()  # its result is no longer awaited
@@ -180,7 +180,7 @@ def test_a_work_timeout_starts_when_earlier_work_has_finished(place: PoolHarness
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "go"))
     place.ask(1, "worker-0", "wait", file=str(tmp_path / "go"), timeout_s=0.5)
     wait_until((tmp_path / "go.begun").exists)
-    assert place.pool.wait(place.history.wakes[-1].now_s + 1).events == ()
+    assert place.pool.wait(place.history.batches[-1].now_s + 1).events == ()
     (tmp_path / "go").touch()
     assert causes(place.results(0, 1)) == [None, None]
 

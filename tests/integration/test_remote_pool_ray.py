@@ -168,19 +168,19 @@ def test_a_killed_engines_actors_exit_and_the_next_engine_clears_its_folder(ray_
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("how", ["closed", "killed"])
-def test_an_engine_with_private_ray_leaves_no_process(how: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("ending", ["closed", "killed"])
+def test_an_engine_with_private_ray_leaves_no_process(ending: str, tmp_path: Path) -> None:
     """Two agents of a killed Ray instance look for their head for another minute before they exit."""
     engine = Engine(tmp_path, "local")
-    if how == "killed":
+    if ending == "killed":
         engine.below = [process for process in engine.below if not process.name().endswith("Agent")]
     assert any("raylet" in process.name() for process in engine.below)
-    if how == "killed":
+    if ending == "killed":
         engine.process.kill()
     else:
         assert engine.process.stdin is not None
         engine.process.stdin.close()
     wait_until(engine.gone)
     engine.process.wait(10)
-    if how == "closed":
+    if ending == "closed":
         assert not (tmp_path / "shared").exists()

@@ -218,7 +218,7 @@ def test_a_cut_stream_that_heals_in_time_loses_and_repeats_nothing(
         answer(session, done_meanwhile, "1.out")
         proxy.heal()
         answered = events.next()
-        assert isinstance(answered, PeerAnswered), "not gone, not joined again"
+        assert isinstance(answered, PeerAnswered), "the peer neither left nor rejoined"
         assert (answered.peer, answered.damage) == (peer, "")
         given = take(session, 3)
         assert bytes(session.folder.read("0.weights")) == bytes(1 << 20)

@@ -58,7 +58,7 @@ class Project:
     def find(self, event):
         """Return the (role of the process, device) pairs of the last command."""
         lines = map(str.split, self.log.read_text().splitlines())
-        return {(process.partition("-")[0], device) for what, process, device in lines if what == event}
+        return {(process.partition("-")[0], device) for logged_event, process, device in lines if logged_event == event}
 
     def get_hash(self, run):
         return load_outcome(self.folder / "runs" / run).weights_sha256

@@ -45,12 +45,12 @@ class MemberKiller:
     def __init__(self, processes: LocalProcesses, victim: str) -> None:
         self.processes, self.victim = processes, victim
         self.rounds = 0
-        self.came: list[str] = []
-        self.went: list[str] = []
+        self.arrivals: list[str] = []
+        self.departures: list[str] = []
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
-        self.came += [event.worker for event in batch.events if isinstance(event, Joined)]
-        self.went += [event.worker for event in batch.events if isinstance(event, Left)]
+        self.arrivals += [event.worker for event in batch.events if isinstance(event, Joined)]
+        self.departures += [event.worker for event in batch.events if isinstance(event, Left)]
         self.rounds += len(actions.closed)
         if self.rounds >= STEPS and self.victim:
             os.kill(self.processes.pids()[self.victim], signal.SIGKILL)
@@ -86,18 +86,18 @@ def test_a_run_on_processes_equals_its_replay(
     spec = digits_spec(tmp_path, workers=2, epochs=3, quorum={"static": {"k": 1}})
     outcome = start(spec, open_pool=on_processes, observers=[saboteur])
     require_equal_to_replay(outcome)
-    assert saboteur.went == ([victim] if victim else [])
+    assert saboteur.departures == ([victim] if victim else [])
     if victim == f"{AGGREGATOR}-0":  # no step without one, so it must have come back
-        assert saboteur.came.count(victim) == 2
+        assert saboteur.arrivals.count(victim) == 2
 
 
 class OtherHosts(LocalProcesses):
     """A launcher whose workers act as if they shared no memory with the engine."""
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
-        apart = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
+        unshared = [replace(WorkerSettings.from_json(member.argument), share=False).to_json() for member in members]
         super().set_members(
-            [replace(member, argument=settings) for member, settings in zip(members, apart, strict=True)], watcher
+            [replace(member, argument=settings) for member, settings in zip(members, unshared, strict=True)], watcher
         )
 
 
@@ -186,7 +186,7 @@ def test_optimizer_state_stays_on_a_remote_aggregator_and_is_recomputed_when_it_
         patch.setattr(Peer, "take", note)
         patch.delattr(Digits, "model")  # in the engine only
         outcome = start(spec, open_pool=open_pool, observers=[saboteur])
-    assert saboteur.went == [f"{AGGREGATOR}-0"]
+    assert saboteur.departures == [f"{AGGREGATOR}-0"]
     require_equal_to_replay(outcome)
     assert len(uploaded) <= STEPS + 4 < outcome.rounds  # the initial state, recomputed steps and the final snapshot
 

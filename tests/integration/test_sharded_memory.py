@@ -104,7 +104,9 @@ def test_optimizer_state_that_left_the_device_between_steps_gives_the_same_weigh
             weight.grad = torch.full_like(weight, step + 1)
             optimizer.step()
             if reload:
-                state = {name: torch.empty(like.shape) for name, like in shards.describe_optimizer_state().items()}
+                state = {
+                    name: torch.empty(template.shape) for name, template in shards.describe_optimizer_state().items()
+                }
                 shards.write_optimizer_state(state)
                 shards.read_optimizer_state(state)
         return weight.tolist()

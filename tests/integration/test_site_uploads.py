@@ -59,9 +59,7 @@ def test_a_site_writes_outputs_of_its_own_work_only(
     assert bytes(folder.read("0.weights")) == b"weights"
 
 
-def test_a_value_that_is_counted_cannot_be_changed_after_it(
-    north: RawWorker, events: Recorder, folder: SharedFolder
-) -> None:
+def test_a_counted_value_cannot_be_changed_afterward(north: RawWorker, events: Recorder, folder: SharedFolder) -> None:
     events.next().peer.assign([assignment(7), assignment(8)])
     north.send(chunk=chunk("7.out", b"first"))
     north.send(result=answer(7, out="7.out"))

@@ -20,7 +20,7 @@ from tests.support.digits_task import Digits
 LOCAL_STEPS = {**TRAIN, "workers": 2, "local_steps": 2}
 
 
-class Flickering(Digits):
+class BrieflyZero(Digits):
     """Its bias and a buffer are zero after one step near the end."""
 
     def model(self):
@@ -33,7 +33,7 @@ class Flickering(Digits):
         model.level.fill_(0 if step.number == 11 else 5)
 
 
-FLICKERING = f"{__name__}:Flickering"
+FLICKERING = f"{__name__}:BrieflyZero"
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_the_dry_run_warns_if_a_hook_waits_for_late_workers(tmp_path, caplog, op
     train = {**TRAIN, "workers": 3, "exchange": "collective", "quorum": {"static": {"k": 2}}, **options}
     with caplog.at_level(logging.WARNING, "ripieno"):
         check(make_spec(tmp_path, FLICKERING, train=train))
-    assert ("Flickering.after_step()" in caplog.text and "train.quorum" in caplog.text) == warns
+    assert ("BrieflyZero.after_step()" in caplog.text and "train.quorum" in caplog.text) == warns
 
 
 @pytest.mark.parametrize("exchange", ["central", "collective"])

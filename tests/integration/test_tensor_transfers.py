@@ -176,7 +176,7 @@ def test_an_output_is_not_sent_back_to_the_host_that_computed_it(dial: Callable[
     assert reader.proxy.carried_bytes[DOWN] < 0.1 * SIZE
 
 
-def test_a_value_is_fetched_from_the_engine_if_the_neighbour_is_stuck(
+def test_a_value_is_fetched_from_the_engine_if_the_peer_is_stuck(
     dial: Callable[[str], Link], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ripieno.cluster.sessions.downloads.STALLED_S", 0.1)

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("forked_writers")
 
 
 def tracked(state: Path) -> Spec:
-    """Beside an MLflow without runs."""
+    """The MLflow database next to it has no runs."""
     sqlite_uri(state.parent)
     return make_spec(state)
 
@@ -38,11 +38,11 @@ def make_spec(state: Path) -> Spec:
     return Spec.model_validate({**digits_spec(state).model_dump(mode="json"), "tracking": {"experiment": "digits"}})
 
 
-def rewrite_as_other_version(record: Record, run: str, how: str) -> Record:
+def rewrite_as_other_version(record: Record, run: str, ending: str) -> Record:
     """Rewrite a run as if by a version with another `full` quorum, or without this kind of work."""
     if isinstance(record, Started):
         spec = make_spec(Path("runs")).model_dump(mode="json")
-        if how == "none that fit":
+        if ending == "none that fit":
             spec["train"]["quorum"] = {"static": {"k": 2}}
         return record._replace(run=run, spec={**spec, "state": record.spec["state"]})
     return record._replace(decisions="others") if isinstance(record, Ended) else record
@@ -136,16 +136,16 @@ def require_whole(client: MlflowClient, folder: Path) -> None:
     assert all(key.startswith(("run/", "loss")) for key in at_the_ends)
 
 
-@pytest.mark.parametrize("how", ["other decisions", "none that fit"])
-def test_metrics_that_this_version_would_not_reproduce_are_not_sent(unheard: Path, how: str) -> None:
-    files = RunFolder(unheard.with_name(f"r-{how.replace(' ', '-')}"))
+@pytest.mark.parametrize("ending", ["other decisions", "none that fit"])
+def test_metrics_that_this_version_would_not_reproduce_are_not_sent(unheard: Path, ending: str) -> None:
+    files = RunFolder(unheard.with_name(f"r-{ending.replace(' ', '-')}"))
     files.path.mkdir()
     copytree(unheard / "results", files.results)
     for file in ("final.msgpack", "model.safetensors", "example.safetensors"):
         (files.path / file).write_bytes((unheard / file).read_bytes())
     with closing(FileJournal(files.journal, files.run)) as journal:
         for record in JournalReader(RunFolder(unheard).journal, "r-1").records():
-            journal.append(rewrite_as_other_version(record, files.run, how))
+            journal.append(rewrite_as_other_version(record, files.run, ending))
     report = sync_tracking(files.path)
     assert not report.complete
     assert all(part in report.message for part in ("round metrics", files.run))

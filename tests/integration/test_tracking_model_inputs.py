@@ -119,10 +119,10 @@ def test_a_model_of_integers_opens_as_a_python_function_too(tmp_path: Path) -> N
     given = ids(3).numpy()
     predicted = mlflow.pyfunc.load_model(str(tmp_path / "model")).predict(given)
     numpy.testing.assert_allclose(predicted, case.model(ids(3)).detach().numpy(), rtol=1e-5)
-    about = Model.load(str(tmp_path / "model"))
-    assert numpy.array_equal(about.load_input_example(str(tmp_path / "model")), ids(2).numpy())
-    assert about.saved_input_example_info is not None
-    served, answer = tmp_path / "model" / about.saved_input_example_info["serving_input_path"], tmp_path / "answer"
+    metadata = Model.load(str(tmp_path / "model"))
+    assert numpy.array_equal(metadata.load_input_example(str(tmp_path / "model")), ids(2).numpy())
+    assert metadata.saved_input_example_info is not None
+    served, answer = tmp_path / "model" / metadata.saved_input_example_info["serving_input_path"], tmp_path / "answer"
     predict(str(tmp_path / "model"), input_path=str(served), output_path=str(answer), env_manager="local")
     answered = json.loads(answer.read_text())["predictions"]
     numpy.testing.assert_allclose(answered, case.model(ids(2)).detach().numpy(), rtol=1e-5)

@@ -121,7 +121,7 @@ def test_a_nested_run_is_recorded_once_whichever_response_was_lost(folder: Path,
         assert_recorded_once(run.client, run.run_id, expected)
         if lost == answers:
             break
-    assert lost == answers == 4, "made, logged, tagged and ended"
+    assert lost == answers == 4, "create, log, tag and finish"
 
 
 def writers(folder: Path) -> list[psutil.Process]:

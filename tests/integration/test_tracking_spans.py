@@ -37,7 +37,9 @@ class _Sent(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         sent = ExportTraceServiceRequest.FromString(self.rfile.read(int(self.headers["Content-Length"])))
-        for span in (span for of in sent.resource_spans for scope in of.scope_spans for span in scope.spans):
+        for span in (
+            span for resource in sent.resource_spans for scope in resource.scope_spans for span in scope.spans
+        ):
             self.server.spans[span.name].append(span)
         self.send_response(200)
         self.end_headers()

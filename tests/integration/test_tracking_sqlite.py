@@ -76,7 +76,7 @@ def test_a_run_is_tracked_completely_across_a_resume(
         run.data.tags[name]
         for name in ("mlflow.user", *(f"ripieno.{name}" for name in ("waited_s", "evictions", "placed_on")))
     ]
-    assert logged == ["ann", "2.5", "1", "GPU H100"], "as its queue said"
+    assert logged == ["ann", "2.5", "1", "GPU H100"], "as recorded by the queue"
     assert run.data.params["train.optimizer.lr"] == "0.05"
     assert run.data.params["storage"] == "s3://bucket"
     assert "secret" not in mlflow.artifacts.load_text(f"{run.info.artifact_uri}/spec.json")

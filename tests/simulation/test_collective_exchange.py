@@ -42,7 +42,7 @@ QUICK = ("abort", "connect", "evaluate", "export", "init", "join", "load", "meas
 def make_spec(snapshot_s=4.0, **train):
     spec = digits_spec("unused", **{"exchange": "collective", "batch_size": 100, **train})
     times = spec.times.model_copy(update={"snapshot_s": snapshot_s})
-    return spec.model_copy(update={"task": "tests.support.digits_task:MotleyDigits", "times": times})
+    return spec.model_copy(update={"task": "tests.support.digits_task:MixedDigits", "times": times})
 
 
 class Simulation:
@@ -281,7 +281,7 @@ def test_of_two_replicas_that_differ_the_corrupt_one_is_never_copied_or_saved(la
     assert faulty in world.exchange.warnings[0]
 
 
-def test_two_replicas_that_always_differ_alike_are_recomputed_only_once():
+def test_two_replicas_that_always_differ_in_the_same_way_are_recomputed_only_once():
     world = (
         Simulation(make_spec(workers=2), interfere=spoil("step", "worker-1", {"checksum": 1.0})).run().require_sound()
     )
@@ -344,7 +344,7 @@ def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded
         spoil("connect", "worker-0", {"unreachable.1.2": 1.0, "unreachable.2.1": 1.0}),
     ],
 )
-def test_unlike_or_unreachable_workers_end_a_collective_run_before_it_trains_and_make_auto_fall_back(interfere):
+def test_mismatched_or_unreachable_workers_stop_a_collective_run_and_make_auto_fall_back(interfere):
     world = Simulation(make_spec(), interfere=interfere)
     with pytest.raises(RunFailed, match="worker-2"):
         world.run()

@@ -69,14 +69,14 @@ class Run:
         in the next step.
         """
         works = [assignment.work for _, actions in self.steps for assignment in actions.submit]
-        asked = [work for work in works if work.kind == "gradient"]
-        blocks = {work.id: (work.params["epoch"], work.params["block"]) for work in asked}
+        requested = [work for work in works if work.kind == "gradient"]
+        blocks = {work.id: (work.params["epoch"], work.params["block"]) for work in requested}
         steps = [work.params["gradients"] for work in works if work.kind == "aggregate"]
         used = Counter(blocks[work_id] for gradients in steps for work_id in gradients)
         assert set(used.values()) == {1}
         passes = {(epoch, block) for epoch in range(EPOCHS) for block in range(BLOCKS)}
         assert passes <= set(used)
-        assert {work.round for work in asked} == {work.round for work in asked if blocks[work.id] in passes}
+        assert {work.round for work in requested} == {work.round for work in requested if blocks[work.id] in passes}
         assert all(epoch == EPOCHS for epoch, _ in set(used) - passes)
 
 

@@ -54,14 +54,14 @@ def test_weights_do_not_depend_on_membership(workers: int, joins: Times, leaves:
 
 def test_the_batch_grows_with_the_workers_up_to_its_maximum() -> None:
     sizes = {workers: Run(GlobalBatch(4, 10), workers).of("samples")[0] / 10 for workers in (1, 2, 3, 4, 6, 12)}
-    assert sizes == {1: 4, 2: 4, 3: 6, 4: 4, 6: 6, 12: 10}, "the fewest that leave nobody idle"
+    assert sizes == {1: 4, 2: 4, 3: 6, 4: 4, 6: 6, 12: 10}, "the smallest batch that keeps all workers busy"
 
 
 def test_larger_batches_count_by_their_gain() -> None:
     """An epoch then takes more data, and the learning rate is higher by the same factor."""
     run = Run(GlobalBatch(1, 8), 8, epochs=20)
     gains, rates, epochs = run.of("gain"), run.of("learning_rate"), run.of("epoch")
-    assert gains[0] == 1, "nothing is known yet"
+    assert gains[0] == 1, "no noise estimate yet"
     assert all(1 <= gain <= 8 for gain in gains)
     assert rates == pytest.approx([0.2 * gain for gain in gains])
     assert [after - before for before, after in pairwise([0.0, *epochs])] == pytest.approx(

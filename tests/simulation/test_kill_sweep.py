@@ -31,7 +31,7 @@ INSTANTS = ("before append", "appended", "handled", "in snapshot", "in rotation"
 SOAK = os.environ.get("SOAK", "")
 """Seed of a soak; "": the positions of every `make test`."""
 
-MakeWorld = Callable[[], Scenario]
+MakeScenario = Callable[[], Scenario]
 
 
 class Uninterrupted(NamedTuple):
@@ -55,22 +55,22 @@ def case(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(params=[NO_FAULTS, MANY_FAULTS], ids=["calm", "storm"])
-def make_world(request: pytest.FixtureRequest, case: str, folder: Path) -> MakeWorld:
+def make_scenario(request: pytest.FixtureRequest, case: str, folder: Path) -> MakeScenario:
     numbers = count()
 
     def make() -> Scenario:
-        world = Scenario(folder / str(next(numbers)), CASES[case], request.param, seed=7)
-        world.folder.mkdir()
-        return world
+        scenario = Scenario(folder / str(next(numbers)), CASES[case], request.param, seed=7)
+        scenario.folder.mkdir()
+        return scenario
 
     return make
 
 
 @pytest.fixture
-def uninterrupted(make_world: MakeWorld) -> Uninterrupted:
-    world, injector = make_world(), CrashInjector()
-    _, weights = run_to_end(world, injector, survives=True, torn=None)
-    end = replay_outcome(world)
+def uninterrupted(make_scenario: MakeScenario) -> Uninterrupted:
+    scenario, injector = make_scenario(), CrashInjector()
+    _, weights = run_to_end(scenario, injector, survives=True, torn=None)
+    end = replay_outcome(scenario)
     assert end.weights == weights
     return Uninterrupted(end, injector.passed)
 
@@ -92,19 +92,19 @@ def cuts(draw: random.Random, position: int, passed: Mapping[str, int]) -> list[
 
 
 def test_a_killed_and_resumed_run_equals_the_uninterrupted_one(
-    make_world: MakeWorld, uninterrupted: Uninterrupted, case: str
+    make_scenario: MakeScenario, uninterrupted: Uninterrupted, case: str
 ) -> None:
     """Sometimes the pool survives its engine, and sometimes all in flight is lost."""
-    for position in positions(case, make_world().faults is MANY_FAULTS):
-        world = make_world()
-        seed = f"{case} {position} {'storm' if world.faults is MANY_FAULTS else 'calm'} {SOAK}"
+    for position in positions(case, make_scenario().faults is MANY_FAULTS):
+        scenario = make_scenario()
+        seed = f"{case} {position} {'storm' if scenario.faults is MANY_FAULTS else 'calm'} {SOAK}"
         draw = random.Random(seed)
         planned = cuts(draw, position, uninterrupted.passed)
         survives, torn = draw.random() < 0.5, draw if draw.randrange(3) == 0 else None
-        kills, weights = run_to_end(world, CrashInjector(list(planned)), survives=survives, torn=torn)
-        assert kills == len(planned), f"the knife missed: {seed} {planned}"
-        end = replay_outcome(world)
+        kills, weights = run_to_end(scenario, CrashInjector(list(planned)), survives=survives, torn=torn)
+        assert kills == len(planned), f"a planned kill did not happen: {seed} {planned}"
+        end = replay_outcome(scenario)
         assert weights == end.weights, f"the run and the replay of its journal differ: {seed} {planned}"
         if survives:
             assert end == uninterrupted.end, f"the resumed run is not the uninterrupted one: {seed} {planned}"
-        rmtree(world.folder)
+        rmtree(scenario.folder)

@@ -87,7 +87,7 @@ def test_no_uploaded_value_reveals_a_sites_weights() -> None:
     for work in sent:
         (numbers,) = values.get(Ref(f"{work.id}.masked")).values()
         assert numbers.dtype == torch.int64
-        assert float(numbers.double().abs().median()) > 2.0**61, "as of numbers drawn from all there are"
+        assert float(numbers.double().abs().median()) > 2.0**61, "masked values look uniformly random"
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -121,4 +121,4 @@ def test_sites_may_hide_their_samples_from_each_other_and_their_updates_from_the
     assert parameters(strategy, values).isfinite().all()
     steps = strategy.state.versions.private_steps.steps
     assert len(steps) == SITES
-    assert set(steps.values()) == {ROUNDS * 6.0}, "of 1,200 samples, 200 at a time"
+    assert set(steps.values()) == {ROUNDS * 6.0}, "1,200 samples in batches of 200"

@@ -140,7 +140,7 @@ class ClusterSimulation(VirtualEngines):
                 break
             self._step(CALM_S)
         assert not self._queue.open(), f"somebody waits for ever: {self._queue.open()}"
-        assert not self.running, "an engine goes on that nobody looks after"
+        assert not self.running, "an orphaned engine is still running"
         for run, desired in self._desired.items():
             self._require_ended(self._queue.get(run), desired)
         self._require_decided()
@@ -253,9 +253,9 @@ class ClusterSimulation(VirtualEngines):
         elif self._faults_on and self._random.random() < 0.03:
             self.ended(run, self._random.choice(["", "", "interrupted"]))
         elif self._random.random() < 0.7:  # otherwise its heartbeat is late
-            had = self.workers[run]
+            previous = self.workers[run]
             self.beat(run, self._heartbeats)
-            if self.workers[run] > had:
+            if self.workers[run] > previous:
                 self._require_capacity(run)
 
     def _used(self, run: str) -> int:
@@ -270,13 +270,13 @@ class ClusterSimulation(VirtualEngines):
             same_kind = (
                 other for other in self.running if get_resource_kind(self._pool[other]) == get_resource_kind(part)
             )
-            has = sum(self._used(other) for other in same_kind if self._entries[other].account == entry.account)
-            assert has <= self._quotas[entry.account], f"{entry.account} has {has}, and may have {self._quotas}"
+            usage = sum(self._used(other) for other in same_kind if self._entries[other].account == entry.account)
+            assert usage <= self._quotas[entry.account], f"{entry.account} has {usage}, and may have {self._quotas}"
 
     def _require_consistent(self, seen: Sequence[Entry]) -> None:
         """Assert the invariants that hold at all times."""
         entries = {entry.run: entry for entry in seen}
-        assert not self._ended & entries.keys(), "what was over is not"
+        assert not self._ended & entries.keys(), "a finished run was reopened"
         self._ended = self._submitted - entries.keys()
         for run in self.running:
             assert run in entries, f"{run} goes on though it is over"

@@ -102,12 +102,12 @@ class Deployment:
 
     def runs(self) -> list[psutil.Process]:
         """Return the processes of all runs: any other process that works in this folder."""
-        others, here = {os.getpid(), self.mlflow.pid, *(controller.pid for controller in self.controllers)}, []
+        others, found = {os.getpid(), self.mlflow.pid, *(controller.pid for controller in self.controllers)}, []
         for process in psutil.process_iter():
             with suppress(psutil.Error, OSError):
                 if process.pid not in others and Path(process.cwd()).is_relative_to(self.folder):
-                    here.append(process)
-        return here
+                    found.append(process)
+        return found
 
     def _start_head(self) -> None:
         self._start_node(**HEAD, num_cpus=0, gcs_server_port=self._port)

@@ -33,7 +33,7 @@ class Lion(_Own):
             momentum.mul_(0.99).add_(gradient, alpha=0.01)
 
 
-class Forgetful(_Own):
+class UnsavedCounter(_Own):
     """Counts its steps in an attribute that `state_dict` omits."""
 
     steps = 0

@@ -44,7 +44,7 @@ class Digits(Task):
         return TensorDataset(digits[:, :-1] / 16, digits[:, -1].long())
 
 
-class MotleyDigits(Digits):
+class MixedDigits(Digits):
     """Adds BatchNorm, a counter, dropout, a tied layer and an unused parameter."""
 
     def model(self, width: int = 32) -> nn.Module:

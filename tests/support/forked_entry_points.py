@@ -1,8 +1,9 @@
-"""A child of a run's fork server that reports its own state. Imports nothing that the fork server must avoid."""
+"""Entry points of children of a fork server. This module imports nothing that a run's fork server must avoid."""
 
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import socket
 import sys
@@ -86,3 +87,26 @@ def start_private_ray(file: str) -> None:
         Path(file).with_suffix(".tmp").write_text(" ".join(pids))
         Path(file).with_suffix(".tmp").rename(file)
         signal.pause()
+
+
+def read_dataset_and_stay(file: str) -> None:
+    """Read all rows of an Arrow file, print "ready" and keep the file mapped."""
+    import torch
+
+    from ripieno.trainers.data import ArrowData
+
+    dataset = ArrowData(Path(file))
+    dataset.batch_of(torch.arange(len(dataset)))
+    print("ready", flush=True)
+    signal.pause()
+
+
+def run_with_file_size_limit(words: str) -> None:
+    """Run a `ripieno` command whose files cannot exceed 4 KiB. Its stderr goes to the file `errors`."""
+    from ripieno.orchestrator.cli.forkserver_entry_point import command
+
+    sys.dont_write_bytecode = True  # the limit would truncate bytecode files
+    os.dup2(os.open("errors", os.O_WRONLY | os.O_CREAT), 2)
+    signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (4096, resource.RLIM_INFINITY))
+    command(words)

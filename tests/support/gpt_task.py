@@ -27,7 +27,7 @@ class Tiny(Bytes):
     """Has a buffer that forward passes change, and a frozen parameter."""
 
     def model(self) -> nn.Module:
-        return WithMore(WINDOW, width=8, layers=2, heads=2)
+        return StatefulGpt(WINDOW, width=8, layers=2, heads=2)
 
     def data(self, split: Split) -> Dataset[Any]:
         samples = {Split.TRAIN: 50, Split.VALIDATION: 23, Split.TEST: 7}[split]
@@ -36,14 +36,14 @@ class Tiny(Bytes):
         return TensorDataset(text[:, :-1], text[:, 1:])
 
 
-class Weighed(Tiny):
+class ZeroWeights(Tiny):
     """Half of the samples have weight 0, as do some whole batches and micro-batches.
 
     Its blocks use activation checkpointing.
     """
 
     def model(self) -> nn.Module:
-        model = WithMore(WINDOW, width=8, layers=2, heads=2)
+        model = StatefulGpt(WINDOW, width=8, layers=2, heads=2)
         for block in model.blocks:
             block.forward = partial(checkpoint, block.forward, use_reentrant=False)
         return model
@@ -73,7 +73,7 @@ class Greedy(Tiny):
         raise MemoryError
 
 
-class Mortal(Tiny):
+class KilledRank(Tiny):
     """Rank 1 of the first worker to find the file KILL_ONCE is killed in its first step."""
 
     def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
@@ -84,7 +84,7 @@ class Mortal(Tiny):
         return super().loss(model, batch)
 
 
-class Sleepy(Tiny):
+class HangingRank(Tiny):
     """Rank 1 hangs in its third work item."""
 
     asked = 0
@@ -110,7 +110,7 @@ class AsleepUnderNccl(Tiny):
         return super().loss(model, batch)
 
 
-class WithMore(Gpt):
+class StatefulGpt(Gpt):
     passes: torch.Tensor
 
     def __init__(self, window: int, width: int, layers: int, heads: int) -> None:

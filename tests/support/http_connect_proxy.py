@@ -26,12 +26,12 @@ class _Handler(BaseHTTPRequestHandler):
     def do_CONNECT(self) -> None:
         self.server.requests.append((self.path, self.headers["Proxy-Authorization"]))
         host, _, port = self.path.rpartition(":")
-        with socket.create_connection((host, int(port))) as far:
+        with socket.create_connection((host, int(port))) as upstream:
             self.send_response(200)
             self.end_headers()
-            back = Thread(target=_pump, args=(far, self.connection), daemon=True)
+            back = Thread(target=_pump, args=(upstream, self.connection), daemon=True)
             back.start()
-            _pump(self.connection, far)
+            _pump(self.connection, upstream)
             back.join()
 
     def log_request(self, code: object = "", size: object = "") -> None:

@@ -99,7 +99,7 @@ class FilledCell(EmptyCell):
         return {"loss": self.loss(model, batch)}
 
 
-class Premade(Good):
+class CachedModel(Good):
     """Returns the same model object every time."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ class Normed(Good):
         return nn.Sequential(nn.Linear(INPUTS, width), nn.BatchNorm1d(width), nn.Linear(width, CLASSES))
 
 
-class Centred(Good):
+class Centered(Good):
     """Its loss has weights that no optimizer sees."""
 
     def __init__(self) -> None:
@@ -126,7 +126,7 @@ class Centred(Good):
         return cross_entropy(self.centres(model(batch[0])), batch[1])
 
 
-class Sloped(Good):
+class InputGradients(Good):
     """Differentiates with respect to its inputs, which fails in evaluation, where autograd is off."""
 
     def data(self, split: Split) -> Any:
@@ -165,7 +165,7 @@ class BuggyMetric(Good):
         return {"f1": batch["targets"].mean().item()}
 
 
-class WordyMetric(Good):
+class StringMetric(Good):
     def metrics(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         return {"confusion": torch.zeros(3, 3)}
 
@@ -220,7 +220,7 @@ class OneTorn(Good):
         return Torn() if split is Split.VALIDATION else tensors(split)
 
 
-class Shy(Torn):
+class UnreadableLabels(Torn):
     """Reading its labels fails, which matters only for a partition by label."""
 
     def __getitem__(self, index: int) -> Any:
@@ -231,9 +231,9 @@ class Shy(Torn):
         raise RuntimeError("not downloaded")
 
 
-class Unlabelled(Good):
+class Unlabeled(Good):
     def data(self, split: Split) -> Any:
-        return Shy()
+        return UnreadableLabels()
 
 
 class Nothing(Good):
@@ -256,7 +256,7 @@ class Uneven(Good):
         return [(torch.zeros(number + 1), 0) for number in range(9)]
 
 
-class Popping(Good):
+class MutatingCollate(Good):
     """Its collate function removes the labels from samples that the dataset caches."""
 
     def data(self, split: Split) -> Any:
@@ -374,7 +374,7 @@ class Price(Regression):
         return nn.Linear(INPUTS, 1)
 
 
-class Weighing(Good):
+class WeightedLoss(Good):
     """Has a weighted loss, and whole-split metrics that need more than eight samples."""
 
     def loss(self, model: nn.Module, batch: Any) -> Weighted:
@@ -392,7 +392,7 @@ class Weighing(Good):
         return {"auc": 0.5}
 
 
-class NeverSummed(Weighing):
+class NeverSummed(WeightedLoss):
     def summary(self, figures: Mapping[str, Any]) -> Mapping[str, float]:
         raise ValueError("Only one class present in y_true")
 
@@ -403,7 +403,7 @@ class OddWeight(Good):
         return Weighted(cross_entropy(model(inputs), targets), -1)
 
 
-class Choosy(Good):
+class FailsAtOneWidth(Good):
     """The model of width 5 fails, but only in its forward pass."""
 
     def model(self, width: int = 4) -> nn.Module:

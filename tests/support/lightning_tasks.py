@@ -74,7 +74,7 @@ class ByHand(Task):
 FromFunctions = Task.from_functions(model=LitDigits, data=digits)
 
 
-class Elaborate(LitDigits):
+class AllLoggingStyles(LitDigits):
     """Uses every supported way to log a metric."""
 
     def __init__(self, width: int = 16) -> None:
@@ -137,7 +137,7 @@ class SampledData(lightning.LightningDataModule):
 
 
 class Sampled(LightningTask):
-    module = Elaborate
+    module = AllLoggingStyles
     data_module = SampledData
 
 

@@ -23,7 +23,7 @@ def measure(folder: Path, method: MergeMethod, dtype: torch.dtype) -> dict[str, 
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before = _peak_bytes()
     merge_to_folder(large, folder / "out", side * side * 8)
-    return {"taken": _peak_bytes() - before, "said": large.peak_bytes, "largest": side * side * 4}
+    return {"measured": _peak_bytes() - before, "planned": large.peak_bytes, "largest": side * side * 4}
 
 
 def _plan(folder: Path, method: MergeMethod, side: int, dtype: torch.dtype) -> Plan:

@@ -15,7 +15,7 @@ class State(Struct):
     round: int = 0
     next_id: int = 0
     items: int = 0
-    asked: set[str] = set()
+    assigned: set[str] = set()
     published: bool = True
 
 
@@ -29,8 +29,8 @@ class PinnedRounds:
         works: list[Work] = []
         state = self.state
         for worker in idle.free if state.published else idle.fresh:
-            if worker in idle.free and worker not in state.asked:
-                state.asked.add(worker)
+            if worker in idle.free and worker not in state.assigned:
+                state.assigned.add(worker)
                 works.append(Work(state.next_id, state.round, "noop", {}, {}, Place(worker)))
                 state.next_id += 1
         state.published = False
@@ -42,11 +42,11 @@ class PinnedRounds:
             if completed.result.failure is None:
                 counted += 1
             else:
-                state.asked.discard(completed.work.place.worker)
+                state.assigned.discard(completed.work.place.worker)
         if counted:
             state.items += counted
             state.round += 1
-            state.asked.clear()
+            state.assigned.clear()
             state.published = True
         return ()
 

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from tests.support.invalid_tasks import Good
 
 
-class HeadAnew(Good):
+class NewHead(Good):
     """Loads all layers but the last."""
 
     def start(self, model: nn.Module, given: dict[str, Tensor]) -> Mapping[str, Tensor]:
@@ -28,7 +28,7 @@ class Sliced(Good):
         return given
 
 
-class Confused(Good):
+class UnknownTensor(Good):
     """Returns a tensor that its model does not have."""
 
     def start(self, model: nn.Module, given: dict[str, Tensor]) -> Mapping[str, Tensor]:

@@ -13,7 +13,7 @@ from torch import nn
 
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from tests.support.digits_task import Digits, MotleyDigits
+from tests.support.digits_task import Digits, MixedDigits
 from tests.support.sites import make_authority
 
 Options: TypeAlias = Mapping[str, Sequence[Any]]
@@ -227,7 +227,7 @@ def draw_spec(draw: Random, state: Path, trainer: Any = None) -> Spec:
         draw.choice(kinds),
         draw.randint(1, MAX_OPTIONS),
     )  # drawn first, because some kinds are valid less often
-    task, started = draw.choice((Digits, MotleyDigits)), kind != "merge" and draw.random() < 1 / 3
+    task, started = draw.choice((Digits, MixedDigits)), kind != "merge" and draw.random() < 1 / 3
     while True:
         given: dict[str, Any] = {
             "task": f"{task.__module__}:{task.__name__}",

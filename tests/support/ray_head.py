@@ -104,10 +104,10 @@ def stop(head: Head, job: str) -> None:
     _request(head, "POST", f"{job}/stop")
 
 
-def _request(head: Head, method: str, what: str) -> dict[str, Any]:
+def _request(head: Head, method: str, resource: str) -> dict[str, Any]:
     """Call the REST API directly, because `ray job` takes seconds to start."""
     token = Path(head.environment["RAY_AUTH_TOKEN_PATH"]).read_text()
-    url = f"{head.environment['RAY_ADDRESS']}/api/jobs/{what}"
+    url = f"{head.environment['RAY_ADDRESS']}/api/jobs/{resource}"
     request = urllib.request.Request(url, method=method, headers={"Authorization": f"Bearer {token}"})
     with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
         body: dict[str, Any] = json.load(answer)

@@ -208,11 +208,11 @@ class CrashingSnapshots(Snapshots):
         super().__init__(folder)
         self._injector, self._journal = injector, journal
 
-    def save(self, wakes: int, state: Json, checksums: Mapping[Ref, str] | None = None) -> Snapshot:
+    def save(self, entries: int, state: Json, checksums: Mapping[Ref, str] | None = None) -> Snapshot:
         self._injector.crash_point("in snapshot")  # the values are saved, but the state is not
         self._journal.settle()
         with self._injector.full("full for a snapshot", FREE_BYTES):
-            return super().save(wakes, state, checksums or {})
+            return super().save(entries, state, checksums or {})
 
 
 class SlowJob(Future[Any]):

@@ -146,7 +146,7 @@ def run_schedule(schedule: Schedule, folder: Path) -> ChaosResult:
         )
     records = list(JournalReader(scenario.folder / "journal", RUN).records())
     for before in journaled:
-        assert records[: len(before)] == before, "a journalled record is lost"
+        assert records[: len(before)] == before, "a journaled record is lost"
     summary = Summary()
     end = replay_outcome(scenario, [summary])
     require_counted(records, summary.faults)

@@ -41,8 +41,8 @@ def traces(tmp_path: Path) -> Path:
 def test_a_job_is_replayed_worker_by_worker_in_units_of_its_mean(traces: Path) -> None:
     job = load_traces(traces)[0]
     latency = job.latency()
-    took = {worker: [latency.seconds("gradient", worker, 0.0, 0.5) for _ in range(6)] for worker in range(3)}
-    assert took == {0: [0.75] * 6, 1: [0.75] * 6, 2: [1.5] * 6}
+    durations = {worker: [latency.seconds("gradient", worker, 0.0, 0.5) for _ in range(6)] for worker in range(3)}
+    assert durations == {0: [0.75] * 6, 1: [0.75] * 6, 2: [1.5] * 6}
     assert job.spread == pytest.approx(0.3535, abs=1e-3)
 
 

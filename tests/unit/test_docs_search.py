@@ -31,6 +31,7 @@ FIRST_PAGE = {
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js to run the site's search code")
+@pytest.mark.slow
 def test_standard_terms_lead_to_their_pages(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "mkdocs", "build", "--quiet", "-f", "docs/mkdocs.yml", "-d", str(tmp_path)]
     subprocess.run(build, cwd=ROOT, check=True)

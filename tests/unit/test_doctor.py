@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from functools import cache
 
 import pytest
 
+from ripieno.orchestrator.cli import doctor
 from ripieno.orchestrator.cli.doctor import Finding, run_checks
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _probe_each_python_once() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(doctor, "_can_run", cache(doctor._can_run))
+        yield
 
 
 def found(environment: Mapping[str, str]) -> dict[str, Finding]:

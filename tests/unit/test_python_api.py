@@ -65,6 +65,6 @@ def test_a_call_restores_threads_rngs_and_determinism(tmp_path: Path) -> None:
 
 def test_a_chain_is_the_same_if_all_of_its_stages_are(tmp_path: Path) -> None:
     spec = chain_spec(tmp_path, then=[{"merge": {"workers": 2, "method": "uniform"}}])
-    done = run_chain(spec, do=Stages(10**9).do, name="c")
+    done = run_chain(spec, do=Stages(10**9).execute, name="c")
     again = ripieno.replay("c", state=tmp_path)
     assert (again.run, again.same, again.weights_sha256) == ("c", True, done.weights_sha256)

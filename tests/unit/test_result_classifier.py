@@ -43,21 +43,21 @@ def answer(work: Work, at_s: float, cause: Cause | None = None, attempt: int = 1
 
 @given(histories)
 def test_every_assignment_ends_once_or_is_still_out(history: list[tuple[EventBatch, Actions]]) -> None:
-    attendance, ends, assignments, results = ResultClassifier(), 0, 0, 0
+    classifier, ends, assignments, results = ResultClassifier(), 0, 0, 0
     for batch, actions in history:
-        ends += len(attendance.answers(batch, actions))
+        ends += len(classifier.answers(batch, actions))
         assignments += len(actions.submit)
         results += sum(isinstance(event, Result) for event in batch.events)
-    assert results == ends + attendance.repeats
+    assert results == ends + classifier.repeats
     assert ends <= assignments
-    assert attendance.unknown == 0
+    assert classifier.unknown == 0
 
 
 @given(histories)
 def test_in_time_results_are_those_delivered_to_the_strategy(history: list[tuple[EventBatch, Actions]]) -> None:
-    attendance, verdicts, results = ResultClassifier(), Counter[Verdict](), 0
+    classifier, verdicts, results = ResultClassifier(), Counter[Verdict](), 0
     for batch, actions in history:
-        for one in attendance.answers(batch, actions):
+        for one in classifier.answers(batch, actions):
             verdicts[one.verdict] += one.counts is Counts.QUORUM
         results += sum(t.work.counts is Counts.QUORUM and t.result.failure is None for t in actions.completed)
     assert 0 <= verdicts[Verdict.IN_TIME] - results <= 4  # a round that never closed may have some
@@ -88,27 +88,27 @@ def test_each_quantile_has_its_share_of_values_at_or_below_it(values: list[float
 
 @pytest.mark.parametrize("cause", [None, Cause.CANCELLED])
 def test_results_that_arrive_or_are_interrupted_after_the_quorum_are_late(cause: Cause | None) -> None:
-    attendance = ResultClassifier()
+    classifier = ResultClassifier()
     first, second = (Work(number, 1, "gradient", {}, {}, late=Late.INTERRUPT) for number in range(2))
-    attendance.answers(EventBatch(0.0, ()), given_out(first, second))
+    classifier.answers(EventBatch(0.0, ()), given_out(first, second))
     result = answer(first, 1.0)
-    (one,) = attendance.answers(
+    (one,) = classifier.answers(
         EventBatch(1.0, (result,)), Actions((), [1], completed=[WorkResult(first, result, 0.0)])
     )
     assert (one.verdict, one.round_trip_s) == (Verdict.IN_TIME, 1.0)
-    assert list(attendance.overdue()) == ["worker-1"]
-    (other,) = attendance.answers(EventBatch(5.0, (answer(second, 5.0, cause),)), NOTHING)
+    assert list(classifier.overdue()) == ["worker-1"]
+    (other,) = classifier.answers(EventBatch(5.0, (answer(second, 5.0, cause),)), NOTHING)
     assert (other.verdict, other.cause, other.round_trip_s) == (Verdict.LATE, None, 5.0)
-    assert list(attendance.overdue()) == []
+    assert list(classifier.overdue()) == []
 
 
 def test_kept_results_are_never_late() -> None:
-    attendance = ResultClassifier()
+    classifier = ResultClassifier()
     first, second = (Work(number, 1, "gradient", {}, {}, late=Late.KEEP) for number in range(2))
-    attendance.answers(EventBatch(0.0, ()), given_out(first, second))
+    classifier.answers(EventBatch(0.0, ()), given_out(first, second))
     result = answer(first, 1.0)
-    attendance.answers(EventBatch(1.0, (result,)), Actions((), (), completed=[WorkResult(first, result, 0.0)]))
-    (other,) = attendance.answers(EventBatch(5.0, (answer(second, 5.0),)), NOTHING)
+    classifier.answers(EventBatch(1.0, (result,)), Actions((), (), completed=[WorkResult(first, result, 0.0)]))
+    (other,) = classifier.answers(EventBatch(5.0, (answer(second, 5.0),)), NOTHING)
     assert other.verdict is Verdict.IN_TIME
 
 
@@ -132,29 +132,29 @@ def answered(number: int, at_s: float, closed: ClosedRound | None = None) -> tup
     )
 
 
-def seen(failovers: Failovers, attendance: ResultClassifier, batch: EventBatch, actions: Actions) -> None:
-    failovers.observe(batch, actions, attendance.answers(batch, actions))
+def seen(failovers: Failovers, classifier: ResultClassifier, batch: EventBatch, actions: Actions) -> None:
+    failovers.observe(batch, actions, classifier.answers(batch, actions))
 
 
-def test_a_worker_is_back_when_it_has_a_result_in_time() -> None:
-    failovers, attendance = Failovers(), ResultClassifier()
+def test_a_failover_ends_with_the_first_timely_result() -> None:
+    failovers, classifier = Failovers(), ResultClassifier()
     work = Work(7, 7, "gradient", {}, {})
     seen(
-        failovers, attendance, EventBatch(0.0, (Joined("worker-0"), Joined("aggregator-0", role="aggregator"))), NOTHING
+        failovers, classifier, EventBatch(0.0, (Joined("worker-0"), Joined("aggregator-0", role="aggregator"))), NOTHING
     )
-    seen(failovers, attendance, EventBatch(10.0, (Left("worker-0", Cause.LOST_WORKER),)), NOTHING)
+    seen(failovers, classifier, EventBatch(10.0, (Left("worker-0", Cause.LOST_WORKER),)), NOTHING)
     again = Actions([Assignment(work, "worker-0", 1)], ())
-    seen(failovers, attendance, EventBatch(13.0, (Joined("worker-0"),)), again)
-    seen(failovers, attendance, *answered(7, 14.5))
+    seen(failovers, classifier, EventBatch(13.0, (Joined("worker-0"),)), again)
+    seen(failovers, classifier, *answered(7, 14.5))
     assert (failovers.worker_s, failovers.left, failovers.replaced) == ([4.5], 1, 1)
 
 
 def test_an_aggregator_is_back_when_a_round_closes() -> None:
-    failovers, attendance = Failovers(), ResultClassifier()
-    seen(failovers, attendance, EventBatch(0.0, (Joined("aggregator-0", role="aggregator"),)), NOTHING)
-    seen(failovers, attendance, EventBatch(2.0, (Left("aggregator-0", Cause.LOST_WORKER),)), NOTHING)
-    seen(failovers, attendance, EventBatch(3.0, (Joined("aggregator-0", role="aggregator"),)), NOTHING)
-    seen(failovers, attendance, *answered(1, 3.5, closed_round(1, 0.0, 3.5)))
+    failovers, classifier = Failovers(), ResultClassifier()
+    seen(failovers, classifier, EventBatch(0.0, (Joined("aggregator-0", role="aggregator"),)), NOTHING)
+    seen(failovers, classifier, EventBatch(2.0, (Left("aggregator-0", Cause.LOST_WORKER),)), NOTHING)
+    seen(failovers, classifier, EventBatch(3.0, (Joined("aggregator-0", role="aggregator"),)), NOTHING)
+    seen(failovers, classifier, *answered(1, 3.5, closed_round(1, 0.0, 3.5)))
     assert (failovers.aggregator_s, failovers.worker_s, failovers.left) == ([1.5], [], 0)
 
 
@@ -163,14 +163,14 @@ def test_a_killed_engine_recovers_when_a_round_closes_and_a_stopped_one_is_no_fa
     stopped: bool, failovers_s: list[float]
 ) -> None:
     """The engine and its workers are killed 10 s after the start, and resumed 15 s later."""
-    failovers, attendance = Failovers(), ResultClassifier()
+    failovers, classifier = Failovers(), ResultClassifier()
     failovers.observe_record(started())  # 22:13:20
-    seen(failovers, attendance, EventBatch(0.0, (Joined("worker-0"),)), NOTHING)
-    seen(failovers, attendance, EventBatch(10.0, ()), NOTHING)
+    seen(failovers, classifier, EventBatch(0.0, (Joined("worker-0"),)), NOTHING)
+    seen(failovers, classifier, EventBatch(10.0, ()), NOTHING)
     failovers.observe_record(Snapshot(2 if stopped else 1, "1", ""))
     failovers.observe_record(Resumed(2, {}, "2023-11-14T22:13:45+00:00"))
-    seen(failovers, attendance, EventBatch(10.0, (Left("worker-0", Cause.PREEMPTED),)), NOTHING)
-    seen(failovers, attendance, EventBatch(13.0, (Joined("worker-0"),)), NOTHING)
-    seen(failovers, attendance, *answered(1, 15.0, closed_round(1, 0.0, 15.0)))
+    seen(failovers, classifier, EventBatch(10.0, (Left("worker-0", Cause.PREEMPTED),)), NOTHING)
+    seen(failovers, classifier, EventBatch(13.0, (Joined("worker-0"),)), NOTHING)
+    seen(failovers, classifier, *answered(1, 15.0, closed_round(1, 0.0, 15.0)))
     assert failovers.engine_s == failovers_s
     assert (failovers.worker_s, failovers.left) == ([], 0)

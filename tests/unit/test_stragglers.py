@@ -21,14 +21,14 @@ def test_stragglers_are_compared_by_best_time_and_are_never_the_majority(took_s:
     for worker, times_s in enumerate(took_s):
         for time_s in times_s:
             stragglers.record(str(worker), "gradient", time_s)
-    assert not stragglers.find_stragglers(CHECK_INTERVAL_S / 2), "too soon to say"
+    assert not stragglers.find_stragglers(CHECK_INTERVAL_S / 2), "the check interval has not passed"
     slow = {int(worker) for worker in stragglers.find_stragglers(CHECK_INTERVAL_S)}
     best_s = [min(times_s) for times_s in took_s]
     assert all(
         sum(best_s[worker] > SLOWDOWN_THRESHOLD * other_s for other_s in best_s) >= len(best_s) / 2 for worker in slow
     )
     assert len(slow) <= len(took_s) / 2
-    assert not stragglers.find_stragglers(2 * CHECK_INTERVAL_S), "nobody has answered since"
+    assert not stragglers.find_stragglers(2 * CHECK_INTERVAL_S), "no results since the last check"
 
 
 def test_workers_are_compared_only_on_the_same_operation() -> None:

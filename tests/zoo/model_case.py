@@ -51,8 +51,8 @@ class ModelCase:
     Attributes:
         refused: Pattern of the error that `init` raises, or "" if it accepts the model.
         changes: Pattern of the first gradient's error, if the module modifies its own parameters.
-        locally_too: That error also applies to local training, which otherwise equals a plain loop.
-        outside: The model has state outside its weights, which only the dry run can detect.
+        fails_locally: That error also applies to local training, which otherwise equals a plain loop.
+        hidden_state: The model has state outside its weights, which only the dry run can detect.
     """
 
     name: str
@@ -62,8 +62,8 @@ class ModelCase:
     collate: Callable[[list[Any]], Any] = default_collate
     refused: str = ""
     changes: str = ""
-    locally_too: bool = False
-    outside: bool = False
+    fails_locally: bool = False
+    hidden_state: bool = False
 
     def __str__(self) -> str:
         return self.name

@@ -47,8 +47,8 @@ class NamedCase(CaseTask):
         super().__init__(find_case(self.case_name))
 
 
-class AssignedAnew(NamedCase):
-    case_name = "buffers assigned anew"
+class ReassignedBuffers(NamedCase):
+    case_name = "reassigned buffers"
 
 
 class Codebook(NamedCase):
@@ -63,11 +63,11 @@ class MergedInEval(NamedCase):
     case_name = "merged in eval"
 
 
-class HeadAlone(NamedCase):
-    case_name = "head alone"
+class HeadOnly(NamedCase):
+    case_name = "head only"
 
 
-class NothingFrozen(HeadAlone):
+class NothingFrozen(HeadOnly):
     """The same model without frozen parameters."""
 
     def model(self) -> nn.Module:
@@ -78,23 +78,23 @@ class FrozenNorm(NamedCase):
     case_name = "frozen batch norm"
 
 
-class WithoutPart(NamedCase):
-    case_name = "state_dict without a trained part"
+class PartialStateDict(NamedCase):
+    case_name = "state_dict omits a trained part"
 
 
 class Counting(NamedCase):
     case_name = "extra state, a tensor"
 
 
-class Quantised(NamedCase):
-    case_name = "quantised by channel"
+class Quantized(NamedCase):
+    case_name = "per-channel QAT"
 
 
 class Wide(CaseTask):
     """A random frozen body of variable width under a trained head, for architecture search."""
 
     def __init__(self) -> None:
-        super().__init__(find_case("head alone"))
+        super().__init__(find_case("head only"))
 
     def model(self, width: int = 5) -> nn.Module:
         model = nn.Sequential(nn.Linear(6, width), nn.Tanh(), nn.Linear(width, 3))

@@ -30,7 +30,7 @@ def test_freezing_in_the_spec_equals_freezing_in_the_task(tmp_path: Path, name: 
     ours = start(
         make_spec(tmp_path, "NothingFrozen", {verb: {**section, "frozen": FROZEN}}), open_pool=open_inline_pool
     )
-    theirs = start(make_spec(tmp_path, "HeadAlone", {verb: section}), open_pool=open_inline_pool)
+    theirs = start(make_spec(tmp_path, "HeadOnly", {verb: section}), open_pool=open_inline_pool)
     require_delivered(ours, "NothingFrozen")
     assert ours.weights_sha256 == theirs.weights_sha256 != ""
     assert ours.model_file is not None

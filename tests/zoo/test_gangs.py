@@ -35,16 +35,21 @@ ENGINES: Mapping[str, Mapping[str, Any]] = {
     "fsdp": {"engine": "fsdp"},
     **{f"zero {stage}": {"engine": "deepspeed", "options": {"stage": stage, "config": {}}} for stage in (1, 2, 3)},
 }
-CHOOSING = ("experts", "branches by chance")
-CHOOSING_ANYWHERE = (*CHOOSING, "stochastic depth", "lists of blocks")
+DYNAMIC = ("experts", "random branches")
+DYNAMIC_IN_ANY_BLOCK = (*DYNAMIC, "stochastic depth", "nested module lists")
 BY_THE_GATE = {
-    "fsdp": (*CHOOSING, "scripted"),
-    "zero 2": CHOOSING_ANYWHERE,
-    "zero 3": (*CHOOSING_ANYWHERE, "scripted"),
+    "fsdp": (*DYNAMIC, "scripted"),
+    "zero 2": DYNAMIC_IN_ANY_BLOCK,
+    "zero 3": (*DYNAMIC_IN_ANY_BLOCK, "scripted"),
 }
 BY_THE_WORKER = {
-    "fsdp": ("a term of the parameters of blocks",),
-    "zero 3": ("a term of the parameters of blocks", "a term of all parameters", "hypernetwork", "physics-informed"),
+    "fsdp": ("regularizer over block parameters",),
+    "zero 3": (
+        "regularizer over block parameters",
+        "regularizer over all parameters",
+        "hypernetwork",
+        "physics-informed",
+    ),
 }
 """Models that are rejected: before the start, or during a worker's warm-up."""
 
@@ -60,7 +65,7 @@ class Pair:
         self.gang = Gang(TaskSettings("tests.zoo.tasks:Zoo", SEED, ranks=2), folder.path)
         self._folder, self._values = folder, SharedValues(folder)
 
-    def do(self, kind: str, inputs: Mapping[str, Tensors], **params: Any) -> dict[str, Any]:
+    def execute(self, kind: str, inputs: Mapping[str, Tensors], **params: Any) -> dict[str, Any]:
         """Outputs and metrics."""
         refs = {name: Ref(f"given.{name}") for name in inputs}
         self._values.release([*map(Ref, self._folder.names())])
@@ -114,12 +119,12 @@ def test_steps_optimizer_state_and_evaluation_equal_the_plain_loop(case: ModelCa
     params = {"model": model, "trainer": {**ENGINES[engine], "optimizer": SGD}}
     velocity = torch.zeros(())
     for _ in range(2):
-        stepped = pair.do("local_steps", inputs, **params, **A_STEP)
+        stepped = pair.execute("local_steps", inputs, **params, **A_STEP)
         velocity = MOMENTUM * velocity + gradient_of_halves(context, model, inputs["weights"])
         close = max(1e-4, 4 * torch.finfo(velocity.dtype).eps)
         torch.testing.assert_close(stepped["gradient"][PARAMETERS], velocity, atol=close, rtol=close)
         inputs["inner"] = stepped["inner"]
-        evaluated = pair.do("evaluate", inputs, **params, split="validation", start=0, count=SAMPLES)
+        evaluated = pair.execute("evaluate", inputs, **params, split="validation", start=0, count=SAMPLES)
         halves: Any = [
             {"model": model, "split": "validation", "start": at, "count": SAMPLES // 2} for at in (0, SAMPLES // 2)
         ]
@@ -136,7 +141,7 @@ def test_a_model_that_a_backend_cannot_shard_is_rejected_before_start(engine: st
 @pytest.mark.parametrize(("engine", "name"), [(one, name) for one in BY_THE_WORKER for name in BY_THE_WORKER[one]])
 def test_a_parameter_used_while_sharded_is_reported_before_the_first_step(engine: str, name: str, pair: Pair) -> None:
     with pytest.raises(WorkFailed, match=r"outside.* Use ddp"):
-        pair.do("prepare", {}, model={"case": name}, trainer=ENGINES[engine], batch_size=BATCH)
+        pair.execute("prepare", {}, model={"case": name}, trainer=ENGINES[engine], batch_size=BATCH)
 
 
 @pytest.mark.parametrize("engine", ["fsdp", "zero 2"])
@@ -144,4 +149,4 @@ def test_ranks_with_unexpectedly_different_control_flow_return_no_result(engine:
     model = {"case": "experts"}
     inputs = {"weights": run_kind("init", {}, {"model": model}, Context(Zoo(), SEED))[0]["weights"]}
     with pytest.raises(WorkFailed, match="all ranks"):
-        pair.do("local_steps", inputs, model=model, trainer={**ENGINES[engine], "optimizer": SGD}, **A_STEP)
+        pair.execute("local_steps", inputs, model=model, trainer={**ENGINES[engine], "optimizer": SGD}, **A_STEP)

@@ -36,9 +36,9 @@ from tests.zoo.tasks import FAMILIES
 CASES: list[ModelCase] = [case for family in FAMILIES for case in import_module(f"tests.zoo.families.{family}").CASES]
 REFUSED = [case for case in CASES if case.refused]
 CHANGING = [case for case in CASES if case.changes]
-TRAINED = [case for case in CASES if not (case.refused or case.changes or case.outside)]
-LOCALLY = [case for case in CASES if not (case.refused or case.locally_too or case.outside)]
-OUTSIDE = "register_buffer"
+TRAINED = [case for case in CASES if not (case.refused or case.changes or case.hidden_state)]
+LOCALLY = [case for case in CASES if not (case.refused or case.fails_locally or case.hidden_state)]
+HIDDEN_STATE = "register_buffer"
 
 
 @pytest.fixture(autouse=True)
@@ -101,7 +101,7 @@ def test_a_module_that_changes_its_parameters_is_refused_by_name_at_the_first_gr
     weights = runner.initialize(ADAMW)["weights"]
     with pytest.raises(ModelChanged, match=case.changes):
         runner.gradient(weights, 0)
-    if case.locally_too:
+    if case.fails_locally:
         with pytest.raises(ModelChanged, match=case.changes):
             compare_client_update(case)
 
@@ -117,8 +117,8 @@ def test_the_dry_run_rejects_exactly_the_untrainable_models(case: ModelCase) -> 
     )
     messages = [finding.problem for finding in run_dry_run(Context(CaseTask(case), SEED), part)[0]]
     assert len(messages) == (case not in TRAINED), messages
-    if case.changes or case.outside:
-        assert re.search(case.changes or OUTSIDE, messages[0])
+    if case.changes or case.hidden_state:
+        assert re.search(case.changes or HIDDEN_STATE, messages[0])
 
 
 def test_the_zoo_is_large() -> None:

@@ -25,8 +25,8 @@ from tests.zoo.model_case import SAMPLES
 
 FAULTS = Faults(crash=0.02, back_s=1.5, lost=0.002, lost_after_s=4.0, duplicate=0.1, slow=0.1)
 OPTIMIZER = {"name": "adamw", "lr": 0.01, "weight_decay": 0.1}
-CASES = ["Codebook", "Experts", "HeadAlone", "FrozenNorm", "WithoutPart", "Quantised"]
-FEW = ["AssignedAnew", "MergedInEval", "Counting"]
+CASES = ["Codebook", "Experts", "HeadOnly", "FrozenNorm", "PartialStateDict", "Quantized"]
+FEW = ["ReassignedBuffers", "MergedInEval", "Counting"]
 TRAIN = {"workers": 3, "batch_size": 4, "quorum": {"static": {"k": 2}}, "epochs": 2, "optimizer": OPTIMIZER}
 LOCAL = {"epochs": 1, "batch_size": 4, "optimizer": {"name": "sgd", "lr": 0.01, "momentum": 0.9}}
 FEDERATE = {"workers": 2, "clients": 3, "rounds": 2, "partition": "iid", "local": LOCAL, "proxy": {"samples": 9}}
@@ -36,12 +36,12 @@ VERBS: dict[str, dict[str, Any]] = {
     "local steps": {"train": {**TRAIN, "local_steps": 2}},
     "federate": {"federate": FEDERATE},
 }
-OFTEN = [("AssignedAnew", "train with an average"), ("Counting", "local steps"), ("MergedInEval", "federate")]
+OFTEN = [("ReassignedBuffers", "train with an average"), ("Counting", "local steps"), ("MergedInEval", "federate")]
 
 
 def make_spec(state: Path, task: str, verb: dict[str, Any]) -> Spec:
-    about = {"task": f"tests.zoo.tasks:{task}", "state": str(state), "tracking": {"enabled": False}}
-    return Spec.model_validate({**about, **verb})
+    common = {"task": f"tests.zoo.tasks:{task}", "state": str(state), "tracking": {"enabled": False}}
+    return Spec.model_validate({**common, **verb})
 
 
 def require_delivered(outcome: Outcome, task: str) -> None:
@@ -73,7 +73,7 @@ def test_a_run_saves_the_model_that_it_reports_and_equals_its_replay(tmp_path: P
 
 
 def test_a_stopped_run_resumes_with_its_buffers_and_unused_parameters(tmp_path: Path) -> None:
-    for task in ("AssignedAnew", "Experts"):
+    for task in ("ReassignedBuffers", "Experts"):
         spec = make_spec(tmp_path / task, task, VERBS["train"])
         whole = start(spec, open_pool=make_virtual_opener())
         stop = StopAfter(9)
@@ -89,12 +89,12 @@ def test_a_stopped_run_resumes_with_its_buffers_and_unused_parameters(tmp_path: 
 @pytest.mark.parametrize("rule", ["fedavg", "fedlaw", "fine_tuning", {"fedbuff": {"buffer": 2}}], ids=str)
 def test_no_aggregation_rule_changes_frozen_parameters(tmp_path: Path, rule: Any) -> None:
     outcome = start(
-        make_spec(tmp_path, "HeadAlone", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=open_inline_pool
+        make_spec(tmp_path, "HeadOnly", {"federate": {**FEDERATE, "aggregation": rule}}), open_pool=open_inline_pool
     )
-    require_delivered(outcome, "HeadAlone")
+    require_delivered(outcome, "HeadOnly")
     assert outcome.model_file is not None
     torch.manual_seed(0)
-    fresh, ours = tasks.HeadAlone().model().state_dict(), load_file(outcome.model_file)
+    fresh, ours = tasks.HeadOnly().model().state_dict(), load_file(outcome.model_file)
     assert torch.equal(ours["0.weight"], fresh["0.weight"])
     assert not torch.equal(ours["2.weight"], fresh["2.weight"])
 

@@ -14,7 +14,7 @@ from ripieno.trainers.model_compression.pruning import allocate
 from ripieno.trainers.weights.compressed_file import CompressedModel, pack_model
 from ripieno.trainers.weights.factored_tensor import FactoredTensor
 from tests.support.compression_model import FIRST, LAST, compress_digits, measure_distortion, run_operation
-from tests.support.digits_task import Digits, MotleyDigits
+from tests.support.digits_task import Digits, MixedDigits
 
 EXAMPLES = "examples.techniques.compression:"
 COARSE = {"round": {"step": 0.8}}
@@ -37,7 +37,10 @@ def test_the_allocation_equals_brute_force(seed):
 
 
 def test_pruning_meets_its_density_and_allocating_by_distortion_beats_one_density():
-    models = {how: compress_digits({"prune": {"density": 0.3, "allocation": how}}) for how in ("distortion", "uniform")}
+    models = {
+        allocation: compress_digits({"prune": {"density": 0.3, "allocation": allocation}})
+        for allocation in ("distortion", "uniform")
+    }
     for model in models.values():
         kept = sum(int(get_dense(model, name).count_nonzero()) for name in model.matrices)
         assert 0.25 < kept / (64 * 74) <= 0.3
@@ -92,10 +95,10 @@ def test_the_utilized_subspaces_preserve_the_function_better_than_an_svd_of_the_
 
 
 def test_all_methods_together_keep_tied_skipped_and_unused_tensors_and_buffers():
-    context = Context(MotleyDigits(), 0)
+    context = Context(MixedDigits(), 0)
     flat = context.model({})
     methods = {"low_rank": {"energy": 0.9}, "prune": {}, "round": {}, "lrq": {"steps": 3}, "half": {}, "entropy": {}}
-    outputs, sizes = run_operation(methods, MotleyDigits(), {}, flat.weights(), skip=["6.*"])
+    outputs, sizes = run_operation(methods, MixedDigits(), {}, flat.weights(), skip=["6.*"])
     before, after = (flat.layout.to_state_dict(one) for one in (flat.weights(), outputs["weights"]))
     changed = {name for name in before if not torch.equal(before[name], after[name])}
     assert changed == {f"{layer}.{part}" for layer in (0, 2, 5) for part in ("weight", "bias")}

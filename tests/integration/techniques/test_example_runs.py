@@ -84,13 +84,14 @@ def test_an_optimizer_learns(name, options, tmp_path):
 
 def test_a_trained_model_starts_a_smaller_one_and_a_monarch_one(tmp_path):
     teacher = f"train.start=run:{run(tmp_path, 'digits:Digits').run}"
-    still = "train.optimizer.lr=1e-12"
+    negligible_lr = "train.optimizer.lr=1e-12"
     large = ripieno.load("last", state=tmp_path)
     small = ripieno.load(
-        run(tmp_path, "initialization:WeightSelection", teacher, still, "train.model.width=22").run, state=tmp_path
+        run(tmp_path, "initialization:WeightSelection", teacher, negligible_lr, "train.model.width=22").run,
+        state=tmp_path,
     )
     torch.testing.assert_close(small[1].weight, large[1].weight[::3])
-    monarch = ripieno.load(run(tmp_path, "layers:Monarch", teacher, still).run, state=tmp_path)
+    monarch = ripieno.load(run(tmp_path, "layers:Monarch", teacher, negligible_lr).run, state=tmp_path)
     dense = (monarch[1](torch.eye(64)) - monarch[1].bias).T
     assert (dense - large[1].weight).norm() < 0.85 * large[1].weight.norm()
 

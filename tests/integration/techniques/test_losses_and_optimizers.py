@@ -105,11 +105,11 @@ def descend(optimizer, weight, gradients):
 
 
 def test_tvlars_is_lars_under_a_falling_sigmoid():
-    ours, theirs = (nn.Parameter(torch.ones(4, 3)) for _ in range(2))
-    lars, tvlars = pytorch_optimizer.LARS([theirs], lr=1.0), optimizers.Tvlars([ours], 20, 0, steepness=1, delay=5)
+    ours, reference = (nn.Parameter(torch.ones(4, 3)) for _ in range(2))
+    lars, tvlars = pytorch_optimizer.LARS([reference], lr=1.0), optimizers.Tvlars([ours], 20, 0, steepness=1, delay=5)
     for step, gradient in enumerate(torch.randn(10, 4, 3), start=1):
         lars.param_groups[0].update(momentum=0, lr=20 * (1 / (1 + exp(step - 5)) + 0.01))
-        assert_close(descend(tvlars, ours, [gradient]), descend(lars, theirs, [gradient]))
+        assert_close(descend(tvlars, ours, [gradient]), descend(lars, reference, [gradient]))
 
 
 def test_the_projection_finds_a_new_subspace_with_small_state():
@@ -122,16 +122,16 @@ def test_the_projection_finds_a_new_subspace_with_small_state():
 
 
 def test_subspace_descent_is_adamw_for_vectors():
-    (ours, theirs), gradients = (nn.Parameter(torch.ones(5)) for _ in range(2)), torch.randn(10, 5)
-    expected = descend(torch.optim.AdamW([theirs], 0.1, weight_decay=0.1), theirs, gradients)
+    (ours, reference), gradients = (nn.Parameter(torch.ones(5)) for _ in range(2)), torch.randn(10, 5)
+    expected = descend(torch.optim.AdamW([reference], 0.1, weight_decay=0.1), reference, gradients)
     assert_close(descend(optimizers.OnlineSubspaceDescent([ours], 0.1, weight_decay=0.1), ours, gradients), expected)
 
 
 def test_gravity_is_the_library_s_with_seeded_noise():
-    (ours, theirs), gradients = (nn.Parameter(torch.ones(4, 3)) for _ in range(2)), torch.randn(10, 4, 3)
+    (ours, reference), gradients = (nn.Parameter(torch.ones(4, 3)) for _ in range(2)), torch.randn(10, 4, 3)
     actual = descend(optimizers.Gravity([ours], 0.1), ours, gradients)
     torch.manual_seed(0)
-    assert_close(actual, descend(pytorch_optimizer.Gravity([theirs], 0.1), theirs, gradients))
+    assert_close(actual, descend(pytorch_optimizer.Gravity([reference], 0.1), reference, gradients))
 
 
 @pytest.mark.parametrize("distance", [0.1, 1000.0])
@@ -166,8 +166,8 @@ def test_adafactor_keeps_rows_and_columns_and_is_exact_for_rank_one():
 
 
 def test_the_fisher_estimate_of_fadam_is_the_debiased_second_moment_of_adam():
-    (ours, theirs), gradients = (nn.Parameter(torch.ones(5)) for _ in range(2)), torch.randn(10, 5)
-    fadam, adam = make_optimizer({"name": "pytorch_optimizer:FAdam", "lr": 0.01}, [ours]), torch.optim.Adam([theirs])
+    (ours, reference), gradients = (nn.Parameter(torch.ones(5)) for _ in range(2)), torch.randn(10, 5)
+    fadam, adam = make_optimizer({"name": "pytorch_optimizer:FAdam", "lr": 0.01}, [ours]), torch.optim.Adam([reference])
     descend(fadam, ours, gradients)
-    descend(adam, theirs, gradients)
-    assert_close(fadam.state[ours]["fim"], adam.state[theirs]["exp_avg_sq"] / (1 - 0.999**10))
+    descend(adam, reference, gradients)
+    assert_close(fadam.state[ours]["fim"], adam.state[reference]["exp_avg_sq"] / (1 - 0.999**10))

@@ -95,7 +95,7 @@ def test_the_propensity_score_is_the_density_ratio_and_helps_in_the_last_period(
 
 def fit_unweighted(task):
     """Return the test loss of the least-squares line."""
-    (inputs, targets), (test_inputs, test_targets) = (task.data(it).tensors for it in (Split.TRAIN, Split.TEST))
+    (inputs, targets), (test_inputs, test_targets) = (task.data(split).tensors for split in (Split.TRAIN, Split.TEST))
     line = torch.linalg.lstsq(torch.nn.functional.pad(inputs, (0, 1), value=1), targets).solution
     return (test_inputs * line[0] + line[1] - test_targets).square().mean()
 

@@ -22,8 +22,6 @@ FaultInjector: TypeAlias = Callable[[FaultyRun, Random], None]
 
 NEAR = "worker-0"
 GUEST = "worker-9"
-OUTAGE_S = 1.5
-"""Time for which MLflow hangs or is slow."""
 
 
 def count_departures(run: FaultyRun, worker: str) -> Callable[[], int]:

@@ -31,7 +31,7 @@ PACE_S, CRAWL_S = 0.45, 4.5
 POLL_S = 0.2  # each poll reads the whole journal
 LONG_S = 3.0
 SPEC = """
-task: tests.support.chaos.task:Troubled
+task: tests.support.chaos.task:FaultyDigits
 train:
   workers: 2
   batch_size: 20

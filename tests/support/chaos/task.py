@@ -25,7 +25,7 @@ replay, there are no faults.
 ALL = "all"
 
 
-class Troubled(Digits):
+class FaultyDigits(Digits):
     """A digits task with the faults that `SWITCHES` selects."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:

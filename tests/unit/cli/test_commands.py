@@ -34,7 +34,7 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def project_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder of a user, with a task and a spec."""
     (tmp_path / "line.py").write_text(TASK)
     (tmp_path / "train.yaml").write_text(SPEC)
@@ -51,14 +51,14 @@ def ripieno(*arguments: str) -> tuple[int, str, str]:
     return result.exit_code, result.stdout, result.stderr
 
 
-def test_a_spec_key_passed_as_a_flag_suggests_set(here: Path) -> None:
+def test_a_spec_key_passed_as_a_flag_suggests_set(project_folder: Path) -> None:
     code, _, err = ripieno("run", "train.yaml", "train.epochs=3")
     assert code == 2
     assert "--set train.epochs=3" in err
 
 
-def test_a_run_that_never_began_has_nothing_to_replay_send_or_explain(here: Path) -> None:
-    (folder := here / "runs" / "never").mkdir(parents=True)
+def test_a_run_that_never_began_has_nothing_to_replay_send_or_explain(project_folder: Path) -> None:
+    (folder := project_folder / "runs" / "never").mkdir(parents=True)
     (folder / "spec.json").write_text(json.dumps({"task": "line:Line", "train": {"workers": 1}}))
     for command in (["replay"], ["track", "sync"], ["show", "--why"]):
         code, _, err = ripieno(*command, "never")
@@ -67,8 +67,8 @@ def test_a_run_that_never_began_has_nothing_to_replay_send_or_explain(here: Path
     assert [file.name for file in folder.rglob("*")] == ["spec.json"]
 
 
-def test_all_errors_are_reported_together_with_exit_code_2_and_nothing_is_written(here: Path) -> None:
-    (here / "train.yaml").write_text(
+def test_all_errors_are_reported_together_with_exit_code_2_and_nothing_is_written(project_folder: Path) -> None:
+    (project_folder / "train.yaml").write_text(
         "task: line:Lime\n"
         "train:\n"
         "  wokers: 2\n"
@@ -77,7 +77,7 @@ def test_all_errors_are_reported_together_with_exit_code_2_and_nothing_is_writte
         "  optimizer: {name: sgd, lr: 0.1, momentm: 0.9}\n"
         "state: line.py/runs\n"
     )
-    before = sorted(here.rglob("*.*"))
+    before = sorted(project_folder.rglob("*.*"))
     code, out, err = ripieno("run", "train.yaml", "--set", "tracking.uri=htpp://x", "--set", "sed=1")
     assert (code, out) == (2, "")
     assert [re.split(": | is ", line)[0] for line in err.splitlines()] == [
@@ -92,11 +92,11 @@ def test_all_errors_are_reported_together_with_exit_code_2_and_nothing_is_writte
     ]
     assert "did you mean 'Line'?" in err
     assert "k <= 4" in err
-    assert f"{here}/line.py" in err
-    assert [file for file in sorted(here.rglob("*.*")) if "__pycache__" not in str(file)] == before
+    assert f"{project_folder}/line.py" in err
+    assert [file for file in sorted(project_folder.rglob("*.*")) if "__pycache__" not in str(file)] == before
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 @pytest.mark.parametrize(
     ("override", "part"),
     [
@@ -121,16 +121,16 @@ def test_a_bad_override_is_reported_with_its_key(override: str, part: str) -> No
     assert part in err.partition(f"--set {override} {override.partition('=')[0]}: ")[2]
 
 
-def test_an_error_in_the_users_module_shows_its_line_without_a_traceback(here: Path) -> None:
-    (here / "broken.py").write_text("x = 1\n\nimport nothing_of_the_kind\n")
+def test_an_error_in_the_users_module_shows_its_line_without_a_traceback(project_folder: Path) -> None:
+    (project_folder / "broken.py").write_text("x = 1\n\nimport nothing_of_the_kind\n")
     code, _, err = ripieno("run", "train.yaml", "--set", "task=broken:Line")
     assert code == 2
     assert "ModuleNotFoundError: No module named 'nothing_of_the_kind'" in err
-    assert f"({here}/broken.py:3)" in err
+    assert f"({project_folder}/broken.py:3)" in err
     assert "Traceback" not in err
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -154,8 +154,8 @@ def test_invalid_usage_exits_with_code_2(arguments: list[str], message: str) -> 
     assert "Traceback" not in err
 
 
-def test_list_and_show_read_stored_runs(here: Path) -> None:
-    folder = make(here / "runs", "r-7f3", started_s=1.7e9)
+def test_list_and_show_read_stored_runs(project_folder: Path) -> None:
+    folder = make(project_folder / "runs", "r-7f3", started_s=1.7e9)
     save_outcome(make_outcome(folder))
     code, out, _ = ripieno("list")
     assert (code, out.splitlines()[1].split()[:3]) == (0, ["r-7f3", "done", "B"])
@@ -169,14 +169,14 @@ def test_list_and_show_read_stored_runs(here: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["resume", "replay", "show --why", "track sync"])
-def test_a_run_whose_spec_is_of_another_version_is_left_alone(here: Path, command: str) -> None:
-    make(here / "runs", "r-7f3", started_s=1.7e9)  # with a spec in its journal that has no verb
+def test_a_run_whose_spec_is_of_another_version_is_left_alone(project_folder: Path, command: str) -> None:
+    make(project_folder / "runs", "r-7f3", started_s=1.7e9)  # with a spec in its journal that has no verb
     code, _, err = ripieno(*command.split(), "r-7f3")
     assert code == 2
     assert ("r-7f3/journal" in err, "this version" in err) == (True, True)
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_an_empty_state_folder_prints_advice() -> None:
     assert ripieno("list") == (0, "no runs in runs; start one with: ripieno run SPEC\n", "")
 
@@ -242,7 +242,7 @@ def test_python_m_orchestrator_is_the_same_command(tmp_path: Path) -> None:
     )
 
 
-def test_resuming_requires_a_run_name(here: Path) -> None:
+def test_resuming_requires_a_run_name(project_folder: Path) -> None:
     code, _, errors = ripieno("run", "train.yaml", "--resume")
     assert code == 2
     assert "--name" in errors

@@ -34,18 +34,18 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def commands(group: Any, of: str = "") -> Iterator[tuple[str, Any]]:
+def commands(group: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, command in group.commands.items():
-        yield f"{of}{name}", command
+        yield f"{prefix}{name}", command
         if hasattr(command, "commands"):
-            yield from commands(command, f"{of}{name} ")
+            yield from commands(command, f"{prefix}{name} ")
 
 
 COMMANDS = dict(commands(get_command(app)))
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_example_of_each_command_is_understood_by_it(name: str) -> None:
+def test_each_commands_example_parses(name: str) -> None:
     command = COMMANDS[name]
     if name in EXAMPLES:
         assert command.epilog == f"Example: ripieno {name} {EXAMPLES[name]}"

@@ -22,7 +22,7 @@ SPEC = "task: tests.support.digits_task:Digits\ntrain: {workers: 1}\ntracking: {
 
 
 @pytest.fixture(autouse=True)
-def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _enter_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
 
@@ -49,7 +49,9 @@ def test_a_run_is_deprioritized_paused_and_resumed(tmp_path: Path) -> None:
         assert re.search("^sweep +paused", ripieno("list")[1], re.MULTILINE)
         assert ripieno("resume", "sweep")[0] == 0
         assert queue.get("sweep").wish is DesiredState.RUN
-    assert ripieno("resume", "sweep")[0] == 2, "without a controller it would go on here, had it begun"
+    assert ripieno("resume", "sweep")[0] == 2, (
+        "without a controller, a run that never started cannot be resumed locally"
+    )
 
 
 @pytest.mark.parametrize("command", ["cancel", "pause"])

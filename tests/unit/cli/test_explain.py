@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shlex
+from functools import cache
 
 import pytest
+import yaml
 
 from ripieno.orchestrator.cli.explain_spec_key import NoSuchKey, list_key_facts, render_explanation, resolve_key
 from ripieno.orchestrator.cli.render_runs import render_text
@@ -53,5 +55,6 @@ def test_a_key_may_be_given_by_its_last_part_and_a_wrong_one_suggests_the_neares
         resolve_key("quorm")
 
 
-def test_every_key_can_be_explained() -> None:
+def test_every_key_can_be_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(yaml, "safe_load", cache(yaml.safe_load))  # each key would parse the templates again
     assert all(len(render_text(render_explanation(keys))) > 50 for keys in walk_keys(()) if len(keys) < 4)

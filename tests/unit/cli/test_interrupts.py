@@ -50,7 +50,7 @@ def start_run(*, wait: bool, show: str = "people", hold_s: float = 0.0) -> Itera
     try:
         assert process.stderr is not None
         while "ready" not in (line := process.stderr.readline()):
-            assert line, "the run ended before it began"
+            assert line, "the run ended before its first step"
         yield process
     finally:
         process.kill()

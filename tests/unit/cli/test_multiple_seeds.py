@@ -21,13 +21,13 @@ ENDS = {"done": [0.8, 0.9, 1.0], "failed": [0.8, None, 1.0], "interrupted": [0.8
 def test_completed_runs_report_a_mean_and_standard_deviation(worst: str, tmp_path: Path) -> None:
     seeds = []
 
-    def do(spec: Spec) -> Outcome:
+    def execute(spec: Spec) -> Outcome:
         accuracy = ENDS[worst][len(seeds)]
         seeds.append(spec.seed)
         ended = replace(make_outcome(tmp_path / f"r-{spec.seed}"), metrics={"test_accuracy": accuracy or 0.0})
         return ended if accuracy else replace(ended, outcome=worst)
 
-    result = run_with_seeds(SPEC, 3, do)
+    result = run_with_seeds(SPEC, 3, execute)
     assert seeds == [7, 8, 9][: len(ENDS[worst])]
     assert result.outcome == worst
     done = [accuracy for accuracy in ENDS[worst] if accuracy]

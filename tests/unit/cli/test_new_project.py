@@ -27,7 +27,7 @@ LESS = {
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def project_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """An empty user folder with its own task module."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -36,29 +36,29 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     sys.modules.pop("task", None)
 
 
-@pytest.mark.parametrize("template", TASKS)
-def test_a_new_project_passes_its_own_test_and_runs(here: Path, template: str) -> None:
-    folder = here / "mine"
+@pytest.mark.parametrize("template", [pytest.param(name, marks=[pytest.mark.slow] * (name == "gpt")) for name in TASKS])
+def test_a_new_project_passes_its_own_test_and_runs(project_folder: Path, template: str) -> None:
+    folder = project_folder / "mine"
     files = create_project(folder, template)
     assert sorted(files) == sorted(file.name for file in folder.iterdir())
     sys.path.insert(0, str(folder))
     (test,) = (test for name, test in runpy.run_path(str(folder / "test_task.py")).items() if name.startswith("test_"))
     test()
-    spec = check(folder / f"{template}.yaml", [*LESS[template], "tracking.enabled=false", f"state={here}"])
+    spec = check(folder / f"{template}.yaml", [*LESS[template], "tracking.enabled=false", f"state={project_folder}"])
     assert start(spec, open_pool=open_inline_pool).metrics["test_loss"] < 10
 
 
-def test_no_file_is_overwritten(here: Path) -> None:
+def test_no_file_is_overwritten(project_folder: Path) -> None:
     assert ripieno("new", "mine")[0] == 0
-    (here / "mine" / "task.py").write_text("")
-    before = {file: file.read_text() for file in (here / "mine").iterdir()}
+    (project_folder / "mine" / "task.py").write_text("")
+    before = {file: file.read_text() for file in (project_folder / "mine").iterdir()}
     code, _, errors = ripieno("new", "mine", "--template", "gpt")
     assert (code, errors.startswith("mine already exists")) == (2, True)
-    assert {file: file.read_text() for file in (here / "mine").iterdir()} == before
+    assert {file: file.read_text() for file in (project_folder / "mine").iterdir()} == before
 
 
-def test_a_task_file_alone_trains_and_the_spec_is_printed(here: Path) -> None:
-    create_project(here / "mine", "merge")
+def test_a_task_file_alone_trains_and_the_spec_is_printed(project_folder: Path) -> None:
+    create_project(project_folder / "mine", "merge")
     code, out, _ = ripieno("run", "mine/task.py", "--check", "--set", "train.epochs=2", "--state", "there")
     assert code == 0
     spec = yaml.safe_load(out.partition("\n\n")[0])
@@ -68,17 +68,17 @@ def test_a_task_file_alone_trains_and_the_spec_is_printed(here: Path) -> None:
     assert check(spec).train == check({**spec, "seed": 1}).train
 
 
-def test_a_task_in_a_package_is_imported_as_one(here: Path) -> None:
-    create_project(here / "lab", "train")
-    (here / "lab" / "__init__.py").write_text("")
-    (here / "lab" / "other.py").write_text(
+def test_a_task_in_a_package_is_imported_as_one(project_folder: Path) -> None:
+    create_project(project_folder / "lab", "train")
+    (project_folder / "lab" / "__init__.py").write_text("")
+    (project_folder / "lab" / "other.py").write_text(
         "from .task import MyTask\nclass Mine(MyTask):\n  def data(self, split): return super().data(split)\n"
     )
     code, out, _ = ripieno("run", "lab/other.py", "--check")
     assert (code, out.splitlines()[1]) == (0, "task: lab.other:Mine")
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 @pytest.mark.parametrize(
     ("code", "message"),
     [

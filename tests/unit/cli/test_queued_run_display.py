@@ -78,7 +78,7 @@ def test_the_list_shows_progress_once_a_run_has_started() -> None:
     assert "1.25 of 5 epochs, 1 worker" in printed(render_queue([running], 104.0))
 
 
-def test_a_run_whose_files_are_not_here_is_shown_as_its_controller_knows_it(tmp_path: Path) -> None:
+def test_a_run_without_local_files_is_shown_from_the_controllers_status(tmp_path: Path) -> None:
     text = printed(render_submitted(WAITING, tmp_path / "sweep", now_s=172.0))
     for part in (WHY, " by ann\n", "priority        5\n", "preempted       twice", "mine:Digits", "0:01:12"):
         assert part in text
@@ -87,7 +87,7 @@ def test_a_run_whose_files_are_not_here_is_shown_as_its_controller_knows_it(tmp_
     done = structs.replace(RUNNING, status=Status.DONE, outcome=outcome)
     text = printed(render_submitted(done, tmp_path / "sweep", now_s=172.0))
     assert "controller" in text
-    assert "replay" not in text, "which needs them"
+    assert "replay" not in text, "replay needs the run's local files"
     failed = structs.replace(RUNNING, status=Status.FAILED, why="its engine died 3 times")
     assert "its engine died 3 times" in printed(render_submitted(failed, tmp_path / "sweep", now_s=172.0))
 
@@ -101,18 +101,16 @@ def test_a_run_that_waits_is_listed_and_shown_with_its_reason(queue: Queue) -> N
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_a_run_is_watched_to_its_end_and_the_command_ends_as_it_did(
-    queue: Queue, terminal: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_watching_a_run_exits_with_its_exit_code(queue: Queue, terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     original = Client._call_with_failover
 
-    def goes_on(client: Client, call: str, message: object) -> object:
+    def call_and_advance(client: Client, call: str, message: object) -> object:
         """Advance the run with each answered request."""
         answer = original(client, call, message)
         queue.change("sweep", status=Status.FAILED, why="it was too much")
         return answer
 
-    monkeypatch.setattr(Client, "_call_with_failover", goes_on)
+    monkeypatch.setattr(Client, "_call_with_failover", call_and_advance)
     if terminal:
         monkeypatch.setenv("FORCE_COLOR", "1")
     code, out, error = ripieno("watch", "sweep")

@@ -81,7 +81,9 @@ def test_the_last_run_of_a_verb_excludes_chains_that_start_with_it(state: Path) 
     for run, then in {"r-7f3": [], "r-7a1": [{"merge": {}}]}.items():
         RunFolder(state / run).spec.write_text(json.dumps({"train": {"epochs": 1}, "search": None, "then": then}))
     assert find_run(state, "last", "train").name == "r-7f3"
-    assert find_run(state, "last", "search") == find_run(state, "last"), "there is none, and whoever asks says so"
+    assert find_run(state, "last", "search") == find_run(state, "last"), (
+        "falls back to the latest run; the caller reports the mismatch"
+    )
 
 
 def test_an_exact_id_wins_over_prefix_matches(state: Path) -> None:
@@ -150,7 +152,7 @@ def test_an_outcome_is_read_as_written_and_only_with_its_own_end_record(state: P
         assert load_outcome(files.path) is None
     files.outcome.write_text(ours)
     append(files, DONE._replace(weights_sha256="cd"))
-    assert load_outcome(files.path) is None, "it is of an end before this one"
+    assert load_outcome(files.path) is None, "the outcome file is from an earlier attempt"
 
 
 def test_a_truncated_journal_is_reported_in_the_outcome_and_other_runs_are_listed(state: Path) -> None:
@@ -168,15 +170,15 @@ def test_a_truncated_journal_is_reported_in_the_outcome_and_other_runs_are_liste
     }
 
 
-@pytest.mark.parametrize("what", ["a directory", "a loop of links", "a pipe", "nothing"])
+@pytest.mark.parametrize("content", ["a directory", "a loop of links", "a pipe", "nothing"])
 @pytest.mark.parametrize("file", ["outcome.json", "journal/segment-000001.log.gz", "spec.json", "journal"])
-def test_an_unreadable_run_does_not_hide_the_others(state: Path, file: str, what: str) -> None:
+def test_an_unreadable_run_does_not_hide_the_others(state: Path, file: str, content: str) -> None:
     path = state / "r-7f3" / file
     if path.is_dir():
         rmtree(path)
     else:
         path.unlink(missing_ok=True)
-    match what:
+    match content:
         case "a directory":
             path.mkdir()
         case "a loop of links":
@@ -205,7 +207,7 @@ def test_a_run_is_running_while_its_engine_lives(state: Path) -> None:
     with subprocess.Popen(["true"]) as ended:
         os.waitid(os.P_PID, ended.pid, os.WEXITED | os.WNOWAIT)
         lock.write_text(f"{ended.pid} {socket.gethostname()}\n")
-        assert read_status(state / "r-7f3").status == "stopped", "whoever started it has not asked yet how it ended"
+        assert read_status(state / "r-7f3").status == "stopped", "the parent has not reaped the process yet"
 
 
 def test_a_run_has_ended_when_its_outcome_is_newer_than_its_lock(state: Path) -> None:

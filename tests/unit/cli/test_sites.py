@@ -68,8 +68,8 @@ def test_site_status_lists_connected_departed_and_missing_sites(tmp_path: Path) 
     batches = [EventBatch(float(number), [event]) for number, event in enumerate(events)]
     append(files, Started("r-1", spec, "", "", {}, 0, ""), *batches)
     rejections = RejectionLog(files.rejection_log)
-    for who, reason in (("a", "once"), ("192.0.2.7", "it shows no certificate"), ("c", "its certificate is old")):
-        rejections(who, reason)
+    for peer, reason in (("a", "once"), ("192.0.2.7", "it shows no certificate"), ("c", "its certificate is old")):
+        rejections(peer, reason)
     code, out, _ = ripieno("site", "status", "r-1", "--state", str(tmp_path))
     assert code == 0
     assert [line.split() for line in out.splitlines()[1:]] == [

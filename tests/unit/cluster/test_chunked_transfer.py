@@ -65,7 +65,7 @@ def test_lost_repeated_and_swapped_chunks_are_noticed(order: list[int]) -> None:
         joined(ChunkAssembler(allocate), [chunks[part] for part in order])
 
 
-def test_a_value_that_begins_again_is_taken_from_its_beginning() -> None:
+def test_a_restarted_transfer_is_received_from_the_start() -> None:
     chunks = list(split("1.out", memoryview(VALUE)))
     assert joined(ChunkAssembler(allocate), [*chunks[:2], *chunks]) == [("1.out", VALUE)]
 

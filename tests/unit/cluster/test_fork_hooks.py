@@ -78,11 +78,11 @@ def test_a_file_that_reuses_a_private_descriptor_stays_open_in_forks() -> None:
 def test_a_fork_does_not_hold_the_lock_of_a_journal_beyond_its_parent(tmp_path: Path) -> None:
     lock = JournalLock(tmp_path)
     reader, writer = os.pipe()
-    read_end, here = os.pipe()
+    read_end, write_end = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.close(writer)
-        os.write(here, b".")
+        os.write(write_end, b".")
         os.read(reader, 1)  # wait for permission to exit
         os._exit(0)
     os.read(read_end, 1)
@@ -93,5 +93,5 @@ def test_a_fork_does_not_hold_the_lock_of_a_journal_beyond_its_parent(tmp_path: 
     finally:
         os.close(writer)
         os.waitpid(pid, 0)
-        for descriptor in (reader, read_end, here):
+        for descriptor in (reader, read_end, write_end):
             os.close(descriptor)

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,40 +15,10 @@ import psutil
 import pytest
 
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
+from tests.support.fork_server_children import WARM
 from tests.support.remote_worker import wait_until
 
-HERE = "tests.unit.cluster.test_forkserver"
-WARM = "ripieno.trainers.errors"
-_MARKS: list[str] = []
-
-
-def describe(argument: str) -> None:
-    """Print the process's state."""
-    given = (argument, os.environ["FOR_ONE"], os.environ.get("FOR_ANOTHER"), Path.cwd().name, "imported" in sys.path)
-    print(
-        *given,
-        os.getpriority(os.PRIO_PROCESS, 0),
-        WARM in sys.modules,
-        psutil.Process(os.getppid()).num_threads(),  # or a forked child could hang
-        psutil.Process().name(),
-        os.getsid(0) == os.getpid(),
-        os.umask(0o077),
-    )
-
-
-def fail(argument: str) -> None:
-    raise ValueError(argument)
-
-
-def leave(argument: str) -> None:
-    sys.exit(int(argument))
-
-
-def stay(argument: str) -> None:
-    """Start a child process and keep running."""
-    subprocess.Popen(["sleep", "60"])
-    Path(argument).touch()
-    time.sleep(60)
+CHILDREN = "tests.support.fork_server_children"
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +33,7 @@ def home(fork_server: ForkServer) -> Path:
     return Path(gettempdir()) / f"ripieno-zygote-{fork_server.name}"
 
 
-def lives(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     with suppress(psutil.NoSuchProcess):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     return False
@@ -73,8 +42,8 @@ def lives(pid: int) -> bool:
 @pytest.fixture
 def staying(fork_server: ForkServer, tmp_path: Path) -> Callable[..., Child]:
     def fork(**options: bool) -> Child:
-        child = fork_server.fork(f"{HERE}:stay", str(tmp_path / "there"), path=sys.path, **options)
-        wait_until((tmp_path / "there").exists)
+        child = fork_server.fork(f"{CHILDREN}:stay", str(tmp_path / "started"), path=sys.path, **options)
+        wait_until((tmp_path / "started").exists)
         return child
 
     return fork
@@ -86,10 +55,10 @@ def test_a_child_has_the_servers_imports_and_the_requesters_environment(
     before = os.umask(0)
     for number in range(2):
         os.umask(number)
-        with (tmp_path / "said").open("w") as log:
+        with (tmp_path / "output").open("w") as log:
             streams = (0, log.fileno(), log.fileno())
             with fork_server.fork(
-                f"{HERE}:describe",
+                f"{CHILDREN}:describe",
                 str(number),
                 path=[*sys.path, "imported"],
                 environment={"FOR_ONE": "x"},
@@ -97,7 +66,7 @@ def test_a_child_has_the_servers_imports_and_the_requesters_environment(
                 streams=streams,
             ) as child:
                 child.wait(60)
-        assert (tmp_path / "said").read_text().split() == [
+        assert (tmp_path / "output").read_text().split() == [
             *(str(number), "x", "None", Path.cwd().name, "True", str(os.getpriority(os.PRIO_PROCESS, 0))),
             *("True", "1", "worker-7", "True", str(number)),
         ]
@@ -113,17 +82,20 @@ def test_a_child_has_the_servers_imports_and_the_requesters_environment(
     ],
 )
 def test_a_childs_exit_status_is_reported(fork_server: ForkServer, entry: str, argument: str, why: str) -> None:
-    with fork_server.fork(f"{HERE}:{entry}", argument, path=sys.path) as child, pytest.raises(ChildEnded, match=why):
+    with (
+        fork_server.fork(f"{CHILDREN}:{entry}", argument, path=sys.path) as child,
+        pytest.raises(ChildEnded, match=why),
+    ):
         child.wait(60)
 
 
 def test_killing_a_child_is_reported_and_kills_its_descendants(staying: Callable[..., Child]) -> None:
     with staying() as child:
-        (beside,) = psutil.Process(child.pid).children()
+        (grandchild,) = psutil.Process(child.pid).children()
         child.kill()
         with pytest.raises(ChildEnded, match="status -9"):
             child.wait(60)
-        wait_until(lambda: not lives(beside.pid))
+        wait_until(lambda: not is_alive(grandchild.pid))
 
 
 def test_a_hanging_child_exits_with_its_requester(staying: Callable[..., Child]) -> None:
@@ -131,34 +103,37 @@ def test_a_hanging_child_exits_with_its_requester(staying: Callable[..., Child])
     pid = child.pid
     os.kill(pid, signal.SIGSTOP)
     child.close()
-    wait_until(lambda: not lives(pid))
+    wait_until(lambda: not is_alive(pid))
 
 
 def test_a_detached_child_outlives_its_requester(fork_server: ForkServer, staying: Callable[..., Child]) -> None:
     child = staying(outlives=True)
     pid = child.pid
     child.close()
-    with fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as later:
+    with fork_server.fork(f"{CHILDREN}:leave", "0", path=sys.path) as later:
         later.wait(60)  # the other's exit has been noticed by now
-    assert lives(pid)
+    assert is_alive(pid)
     os.kill(pid, signal.SIGKILL)
 
 
 def test_children_exit_with_a_killed_fork_server_and_a_new_one_starts(tmp_path: Path) -> None:
     fork_server = ForkServer.new()
-    with fork_server.acquire(), fork_server.fork(f"{HERE}:stay", str(tmp_path / "there"), path=sys.path) as child:
-        wait_until((tmp_path / "there").exists)
+    with (
+        fork_server.acquire(),
+        fork_server.fork(f"{CHILDREN}:stay", str(tmp_path / "started"), path=sys.path) as child,
+    ):
+        wait_until((tmp_path / "started").exists)
         os.kill(psutil.Process(child.pid).ppid(), signal.SIGKILL)
         with pytest.raises(ChildEnded, match="fork server"):
             child.wait(60)
-        wait_until(lambda: not lives(child.pid))
-        with fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as again:
+        wait_until(lambda: not is_alive(child.pid))
+        with fork_server.fork(f"{CHILDREN}:leave", "0", path=sys.path) as again:
             again.wait(60)
 
 
 def test_an_unused_fork_server_exits_and_cleans_up() -> None:
     fork_server = ForkServer.new()
-    with fork_server.acquire(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
+    with fork_server.acquire(), fork_server.fork(f"{CHILDREN}:leave", "0", path=sys.path) as child:
         assert home(fork_server).stat().st_mode & 0o777 == 0o700
         child.wait(60)
     wait_until(lambda: not home(fork_server).exists())
@@ -187,32 +162,15 @@ def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
         assert user.stdout is not None
         assert user.stdin is not None
         assert user.stdout.readline() == "there\n"
-        with fork_server.acquire(), fork_server.fork(f"{HERE}:leave", "0", path=sys.path) as child:
+        with fork_server.acquire(), fork_server.fork(f"{CHILDREN}:leave", "0", path=sys.path) as child:
             child.wait()  # its imports are now done
             user.stdin.write("\n")
             user.stdin.close()
             assert user.stdout.read() == ""
 
 
-def start_from_here(folder: str) -> None:
-    """Start a server from this process, and let it fork `describe_inheritance`."""
-    server = ForkServer.new([WARM], {"FOR_ALL": "1"})
-    with Path(folder, "private").open("w"):
-        _MARKS.append("before")
-        with server.start_from_this_process([WARM], lambda: _MARKS.append("reset")):
-            assert (WARM in sys.modules, "FOR_ALL" in os.environ, _MARKS) == (True, False, ["before"])
-            server.fork(f"{HERE}:describe_inheritance", server.name, path=sys.path).wait(30)
-
-
-def describe_inheritance(name: str) -> None:
-    server = psutil.Process(os.getppid())
-    assert (_MARKS, WARM in sys.modules) == (["before", "reset"], True)
-    assert (server.cmdline()[:2], server.cwd(), server.open_files()) == (["forkserver", name], "/", [])
-    print("checked")
-
-
 def test_a_server_forked_from_its_user_has_its_modules_but_not_its_files_or_command_line(tmp_path, fork_server):
     with Path(os.devnull).open() as devnull, (tmp_path / "output").open("w") as output:
         streams = (devnull.fileno(), output.fileno(), 2)
-        fork_server.fork(f"{HERE}:start_from_here", str(tmp_path), path=sys.path, streams=streams).wait(30)
+        fork_server.fork(f"{CHILDREN}:start_from_here", str(tmp_path), path=sys.path, streams=streams).wait(30)
     assert (tmp_path / "output").read_text() == "checked\n"

@@ -14,7 +14,7 @@ def result(given: ReceivedWork) -> pb.Result:
     return pb.Result(attempt=given.assignment.attempt)
 
 
-class Owing(RuleBasedStateMachine):
+class OutstandingWorkMachine(RuleBasedStateMachine):
     """Any order of work, answers, acknowledgements and broken streams, against an engine that only counts."""
 
     def __init__(self) -> None:
@@ -98,4 +98,4 @@ class Owing(RuleBasedStateMachine):
         assert sorted(get_attempt_key(attempt)[0] for attempt in self.ledger.held()) == sorted(self.owed)
 
 
-TestOwing = Owing.TestCase
+TestOwing = OutstandingWorkMachine.TestCase

@@ -17,13 +17,13 @@ from ripieno.cluster.sessions.tls_proxy import (
 @given(st.lists(st.integers(0, 99), max_size=300))
 def test_every_connection_is_admitted_and_the_total_is_bounded(origins: list[int]) -> None:
     handshakes, pending = PendingHandshakes(), dict[int, int]()
-    for who, origin in enumerate(origins):
-        evicted = handshakes.register(who, str(origin))
-        pending[who] = origin
+    for peer, origin in enumerate(origins):
+        evicted = handshakes.register(peer, str(origin))
+        pending[peer] = origin
         if evicted is not None:
             assert isinstance(evicted, int)
             del pending[evicted]
-        assert who in pending
+        assert peer in pending
         assert len(pending) <= MAX_HANDSHAKES
         assert list(pending.values()).count(origin) <= MAX_PER_ORIGIN
 
@@ -31,24 +31,24 @@ def test_every_connection_is_admitted_and_the_total_is_bounded(origins: list[int
 def test_the_oldest_handshake_of_the_same_origin_is_evicted() -> None:
     handshakes = PendingHandshakes()
     assert handshakes.register("elsewhere", "b") is None
-    assert [handshakes.register(who, "a") for who in range(MAX_PER_ORIGIN + 2)] == [None] * MAX_PER_ORIGIN + [0, 1]
+    assert [handshakes.register(peer, "a") for peer in range(MAX_PER_ORIGIN + 2)] == [None] * MAX_PER_ORIGIN + [0, 1]
 
 
 def test_handshakes_from_a_known_sites_origin_are_not_evicted_for_unknown_ones() -> None:
     handshakes = PendingHandshakes()
     handshakes.record_site_origin("north", "site")
     handshakes.register("north again", "site")
-    evicted = [handshakes.register(who, str(who % 63)) for who in range(10 * MAX_HANDSHAKES)]
+    evicted = [handshakes.register(peer, str(peer % 63)) for peer in range(10 * MAX_HANDSHAKES)]
     assert "north again" not in evicted
     assert (handshakes.patience_s("site"), handshakes.patience_s("0")) == (PATIENT_S, IMPATIENT_S)
 
 
 def test_a_closed_handshake_frees_its_slot() -> None:
     handshakes = PendingHandshakes()
-    for who in range(3 * MAX_PER_ORIGIN):
-        assert handshakes.register(who, "a") is None
-        handshakes.discard(who)
-        handshakes.discard(who)
+    for peer in range(3 * MAX_PER_ORIGIN):
+        assert handshakes.register(peer, "a") is None
+        handshakes.discard(peer)
+        handshakes.discard(peer)
 
 
 @pytest.mark.parametrize(

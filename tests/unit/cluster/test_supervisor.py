@@ -88,14 +88,14 @@ def test_a_daemon_does_not_outlive_a_command_that_exits():
     assert not any(psutil.pid_exists(int(pid)) for pid in lines.get().split())
 
 
-@pytest.mark.parametrize("how", ["terminate", "kill", "inner reaper", "outer reaper"])
-def test_nothing_survives_although_sigterm_is_ignored(how):
+@pytest.mark.parametrize("ending", ["terminate", "kill", "inner reaper", "outer reaper"])
+def test_nothing_survives_although_sigterm_is_ignored(ending):
     command, lines = start(python(DAEMON, "600"), grace_s=0.1)
     processes = find_processes(lines.get(timeout=60))
-    if how.endswith("reaper"):
-        processes[0].parents()[how == "outer reaper"].kill()
+    if ending.endswith("reaper"):
+        processes[0].parents()[ending == "outer reaper"].kill()
     else:
-        getattr(command, how)()
+        getattr(command, ending)()
     assert command.wait()[:2] == (-signal.SIGKILL, True)
     assert not any(process.is_running() for process in processes)
 

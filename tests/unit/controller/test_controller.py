@@ -40,9 +40,9 @@ class Cluster:
         engines: VirtualEngines | None = None,
     ) -> None:
         self.engines, self.now_s = engines or VirtualEngines(), 0.0
-        self._beats = Heartbeats(lambda: self.now_s)
+        self._heartbeats = Heartbeats(lambda: self.now_s)
         self._controller = Controller(
-            queue, self.engines, self._beats, capacity, POLICIES[policy](), limits, growth, memory_gb
+            queue, self.engines, self._heartbeats, capacity, POLICIES[policy](), limits, growth, memory_gb
         )
 
     def look(self, now_s: float) -> None:
@@ -51,7 +51,7 @@ class Cluster:
         for run in self.engines.running:
             self.engines.done[run] += 0 if self.engines.stuck else self.engines.workers[run]
             for _ in range(2):  # the second heartbeat confirms the resize
-                self.engines.beat(run, self._beats)
+                self.engines.beat(run, self._heartbeats)
 
 
 @pytest.fixture
@@ -69,13 +69,13 @@ def test_an_elastic_run_uses_idle_capacity(queue: Queue) -> None:
     workers = cluster.engines.workers
     queue.add(entry("elastic", most=9))
     cluster.look(1.0)
-    assert workers == {"elastic": 1}, "nobody knows yet what more are worth to it"
+    assert workers == {"elastic": 1}, "the speedup of more workers is not measured yet"
     for now_s in (10.0, 20.0, 30.0):
         cluster.look(now_s)
     assert workers == {"elastic": 4}
     queue.add(entry("rigid", 2))
     cluster.look(31.0)
-    assert (workers, queue.get("rigid").status) == ({"elastic": 2}, "waiting"), "its room is just being given back"
+    assert (workers, queue.get("rigid").status) == ({"elastic": 2}, "waiting"), "the capacity is still being released"
     cluster.look(32.0)
     assert (workers, queue.get("elastic").workers) == ({"elastic": 2, "rigid": 1}, 2)
     cluster.engines.ended("rigid", "done")
@@ -83,7 +83,7 @@ def test_an_elastic_run_uses_idle_capacity(queue: Queue) -> None:
     assert workers["elastic"] == 4
 
 
-def test_an_elastic_run_grows_though_it_is_soon_done(queue: Queue) -> None:
+def test_an_elastic_run_grows_even_near_its_end(queue: Queue) -> None:
     cluster = Cluster(queue)
     cluster.engines.done["elastic"] = 999_994
     queue.add(entry("elastic", most=4))
@@ -110,13 +110,13 @@ def test_a_heartbeat_sent_before_a_resize_does_not_acknowledge_it() -> None:
     heartbeats = Heartbeats(lambda: 0.0)
     two = pb.Progress(run="elastic", workers=2)
     heartbeats.order("elastic", 6)
-    assert heartbeats.record(two) == 6, "which it is about to have"
+    assert heartbeats.record(two) == 6, "the number of workers after the pending resize"
     heartbeats.order("elastic", 2)
     assert heartbeats.get_confirmed_workers("elastic") is None
     assert not heartbeats.reconcile_requested.is_set()
     heartbeats.record(two)
     assert heartbeats.get_confirmed_workers("elastic") == 2
-    assert heartbeats.reconcile_requested.is_set(), "others wait for what it has given back"
+    assert heartbeats.reconcile_requested.is_set(), "other runs wait for the released capacity"
 
 
 def test_runs_start_in_order_and_waiting_runs_have_a_reason(queue: Queue) -> None:
@@ -193,11 +193,11 @@ def test_elastic_runs_shrink_to_free_a_node_for_a_multi_gpu_worker(queue: Queue)
         cluster.look(second)
     queue.add(entry("wide", 4, "GPU"))
     engines.unplaced.add("wide")
-    had = []
+    history = []
     for second in range(100, 300, 10):
         cluster.look(second)
-        had.append(engines.workers["elastic"])
-    assert [workers for workers, _ in groupby(had)] == [4, 1, 4], "not for ever"
+        history.append(engines.workers["elastic"])
+    assert [workers for workers, _ in groupby(history)] == [4, 1, 4], "the run grows back"
     assert queue.get("wide").why == NO_NODE
     engines.unplaced.clear()
     for second in range(300, 320, 10):
@@ -224,7 +224,7 @@ def test_a_run_that_needs_a_nonexistent_resource_is_rejected(queue: Queue) -> No
     queue.change("there already", status=Status.RUNNING)
     del capacity["GPU"]
     cluster.look(2.0)
-    assert queue.get("there already").status is Status.RUNNING, "the controller before this one knew of some"
+    assert queue.get("there already").status is Status.RUNNING, "the previous controller recorded nodes"
     refused = queue.get("on a GPU")
     assert refused.status == "failed"
     assert re.search("needs GPUs.* none", refused.why)
@@ -284,7 +284,7 @@ def test_autoscaling_is_requested_only_for_waiting_runs_and_within_its_limits(qu
     capacity["GPU H100"] = 4
     cluster.look(4.0)
     assert "on GPUs" in cluster.engines.running
-    assert requests[2:] == [], "it does not use them yet, and they would go again"
+    assert requests[2:] == [], "unused nodes would be scaled down again"
     cluster.look(10.0)
     cluster.look(11.0)
     queue.set_desired_state("too much", DesiredState.CANCEL, 11.5)
@@ -311,7 +311,7 @@ def test_a_higher_priority_preempts_lower_ones_which_resume_afterwards(queue: Qu
     cluster.look(1.0)
     queue.add(structs.replace(entry("urgent", 2), priority=1))
     cluster.look(2.0)
-    assert not engines.stop_requested, "all of them have only just begun"
+    assert not engines.stop_requested, "all runs have only just started"
     cluster.look(10.0)
     cluster.look(100.0)
     assert engines.stop_requested == {"first", "lowest"}
@@ -322,13 +322,13 @@ def test_a_higher_priority_preempts_lower_ones_which_resume_afterwards(queue: Qu
         engines.ended(run, "interrupted")
     cluster.look(102.0)
     assert "urgent" in engines.running
-    assert len(engines.stop_requested) == 2, "nobody else had to make room meanwhile"
+    assert len(engines.stop_requested) == 2, "no other run was preempted meanwhile"
     assert [queue.get(run).status for run in ("first", "lowest")] == ["waiting", "waiting"]
     engines.ended("urgent", "done")
     cluster.look(103.0)
     assert {*engines.running} == {"low", "kept", "first", "lowest"}
     assert [queue.get(run).evictions for run in ("low", "first")] == [0, 1]
-    assert queue.get("first").waited_s == 3.0, "1 s at first, and since its engine had ended"
+    assert queue.get("first").waited_s == 3.0, "1 s before its first start, plus the time since its engine ended"
 
 
 def test_a_slow_starting_run_is_not_preempted_before_it_makes_progress(queue: Queue) -> None:

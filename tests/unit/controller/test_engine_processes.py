@@ -34,7 +34,7 @@ def test_an_engine_that_dies_before_resuming_does_not_inherit_the_previous_outco
     os.utime(tmp_path / "run.json", (0, 0))
     assert engines.end(entry) == EngineExit("interrupted", "")
     (tmp_path / "run.json").unlink()
-    assert engines.end(entry).outcome == "", "a run whose files are taken away ends no controller"
+    assert engines.end(entry).outcome == "", "a deleted run folder does not crash the controller"
 
 
 def test_an_engine_on_another_host_is_alive_while_it_holds_the_journal(tmp_path: Path) -> None:

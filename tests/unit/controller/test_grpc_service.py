@@ -47,10 +47,10 @@ class Controlled:
 
     def __init__(self, state: Path) -> None:
         self.queue, self.beats = Queue(state), Heartbeats()
-        self.client, self._there = Client(state), ExitStack()
+        self.client, self._cleanup = Client(state), ExitStack()
 
     def comes(self) -> None:
-        self._there.enter_context(
+        self._cleanup.enter_context(
             serve_rpcs(
                 self.queue,
                 self.beats,
@@ -60,7 +60,7 @@ class Controlled:
         )
 
     def goes(self) -> None:
-        self._there.close()
+        self._cleanup.close()
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def controlled(tmp_path: Path) -> Iterator[Controlled]:
 def test_a_run_is_submitted_described_changed_and_read(controlled: Controlled) -> None:
     client = controlled.client
     assert client.submit(DIGITS, name="a", overrides=["schedule.priority=2"]) == "a"
-    assert client.submit(DIGITS, name="a", overrides=["schedule.priority=2"]) == "a", "the same again is no news"
+    assert client.submit(DIGITS, name="a", overrides=["schedule.priority=2"]) == "a", "submitting is idempotent"
     client.submit({**DIGITS, "tracking": {"uri": "sqlite:///mine.db"}}, name="b")
     assert [controlled.queue.get(run).spec["tracking"]["uri"] for run in "ab"] == ["http://mlflow", "sqlite:///mine.db"]
     controlled.queue.change("b", status="done")
@@ -138,9 +138,9 @@ def test_doctor_reports_who_can_access_a_controller(controlled: Controlled, monk
 def test_rejected_requests_are_in_the_audit_log(controlled: Controlled, tmp_path: Path) -> None:
     controlled.client.admit("eve", "view").write(tmp_path / "eve")
     structs.replace(Access.read(tmp_path / "eve"), token="guessed").write(tmp_path / "somebody")
-    for who, refused in (("eve", "eve .*view.*submit"), ("somebody", "token")):
+    for user, refused in (("eve", "eve .*view.*submit"), ("somebody", "token")):
         with pytest.raises(Refused, match=refused):
-            Client(access=tmp_path / who).cancel("a")
+            Client(access=tmp_path / user).cancel("a")
     with controlled.queue.transaction() as connection:
         found = connection.exec_driver_sql("select user, asked, about, refused from audit where refused != ''").all()
         connection.exec_driver_sql("drop table users")
@@ -219,18 +219,18 @@ def test_users_act_on_their_own_runs_within_their_role_until_they_are_dismissed(
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
 
-    def of(user: str, role: str, *projects: str) -> Client:
+    def connect_as(user: str, role: str, *projects: str) -> Client:
         controlled.client.admit(user, role, projects=projects).write(tmp_path / user)
         return Client(access=tmp_path / user)
 
-    ann, ben, eve = of("ann", "submit", "vision"), of("ben", "submit"), of("eve", "view")
+    ann, ben, eve = connect_as("ann", "submit", "vision"), connect_as("ben", "submit"), connect_as("eve", "view")
     ann.submit(DIGITS, name="anns")
     assert eve.run("anns").user == "ann"
     ann.submit(DIGITS, name="for-vision", overrides=["schedule.project=vision"])
     assert [controlled.queue.get(run).account for run in ("anns", "for-vision")] == ["ann", "vision"]
-    for somebody, theirs in ((ann, "vision"), (ben, "none")):
-        with pytest.raises(Refused, match=f"'speech'.* {theirs}$"):
-            somebody.submit(DIGITS, overrides=["schedule.project=speech"])
+    for member, own_project in ((ann, "vision"), (ben, "none")):
+        with pytest.raises(Refused, match=f"'speech'.* {own_project}$"):
+            member.submit(DIGITS, overrides=["schedule.project=speech"])
     with pytest.raises(Refused, match=r"eve .*view.*submit"):
         eve.pause("anns")
     for others in (lambda: ben.pause("anns"), lambda: ben.submit(DIGITS, name="anns")):
@@ -249,7 +249,7 @@ def test_users_act_on_their_own_runs_within_their_role_until_they_are_dismissed(
     structs.replace(Access.read(tmp_path / "ben"), address=Access.read(controlled.queue.folder / FILE).address).write(
         tmp_path / "ben"
     )
-    assert ben.runs(), "the next controller knows whom the one before it let in"
+    assert ben.runs(), "a restarted controller accepts the same users"
     assert (tmp_path / "ben").stat().st_mode & 0o077 == 0
 
 
@@ -298,7 +298,9 @@ def test_an_invalid_package_leaves_no_files(tmp_path: Path) -> None:
         with pytest.raises(PackageInvalid):
             packages.take(name, len(data), 0, data)
     assert not [*tmp_path.rglob("*/*")]
-    assert [packages.find(name) for name in ("", ".", "..", str(tmp_path))] == [None] * 4, "no folder but its own"
+    assert [packages.find(name) for name in ("", ".", "..", str(tmp_path))] == [None] * 4, (
+        "paths outside the package folder are not found"
+    )
 
 
 def test_an_engine_follows_orders_despite_controller_failures(
@@ -331,7 +333,7 @@ def test_an_engine_follows_orders_despite_controller_failures(
     assert has == [1, 4, 2]
     frame = controlled.client.run("a").frame
     assert frame is not None
-    assert (frame.unit, controlled.client.runs()[0].frame) == ("epochs", None), "a list of many has no pictures"
+    assert (frame.unit, controlled.client.runs()[0].frame) == ("epochs", None), "listings omit the curves"
     prometheus_metrics.ENGINES.latest = {
         **controlled.beats.get_latest(),
         "of another version": pb.Progress(frame=b"\x80"),

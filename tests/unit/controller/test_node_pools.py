@@ -32,15 +32,15 @@ nodes = st.builds(
 
 
 @given(st.lists(nodes))
-def test_each_node_is_in_one_pool_that_its_labels_select(here: list[ResourceRequest]) -> None:
-    capacity = count_pools(here)
+def test_each_node_is_in_one_pool_that_its_labels_select(requests: list[ResourceRequest]) -> None:
+    capacity = count_pools(requests)
     found = {
-        part: [node for node in here if matches_labels(node.labels, make_label_selector(part, capacity))]
+        part: [node for node in requests if matches_labels(node.labels, make_label_selector(part, capacity))]
         for part in capacity
     }
     for part, of_it in found.items():
         assert capacity[part] == sum(getattr(node, get_resource_kind(part).lower()) for node in of_it)
-    for node in here:
+    for node in requests:
         for kind in ("CPU", "GPU"):
             assert (
                 sum(
@@ -52,12 +52,12 @@ def test_each_node_is_in_one_pool_that_its_labels_select(here: list[ResourceRequ
 
 @given(st.lists(nodes), st.sampled_from(["CPU", "GPU"]), labels, types)
 def test_a_pool_matches_requests_that_its_nodes_satisfy(
-    here: list[ResourceRequest], kind: str, own: Mapping[str, str], type_: Mapping[str, str]
+    requests: list[ResourceRequest], kind: str, own: Mapping[str, str], type_: Mapping[str, str]
 ) -> None:
     wanted = {**own, **(type_ if kind == "GPU" else {})}
-    capacity = count_pools(here)
+    capacity = count_pools(requests)
     matching = sum(capacity[part] for part in match_pools(make_pool_name(kind, wanted), capacity))
-    assert matching == sum(getattr(node, kind.lower()) for node in here if matches_labels(node.labels, wanted))
+    assert matching == sum(getattr(node, kind.lower()) for node in requests if matches_labels(node.labels, wanted))
 
 
 def test_pools_have_readable_names() -> None:
@@ -66,7 +66,7 @@ def test_pools_have_readable_names() -> None:
 
 
 @given(st.lists(nodes), st.sampled_from(["kubernetes.io/hostname", "host", "example.com/Node_Name", "instance-id"]))
-def test_a_label_that_identifies_a_node_does_not_split_pools(here: list[ResourceRequest], name: str) -> None:
-    pools = count_pools(node._replace(labels={**node.labels, name: f"n{n}"}) for n, node in enumerate(here))
-    assert pools == count_pools(here)
+def test_a_label_that_identifies_a_node_does_not_split_pools(requests: list[ResourceRequest], name: str) -> None:
+    pools = count_pools(node._replace(labels={**node.labels, name: f"n{n}"}) for n, node in enumerate(requests))
+    assert pools == count_pools(requests)
     assert match_pools(f"GPU {name}=n0 zone=a", pools) == match_pools("GPU zone=a", pools)

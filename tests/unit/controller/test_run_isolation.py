@@ -83,7 +83,7 @@ def test_an_error_about_one_engine_fails_only_its_run(queue, method):
     cluster.look(1.0)
     cluster.engines.running.pop("a", None)
     cluster.look(2.0)
-    assert method == "start" or queue.get("a").status == "running", "a passing error ends no run"
+    assert method == "start" or queue.get("a").status == "running", "a transient error does not end the run"
     cluster.look(2.0 + UNCHECKED_S)
     assert [queue.get(run).status for run in "ab"] == ["failed", "running"]
     assert "ZeroDivisionError" in queue.get("a").why

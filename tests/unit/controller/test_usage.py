@@ -50,5 +50,5 @@ def test_only_elastic_runs_report_the_gain_of_another_worker() -> None:
     assert dict(cluster.parts) == {"GPU": 8, "CPU": 4}
     elastic, rigid = cluster.holders
     assert (elastic.run, elastic.size, dict(elastic.hosts)) == ("elastic", 2, {"gpu-1": 2, "gpu-2": 1})
-    assert 1.0 < elastic.more < 1.5, "half as much again, it expects, for twice as many"
+    assert 1.0 < elastic.more < 1.5, "it expects up to 1.5 times the throughput from twice the workers"
     assert rigid.more == 0.0

@@ -122,8 +122,8 @@ def test_every_volume_and_claim_of_a_pod_exists_and_no_container_is_root(values:
         assert not spec["automountServiceAccountToken"]
         volumes = {volume["name"]: volume for volume in spec["volumes"]}
         assert {mount["name"] for each in spec["containers"] for mount in each["volumeMounts"]} == set(volumes)
-        asked = [volume.get("persistentVolumeClaim", {}).get("claimName") for volume in volumes.values()]
-        assert set(asked) - {None} <= claims
+        claimed = [volume.get("persistentVolumeClaim", {}).get("claimName") for volume in volumes.values()]
+        assert set(claimed) - {None} <= claims
 
 
 def test_an_external_ray_cluster_is_used_and_none_is_created() -> None:

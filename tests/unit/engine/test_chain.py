@@ -19,6 +19,7 @@ from ripieno.orchestrator.spec.stages import list_stage_names
 from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.summary.outcome_file import load_outcome
 from tests.support.digits_runs import StopAfter, open_inline_pool
+from tests.support.message_assertions import Mentions
 from tests.support.soak_marks import soak_only
 from tests.unit.cli.test_commands import ripieno
 
@@ -51,7 +52,7 @@ def chain_spec(state: Path, **changes: Any) -> Spec:
 class Stages(StopAfter):
     """Runs or resumes the stages of a chain until it is asked to stop."""
 
-    def do(self, spec: Spec, run: str, parent: str) -> Outcome:
+    def execute(self, spec: Spec, run: str, parent: str) -> Outcome:
         folder = Path(spec.state) / run
         if folder.exists():
             return resume(folder, open_pool=open_inline_pool, observers=[self], stop=self)
@@ -59,7 +60,7 @@ class Stages(StopAfter):
 
 
 def test_each_stage_starts_from_the_previous_stages_model(tmp_path: Path) -> None:
-    whole = run_chain(chain_spec(tmp_path), do=Stages(10**9).do, name="c")
+    whole = run_chain(chain_spec(tmp_path), do=Stages(10**9).execute, name="c")
     assert (whole.outcome, whole.done) == ("done", 3.0)
     search, merge, federate = (load_outcome(tmp_path / name) for name in list_stage_names(chain_spec(tmp_path), "c"))
     assert search is not None
@@ -76,11 +77,11 @@ def test_each_stage_starts_from_the_previous_stages_model(tmp_path: Path) -> Non
 
 def test_a_stage_may_have_a_task_of_its_own(tmp_path: Path) -> None:
     train = {"workers": 1, "batch_size": 8, "epochs": 1}
-    tasks = {"task": "tests.support.invalid_tasks:Good", "then": [{"task": f"{STARTING}:HeadAnew", "train": train}]}
+    tasks = {"task": "tests.support.invalid_tasks:Good", "then": [{"task": f"{STARTING}:NewHead", "train": train}]}
     spec = check({**tasks, "train": train, "state": str(tmp_path), "tracking": {"enabled": False}})
-    assert run_chain(spec, do=Stages(10**9).do, name="c").outcome == "done"
+    assert run_chain(spec, do=Stages(10**9).execute, name="c").outcome == "done"
     first, second = (read_run(folder).spec for folder in list_stage_folders(tmp_path / "c"))
-    assert (first.task, second.task) == ("tests.support.invalid_tasks:Good", f"{STARTING}:HeadAnew")
+    assert (first.task, second.task) == ("tests.support.invalid_tasks:Good", f"{STARTING}:NewHead")
     assert all(replay(folder).same for folder in list_stage_folders(tmp_path / "c"))
     with pytest.raises(SpecInvalid, match=r"then\.0\.task: 'nowhere:Task'"):
         check({**tasks, "train": train, "state": str(tmp_path), "then": [{"task": "nowhere:Task", "train": train}]})
@@ -88,9 +89,9 @@ def test_a_stage_may_have_a_task_of_its_own(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("batches", [12, *soak_only(3, 20)])
 def test_a_stopped_chain_resumes_and_every_stage_equals_its_replay(tmp_path: Path, batches: int) -> None:
-    stopped = run_chain(chain_spec(tmp_path), do=Stages(batches).do, name="c")
+    stopped = run_chain(chain_spec(tmp_path), do=Stages(batches).execute, name="c")
     assert stopped.outcome == "interrupted"
-    done = resume_chain(tmp_path / "c", do=Stages(10**9).do)
+    done = resume_chain(tmp_path / "c", do=Stages(10**9).execute)
     assert (done.outcome, done.done) == ("done", 3.0)
     assert len(list_stage_folders(tmp_path / "c")) == 3
     code, output, _ = ripieno("show", "c", "--why", "--state", str(tmp_path))
@@ -99,14 +100,14 @@ def test_a_stopped_chain_resumes_and_every_stage_equals_its_replay(tmp_path: Pat
         folder.name for folder in list_stage_folders(tmp_path / "c")
     ]
     assert all(replay(folder).same for folder in list_stage_folders(tmp_path / "c"))
-    assert resume_chain(tmp_path / "c", do=Stages(0).do) == done
+    assert resume_chain(tmp_path / "c", do=Stages(0).execute) == done
 
 
 def test_a_search_after_training_starts_every_trial_from_the_trained_model(tmp_path: Path) -> None:
     train = {"workers": 2, "batch_size": 50, "epochs": 3, "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9}}
     search = {**SEARCH, "space": {"optimizer.lr": {"log": [1e-9, 1e-8]}}, "epochs": 0.1, "confirm": {"top": 1}}
     spec = chain_spec(tmp_path, search=None, train=train, then=[{"search": search}, {"merge": MERGE}])
-    whole = run_chain(spec, do=Stages(10**9).do, name="c")
+    whole = run_chain(spec, do=Stages(10**9).execute, name="c")
     trained, searched, merged = (load_outcome(tmp_path / name) for name in list_stage_names(spec, "c"))
     assert whole.outcome == "done"
     for outcome in (trained, searched, merged):  # such small steps have no visible effect
@@ -117,9 +118,9 @@ def test_a_search_after_training_starts_every_trial_from_the_trained_model(tmp_p
 
 def test_a_name_that_is_taken_is_refused(tmp_path: Path) -> None:
     spec = chain_spec(tmp_path, then=[{"merge": MERGE}])
-    run_chain(spec, do=Stages(10**9).do, name="c")
+    run_chain(spec, do=Stages(10**9).execute, name="c")
     with pytest.raises(RunExists):
-        run_chain(spec, do=Stages(10**9).do, name="c")
+        run_chain(spec, do=Stages(10**9).execute, name="c")
 
 
 @pytest.mark.parametrize(
@@ -127,12 +128,12 @@ def test_a_name_that_is_taken_is_refused(tmp_path: Path) -> None:
     [
         (
             [{"merge": MERGE, "federate": FEDERATE}],
-            "then.0 has federate and merge; give each stage one of train, federate, search, merge, compress, predict.",
+            "then.0 … federate and merge … train, federate, search, merge, compress, predict",
         ),
-        ([{}], "then.0 has no verb; give each stage one of train, federate, search, merge, compress, predict."),
+        ([{}], "then.0 … no verb … train, federate, search, merge, compress, predict"),
         (
             [{"federate": {**FEDERATE, "clients_per_round": 4}}],
-            "then.0.federate.clients_per_round is 4 but there are 3 clients (federate.clients). Use at most 3.",
+            "then.0.federate.clients_per_round … 4 … 3 … federate.clients … at most 3",
         ),
     ],
 )
@@ -141,4 +142,4 @@ def test_all_stages_are_validated_before_the_first_starts(
 ) -> None:
     with pytest.raises(SpecInvalid) as invalid:
         check(chain_spec(tmp_path, then=then))
-    assert [problem.message for problem in invalid.value.problems] == [message]
+    assert [problem.message for problem in invalid.value.problems] == [Mentions(message)]

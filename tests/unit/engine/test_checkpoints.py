@@ -93,6 +93,7 @@ IN_FULL: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize(
     "exchange", ["interrupt", "float16", "local sgd", *soak_only("local adamw", "lawa and knee", "early stopping")]
 )
+@pytest.mark.slow
 def test_training_in_full_learns_the_digits(tmp_path: Path, exchange: str) -> None:
     outcome = start(digits_spec(tmp_path, **IN_FULL[exchange]), open_pool=make_virtual_opener())
     assert outcome.outcome == "done", outcome.reason

@@ -32,7 +32,7 @@ BROKEN = set[str]()
 """The parts of the task that are currently broken."""
 
 
-class Mistaken(Digits):
+class LateBugs(Digits):
     """A task with bugs that appear only on some splits or at later steps."""
 
     calls = 0
@@ -42,8 +42,8 @@ class Mistaken(Digits):
         return Subset(found, []) if split is Split.TEST and "no test data" in BROKEN else found
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        Mistaken.calls += 1
-        if "loss" in BROKEN and Mistaken.calls > 20:
+        LateBugs.calls += 1
+        if "loss" in BROKEN and LateBugs.calls > 20:
             raise ValueError("step 20 was not thought of")
         return super().loss(model, batch)
 
@@ -56,18 +56,18 @@ class Mistaken(Digits):
 @pytest.fixture(autouse=True)
 def nothing_is_broken() -> Iterator[None]:
     BROKEN.clear()
-    Mistaken.calls = 0
+    LateBugs.calls = 0
     yield
     BROKEN.clear()
 
 
 def make_spec(name: str, state: Path, **more: Any) -> Spec:
-    about = {
-        "task": "tests.unit.engine.test_failures_after_training:Mistaken",
+    common = {
+        "task": "tests.unit.engine.test_failures_after_training:LateBugs",
         "state": str(state),
         "tracking": {"enabled": False},
     }
-    return check({**about, **SPECS[name], **more})
+    return check({**common, **SPECS[name], **more})
 
 
 @pytest.mark.parametrize("name", ["federate", "merge", *soak_only("train, stopped early", "search", "search, autohas")])
@@ -96,12 +96,12 @@ def test_a_failed_test_evaluation_keeps_the_model_and_is_redone_on_resume(tmp_pa
 def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path) -> None:
     whole = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     BROKEN.add("loss")
-    Mistaken.calls = 0
+    LateBugs.calls = 0
     failed = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     assert (failed.outcome, failed.model_file) == ("failed", None)
     assert 0 < failed.rounds < whole.rounds
     for calls, where in ((0, "gradient"), (20, "recomputed")):
-        Mistaken.calls = calls
+        LateBugs.calls = calls
         again = resume(failed.folder, open_pool=open_inline_pool)
         assert again.outcome == "failed"
         assert "step 20 was not thought of" in again.reason
@@ -120,11 +120,11 @@ def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path
 def test_a_chain_resumes_at_the_failed_stage(tmp_path: Path) -> None:
     BROKEN.add("test")
     chain = make_spec("merge", tmp_path, then=[{"federate": {"workers": 2, "clients": 3, "rounds": 1}}])
-    failed = run_chain(chain, do=Stages(10**9).do, name="c")
+    failed = run_chain(chain, do=Stages(10**9).execute, name="c")
     assert (failed.outcome, failed.done) == ("failed", 0.0)
     assert failed.model_file is not None
     BROKEN.clear()
-    done = resume_chain(tmp_path / "c", do=Stages(10**9).do)
+    done = resume_chain(tmp_path / "c", do=Stages(10**9).execute)
     assert (done.outcome, done.done) == ("done", 2.0)
 
 
@@ -143,7 +143,7 @@ class ResultsBlocker:
 def test_plotting_errors_do_not_fail_the_run(tmp_path: Path, name: str) -> None:
     done = start(make_spec(name, tmp_path), open_pool=open_inline_pool, observers=[ResultsBlocker(tmp_path)])
     require_metrics_of_saved_model(done)
-    missing = [text for what, text in done.rows if what == "not written"]
+    missing = [text for label, text in done.rows if label == "not written"]
     assert missing
     assert all("FileExistsError" in text for text in missing)
 

@@ -28,10 +28,11 @@ class Rates(list[float]):
         self.extend(row.metrics["learning_rate"] for row in actions.rows if "loss" in row.metrics)
 
 
-def do(tested: Spec, measured: CurveRecorder) -> Outcome:
+def execute(tested: Spec, measured: CurveRecorder) -> Outcome:
     return start(tested, open_pool=open_inline_pool, observers=[measured], stop=measured)
 
 
+@pytest.mark.slow
 def test_the_best_learning_rate_is_within_the_reported_range(tmp_path: Path) -> None:
     def spec(learning_rate: float) -> Spec:
         return digits_spec(tmp_path / "runs", workers=2, optimizer={"name": "adamw", "lr": learning_rate}, epochs=3)
@@ -39,19 +40,20 @@ def test_the_best_learning_rate_is_within_the_reported_range(tmp_path: Path) -> 
     def loss(learning_rate: float) -> float:
         return start(spec(learning_rate), open_pool=open_inline_pool).metrics["test_loss"]
 
-    found = range_test(spec(1.0), do, NeverStop())
+    found = range_test(spec(1.0), execute, NeverStop())
     assert found is not None
     assert not (tmp_path / "runs").exists()
     assert loss(found.best) < min(loss(found.least / 10), loss(found.most * 10))
 
 
+@pytest.mark.slow
 def test_the_bounds_for_a_search_hold_the_best_learning_rate_of_its_trials(tmp_path: Path) -> None:
     def spec(**search: Any) -> Spec:
         adamw = {"name": "adamw", "lr": 1.0}
         given = digits_spec(tmp_path).model_dump(include={"task", "state", "tracking"})
         return Spec.model_validate({**given, "search": {"workers": 2, "optimizer": adamw, "confirm": None, **search}})
 
-    found = range_test(spec(space={"model.width": {"choice": [16, 64]}}), do, NeverStop())
+    found = range_test(spec(space={"model.width": {"choice": [16, 64]}}), execute, NeverStop())
     assert found is not None
     rates = {"optimizer.lr": {"choice": [10.0**power for power in range(-6, 2)]}}
     outcome = start(spec(space=rates, method="grid", epochs=2, model={"width": 16}), open_pool=open_inline_pool)
@@ -73,10 +75,12 @@ def test_the_curve_is_drawn_over_the_learning_rates_that_the_steps_had(tmp_path:
 
 def test_no_range_is_reported_if_nothing_trains(tmp_path: Path) -> None:
     with pytest.raises(RangeTestUnsupported, match="this spec is merge"):
-        range_test(Spec.model_validate({"task": "a:B", "merge": {"workers": 1, "sources": ["run:x"]}}), do, NeverStop())
+        range_test(
+            Spec.model_validate({"task": "a:B", "merge": {"workers": 1, "sources": ["run:x"]}}), execute, NeverStop()
+        )
     broken = digits_spec(tmp_path).model_copy(update={"task": "tests.support.invalid_tasks:NotANumber"})
     with pytest.raises(RunFailed, match="before the first step"):
-        range_test(broken, do, NeverStop())
+        range_test(broken, execute, NeverStop())
 
 
 @pytest.mark.parametrize("zero", [0.0, -5.0])

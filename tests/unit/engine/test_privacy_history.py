@@ -16,6 +16,8 @@ from ripieno.trainers.training.privacy_accounting import compute_epsilon
 from tests.support.digits_runs import open_inline_pool
 from tests.support.merge_command import run_merge_command
 
+pytestmark = pytest.mark.slow
+
 PRIVATE = {"privacy": {"noise_multiplier": 2.0}}
 DP_SGD = {"local": {"batch_size": 150, "privacy": {"noise_multiplier": 2.0}}}
 
@@ -68,7 +70,6 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("foreign.safetensors", 0, "foreign.safetensors"),
     ],
 )
-@pytest.mark.slow
 def test_client_level_epsilon_counts_each_ancestor_once(
     state: Path, monkeypatch: pytest.MonkeyPatch, source: str, earlier_rounds: int, uncounted: str
 ) -> None:

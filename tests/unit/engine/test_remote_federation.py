@@ -30,7 +30,7 @@ class Stateful(Digits):
         return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.BatchNorm1d(16), nn.Dropout(0.2), nn.Linear(16, 10))
 
 
-class FarPool(InlinePool):
+class OtherHostsPool(InlinePool):
     def wait(self, deadline_s: float | None) -> EventBatch:
         batch = super().wait(deadline_s)
         events = (one._replace(labels={REMOTE: "true"}) if isinstance(one, Joined) else one for one in batch.events)
@@ -67,14 +67,14 @@ def run(state: Path, pool: type[InlinePool], behavior: int = 2, **options: Any) 
 
 @pytest.mark.parametrize("options", [{}, {"draw": {"by": "samples"}, "clients_per_round": 5}])
 def test_the_model_is_that_of_separate_updates(tmp_path: Path, options: dict[str, Any]) -> None:
-    (near, separate), (far, averaged) = (run(tmp_path, pool, **options) for pool in (InlinePool, FarPool))
+    (local, separate), (remote, averaged) = (run(tmp_path, pool, **options) for pool in (InlinePool, OtherHostsPool))
     assert averaged == ROUNDS * WORKERS < separate
-    models = (load_file(outcome.folder / "model.safetensors") for outcome in (near, far))
+    models = (load_file(outcome.folder / "model.safetensors") for outcome in (local, remote))
     torch.testing.assert_close(*models, rtol=0, atol=1e-5)
-    assert far.metrics == pytest.approx(near.metrics, abs=1e-5)
-    assert replay(far.folder).same
+    assert remote.metrics == pytest.approx(local.metrics, abs=1e-5)
+    assert replay(remote.folder).same
 
 
 @pytest.mark.parametrize("options", [{"aggregation": "median"}, {"deadline_s": 600}, {"behavior": 1}])
 def test_updates_stay_separate_where_they_must(tmp_path: Path, options: dict[str, Any]) -> None:
-    assert run(tmp_path, FarPool, **options)[1] == ROUNDS * CLIENTS
+    assert run(tmp_path, OtherHostsPool, **options)[1] == ROUNDS * CLIENTS

@@ -86,8 +86,8 @@ SELDOM = (
 
 
 def make_spec(name: str, state: Path) -> Spec:
-    about = {"task": "tests.support.digits_task:Digits", "state": str(state), "tracking": {"enabled": False}}
-    return check({**about, **SPECS[name]})
+    common = {"task": "tests.support.digits_task:Digits", "state": str(state), "tracking": {"enabled": False}}
+    return check({**common, **SPECS[name]})
 
 
 def scores(file: Path) -> dict[str, float]:
@@ -167,7 +167,7 @@ def test_an_early_stop_is_reported_with_the_model_that_was_kept(tmp_path: Path) 
     assert "stopped early" not in dict(whole.rows)
 
 
-class Unheard(Digits):
+class NanMetric(Digits):
     """Has a metric that is always NaN."""
 
     def metrics(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
@@ -177,7 +177,7 @@ class Unheard(Digits):
 def test_an_early_stop_on_an_always_nan_metric_is_reported(tmp_path: Path) -> None:
     stopping = {**TRAIN, "epochs": 9, "evaluate_every": {"rounds": 3}, "early_stopping": {"metric": "auc"}}
     spec = make_spec("train", tmp_path).model_dump(mode="json")
-    outcome = start(check({**spec, "task": f"{__name__}:Unheard", "train": stopping}), open_pool=open_inline_pool)
+    outcome = start(check({**spec, "task": f"{__name__}:NanMetric", "train": stopping}), open_pool=open_inline_pool)
     assert outcome.done < 9
     assert outcome.tags["ripieno.stopped_early"] == "true"
     assert f"after step {outcome.rounds}," in dict(outcome.rows)["kept"]
@@ -188,4 +188,4 @@ def test_reported_metrics_match_for_a_chain(tmp_path: Path) -> None:
     spec = make_spec("search", tmp_path).model_dump(mode="json")
     del spec["search"]["space"]["model.width"]
     chain = check({**spec, "then": [{"merge": {"workers": 2, "method": "ensemble"}}]})
-    require_metrics_of_saved_model(run_chain(chain, do=Stages(10**9).do))
+    require_metrics_of_saved_model(run_chain(chain, do=Stages(10**9).execute))

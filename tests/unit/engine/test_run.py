@@ -76,9 +76,9 @@ def test_four_synchronous_workers_equal_one_with_four_times_the_batch(tmp_path: 
     one = start(digits_spec(tmp_path, batch_size=200, epochs=1, workers=1), open_pool=open_inline_pool)
     assert four.model_file is not None
     assert one.model_file is not None
-    ours, theirs = load_file(four.model_file), load_file(one.model_file)
-    for name in theirs:
-        assert float((ours[name] - theirs[name]).norm() / theirs[name].norm()) <= 1e-6
+    ours, reference = load_file(four.model_file), load_file(one.model_file)
+    for name in reference:
+        assert float((ours[name] - reference[name]).norm() / reference[name].norm()) <= 1e-6
 
 
 @pytest.mark.parametrize("quorum", ["full", "dynamic", *soak_only({"static": {"k": 3}}, "dbw", "rate", "adasync")])
@@ -177,6 +177,7 @@ def test_damaged_persisted_values_are_recomputed(tmp_path: Path) -> None:
     assert replay(done.folder).weights_sha256 == done.weights_sha256
 
 
+@pytest.mark.slow
 def test_a_finished_run_keeps_only_its_final_values(tmp_path: Path) -> None:
     done = start(digits_spec(tmp_path, epochs=20), open_pool=make_virtual_opener())
     assert len(list((done.folder / "snapshots").iterdir())) > 1
@@ -230,6 +231,7 @@ class Broken(Digits):
         raise RuntimeError("the user's own mistake")
 
 
+@pytest.mark.slow
 def test_a_truncated_journal_is_backed_up_and_resumed(tmp_path: Path) -> None:
     stop = StopAfter(600)
     storage = tmp_path / "elsewhere"
@@ -319,7 +321,7 @@ def test_nothing_that_a_run_leaves_can_be_read_by_others(tmp_path: Path) -> None
         spec = digits_spec(tmp_path / "runs", epochs=0.5).model_copy(update={"storage": str(storage)})
         done = start(spec, open_pool=open_inline_pool)
         fetch_run(str(storage), done.run, tmp_path / "again")
-        assert os.umask(0o022) == 0o022, "it is the caller's again"
+        assert os.umask(0o022) == 0o022, "the caller's umask is restored"
     finally:
         os.umask(before)
     left = [path for state in ("runs", "elsewhere", "again") for path in (tmp_path / state).rglob("*")]

@@ -61,7 +61,7 @@ class SecureRunSpy:
         plain = work._replace(kind="local_update", inputs={"weights": work.inputs["weights"]})
         outputs, metrics = self.execute(plain)
         update = self.shared.get(outputs["update"])[PARAMETERS].clone()
-        assert self.clear or self._has(update), "it is found where it is"
+        assert self.clear or self._has(update), "the check does detect unmasked updates"
         self.shared.release(outputs.values())
         self.clear.setdefault(work.round, {})[site] = metrics["weight"], update
 

@@ -83,11 +83,11 @@ class StopOnce:
     """Requests a stop the first time that it is polled, and never again."""
 
     def __init__(self) -> None:
-        self.asked = 0
+        self.calls = 0
 
     def __call__(self) -> bool:
-        self.asked += 1
-        return self.asked == 3
+        self.calls += 1
+        return self.calls == 3
 
     def notify(self, callback: Callable[[], None]) -> None:
         """Do nothing, since nothing blocks."""
@@ -117,6 +117,7 @@ def ended_after(tensors: int, plan: Plan, out: Path) -> int:
     return os.waitpid(child, 0)[1]
 
 
+@pytest.mark.slow
 def test_twenty_kills_change_no_bit_and_no_part_passes_for_the_whole(tmp_path: Path) -> None:
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
     ties, out, random, kills = method_of("ties"), tmp_path / "out", Random(5), 0

@@ -24,7 +24,7 @@ Change: TypeAlias = Callable[[Path, Path], None]
 
 
 def flipped(pattern: str, at: int = -5) -> Change:
-    def change(ours: Path, theirs: Path) -> None:
+    def change(ours: Path, other_run: Path) -> None:
         for file in ours.glob(pattern):
             data = bytearray(file.read_bytes())
             data[at] ^= 4
@@ -36,9 +36,9 @@ def flipped(pattern: str, at: int = -5) -> Change:
 def foreign(pattern: str) -> Change:
     """Copy the other run's files into ours, overwriting those of the same name."""
 
-    def change(ours: Path, theirs: Path) -> None:
-        for file in theirs.glob(pattern):
-            copy(file, ours / file.relative_to(theirs))
+    def change(ours: Path, other_run: Path) -> None:
+        for file in other_run.glob(pattern):
+            copy(file, ours / file.relative_to(other_run))
 
     return change
 
@@ -46,7 +46,7 @@ def foreign(pattern: str) -> Change:
 def exchanged(pattern: str) -> Change:
     """Two of our own files under each other's names."""
 
-    def change(ours: Path, theirs: Path) -> None:
+    def change(ours: Path, other_run: Path) -> None:
         first, *_, last = sorted(ours.glob(pattern))
         one, other = first.read_bytes(), last.read_bytes()
         first.write_bytes(other)
@@ -55,24 +55,24 @@ def exchanged(pattern: str) -> Change:
     return change
 
 
-def their_bytes_in_our_values(ours: Path, theirs: Path) -> None:
-    for file, their in zip(sorted(ours.glob("values/*")), sorted(theirs.glob("values/*")), strict=True):
+def their_bytes_in_our_values(ours: Path, other_run: Path) -> None:
+    for file, their in zip(sorted(ours.glob("values/*")), sorted(other_run.glob("values/*")), strict=True):
         file.write_bytes(their.read_bytes())
 
 
-def values_elsewhere(ours: Path, theirs: Path) -> None:
+def values_elsewhere(ours: Path, other_run: Path) -> None:
     """A link to nowhere, as a disk that is not mounted leaves it."""
     rmtree(ours / "values")
     (ours / "values").symlink_to("nowhere")
 
 
-def endless_model(ours: Path, theirs: Path) -> None:
+def endless_model(ours: Path, other_run: Path) -> None:
     (ours / "model.safetensors").unlink()
     (ours / "model.safetensors").symlink_to("/dev/zero")
 
 
 def delete(pattern: str) -> Change:
-    def change(ours: Path, theirs: Path) -> None:
+    def change(ours: Path, other_run: Path) -> None:
         for file in ours.glob(pattern):
             file.unlink()
 

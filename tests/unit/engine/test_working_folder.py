@@ -83,17 +83,17 @@ def test_a_chain_resumed_from_another_folder_writes_its_stages_beside_itself(
     stages = {"then": [{"federate": {"workers": 2, "clients": 2, "rounds": 1, "aggregation": "fedavg"}}]}
     calls: list[str] = []
 
-    def do(stage: Spec, run: str, parent: str) -> Outcome:
+    def execute(stage: Spec, run: str, parent: str) -> Outcome:
         calls.append(run)
         stop = StopAfter(10 if len(calls) == 1 else 1000)
         if (folder := Path(stage.state) / run).exists():
             return resume(folder, open_pool=open_inline_pool)
         return start(stage, open_pool=open_inline_pool, observers=[stop], stop=stop, name=run, parent=parent)
 
-    stopped = run_chain(spec(**stages), do=do, name="chain")
+    stopped = run_chain(spec(**stages), do=execute, name="chain")
     assert stopped.outcome == "interrupted"
     monkeypatch.chdir(other_folder)
-    assert resume_chain(stopped.folder, do=do).reason == ""
+    assert resume_chain(stopped.folder, do=execute).reason == ""
     assert {path.name for path in (project / "runs").iterdir()} == {"chain", "chain.1-train", "chain.2-federate"}
     assert list(other_folder.iterdir()) == []
 

@@ -29,8 +29,8 @@ def test_the_parameter_that_alone_decides_matters_most_and_shares_add_up() -> No
     assert next(iter(shares)) == "a"
     assert shares.keys() == {"a", "b", "c"}
     assert max(shares, key=lambda name: shares[name].overall) == "a"
-    for of in zip(*shares.values(), strict=True):
-        assert abs(sum(of) - 1) < 1e-9
+    for column in zip(*shares.values(), strict=True):
+        assert abs(sum(column) - 1) < 1e-9
 
 
 def test_log_and_linear_ranges_with_equal_effect_have_equal_importance() -> None:
@@ -52,7 +52,7 @@ def test_every_parameter_has_an_axis_whatever_its_values(tmp_path: Path) -> None
     table = build_trial_table([*rows, TrialRow(60, None, "failed", None, 0.0, 1.0, "w", 0.0, 1.0, CONFIGS[0], [])])
     charts = {chart.title: convert_chart(chart)["data"] for chart in TrialCharts(table)}
     line, _, failed = charts["trial 0 was chosen"]
-    assert line["y"] == [0.0] * len(rows), "the best trial has the least"
+    assert line["y"] == [0.0] * len(rows), "the best trial has zero regret"
     assert failed["x"] == [60]
     (lines,) = (data[0] for data in charts.values() if data[0].get("type") == "parcoords")
     assert [axis["label"] for axis in lines["dimensions"]] == ["a", "b", "c", "d", "value"]

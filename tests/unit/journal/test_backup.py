@@ -29,12 +29,12 @@ class Machine:
         self.snapshots = Snapshots(snapshots)
         self.copy = JournalBackup(storage, self.segments, snapshots)
 
-    def run(self, wakes: int, snapshot_every: int = 5, keep_all: bool = True) -> None:
+    def run(self, entries: int, snapshot_every: int = 5, keep_all: bool = True) -> None:
         journal = FileJournal(self.segments, RUN, segment_bytes=150)
         if journal.position == 0:
             journal.append(STARTED)
         seen = sum(isinstance(record, EventBatch) for record in journal.records(since=1)) if keep_all else 0
-        for number in range(seen + 1, seen + wakes + 1):
+        for number in range(seen + 1, seen + entries + 1):
             journal.append(EventBatch(float(number), ()))
             if number % snapshot_every == 0:
                 journal.append(self.snapshots.save(number, {"seen": number}))
@@ -44,7 +44,7 @@ class Machine:
                 self.copy.copy()
         journal.close()
 
-    def wakes(self) -> list[float]:
+    def entries(self) -> list[float]:
         return [record.now_s for record in JournalReader(self.segments).records() if isinstance(record, EventBatch)]
 
 
@@ -53,33 +53,33 @@ def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
     return Storage(str(tmp_path / "storage") if request.param == "a folder" else "mock:///")
 
 
-def names(wakes: int) -> list[float]:
-    return [float(number) for number in range(1, wakes + 1)]
+def names(entries: int) -> list[float]:
+    return [float(number) for number in range(1, entries + 1)]
 
 
 def test_another_machine_resumes_from_the_last_backup(tmp_path: Path, storage: Storage) -> None:
-    Machine(tmp_path / "lost", storage).run(wakes=23)
+    Machine(tmp_path / "lost", storage).run(entries=23)
     second = Machine(tmp_path / "second", storage)
     assert second.copy.restore() == ()
-    assert second.wakes() == names(20)  # copied at every fifth
+    assert second.entries() == names(20)  # copied at every fifth
     point, *_ = second.snapshots.points(FileJournal(second.segments, RUN))
     assert (point.batches, point.state) == (20, {"seen": 20})
 
 
 def test_a_journal_resumed_elsewhere_is_backed_up_too(tmp_path: Path, storage: Storage) -> None:
-    Machine(tmp_path / "first", storage).run(wakes=10)
+    Machine(tmp_path / "first", storage).run(entries=10)
     second = Machine(tmp_path / "second", storage)
     second.copy.restore()
-    second.run(wakes=10)
+    second.run(entries=10)
     third = Machine(tmp_path / "third", storage)
     assert third.copy.restore() == ()
-    assert third.wakes() == names(20)
+    assert third.entries() == names(20)
 
 
 def test_backups_are_incremental(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "storage"))
     machine = Machine(tmp_path / "disk", storage)
-    machine.run(wakes=10)
+    machine.run(entries=10)
     before = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "storage").iterdir()}
     machine.copy.copy()
     assert {path.name: path.stat().st_mtime_ns for path in (tmp_path / "storage").iterdir()} == before
@@ -87,7 +87,7 @@ def test_backups_are_incremental(tmp_path: Path) -> None:
 
 def test_truncated_segments_are_deleted_from_the_backup(tmp_path: Path, storage: Storage) -> None:
     machine = Machine(tmp_path / "disk", storage)
-    machine.run(wakes=60, keep_all=False)
+    machine.run(entries=60, keep_all=False)
     assert len([name for name in storage.names() if name.startswith("snapshot")]) == 3
     second = Machine(tmp_path / "second", storage)
     assert second.copy.restore() == ()
@@ -97,12 +97,12 @@ def test_truncated_segments_are_deleted_from_the_backup(tmp_path: Path, storage:
 
 
 def test_a_new_journal_never_replaces_an_existing_backup(tmp_path: Path, storage: Storage) -> None:
-    Machine(tmp_path / "first", storage).run(wakes=10)
+    Machine(tmp_path / "first", storage).run(entries=10)
     before = {name: bytes(storage.read(name)) for name in storage.names()}
     forgetful = Machine(tmp_path / "second", storage)
     forgetful.snapshots.save(1, {})
     with pytest.raises(CopyConflict, match=r"ripieno restore"):
-        forgetful.run(wakes=7, snapshot_every=7)
+        forgetful.run(entries=7, snapshot_every=7)
     assert {name: bytes(storage.read(name)) for name in storage.names()} == before
 
 
@@ -110,7 +110,7 @@ def test_a_new_journal_never_replaces_an_existing_backup(tmp_path: Path, storage
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing"])
 def test_a_damaged_backup_is_reported_and_skipped(tmp_path: Path, victim: str, damage: str) -> None:
     storage = Storage(str(tmp_path / "storage"))
-    Machine(tmp_path / "first", storage).run(wakes=20)
+    Machine(tmp_path / "first", storage).run(entries=20)
     file = tmp_path / "storage" / victim
     data = file.read_bytes()
     file.write_bytes(data[:5] + bytes([data[5] ^ 1]) + data[6:] if damage == "flipped" else data[: len(data) // 2])
@@ -119,26 +119,26 @@ def test_a_damaged_backup_is_reported_and_skipped(tmp_path: Path, victim: str, d
     second = Machine(tmp_path / "second", storage)
     lost = second.copy.restore()
     assert any(message.startswith(f"{victim} is missing") for message in lost)
-    wakes = second.wakes()
-    assert wakes == names(len(wakes))
-    assert (len(wakes) == 20) == victim.startswith("snapshot")
-    second.run(wakes=10)
+    entries = second.entries()
+    assert entries == names(len(entries))
+    assert (len(entries) == 20) == victim.startswith("snapshot")
+    second.run(entries=10)
     third = Machine(tmp_path / "third", storage)
     assert third.copy.restore() == ()
-    assert third.wakes() == names(len(wakes) + 10)
+    assert third.entries() == names(len(entries) + 10)
 
 
 def test_a_crash_before_the_manifest_leaves_the_copy_as_it_was(tmp_path: Path, storage: Storage) -> None:
-    Machine(tmp_path / "first", storage).run(wakes=10)
+    Machine(tmp_path / "first", storage).run(entries=10)
     storage.write("segment-000099.log.gz", [b"half a segm"])
     second = Machine(tmp_path / "second", storage)
     assert second.copy.restore() == ()
-    assert second.wakes() == names(10)
+    assert second.entries() == names(10)
 
 
 def test_a_bad_manifest_is_rewritten_from_the_complete_journal(tmp_path: Path, storage: Storage) -> None:
     machine = Machine(tmp_path / "first", storage)
-    machine.run(wakes=10)
+    machine.run(entries=10)
     for bad in (b"", b"{", b"[]", b'{"files": 3}', b'{"files": {"a": 1}}'):
         storage.write("manifest.json", [bad])
         with pytest.raises(JournalDamaged, match="list of files"):
@@ -146,7 +146,7 @@ def test_a_bad_manifest_is_rewritten_from_the_complete_journal(tmp_path: Path, s
         machine.copy.copy()
         third = Machine(tmp_path / f"third-{bad.hex()}", storage)
         assert third.copy.restore() == ()
-        assert third.wakes() == names(10)
+        assert third.entries() == names(10)
 
 
 def test_without_a_backup_nothing_is_restored(tmp_path: Path, storage: Storage) -> None:

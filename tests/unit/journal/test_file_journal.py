@@ -279,6 +279,7 @@ class TestLock:
 
 class TestRotation:
     @pytest.mark.parametrize("every", [3, *soak_only(1)])
+    @pytest.mark.slow
     def test_a_kill_at_any_line_loses_nothing_that_was_acknowledged(self, tmp_path: Path, every: int) -> None:
         command = [sys.executable, "-m", "tests.support.journal_kill_sweep", str(tmp_path), RUN, "380", str(every)]
         ran = subprocess.run(command, capture_output=True, text=True)
@@ -427,9 +428,9 @@ def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
         lines = [line for line in writer.communicate()[0].split("\n")[:-1] if line]
         acknowledged = int(lines[-1]) if lines else acknowledged
         everything = [record.now_s for record in JournalReader(tmp_path).records() if isinstance(record, EventBatch)]
-        mine = everything[-everything[::-1].index(0.0) - 1 :]
-        assert mine == [float(number) for number in range(len(mine))]
-        assert len(mine) > acknowledged
+        latest = everything[-everything[::-1].index(0.0) - 1 :]
+        assert latest == [float(number) for number in range(len(latest))]
+        assert len(latest) > acknowledged
 
 
 def test_a_full_disk_is_an_error_and_leaves_the_journal_whole(tmp_path: Path) -> None:

@@ -23,28 +23,28 @@ class Run:
 
     def __init__(self, folder: Path, journal: Any) -> None:
         self.folder, self.journal, self.snapshots = folder, journal, Snapshots(folder)
-        self.wakes = 0
+        self.entries = 0
         journal.append(STARTED)
 
-    def go(self, snapshots: int) -> None:
+    def advance(self, snapshots: int) -> None:
         for _ in range(snapshots):
-            self.ten_wakes()
-            self.journal.append(self.snapshots.save(self.wakes, state(self.wakes)))
+            self.append_ten_entries()
+            self.journal.append(self.snapshots.save(self.entries, state(self.entries)))
 
-    def ten_wakes(self) -> None:
+    def append_ten_entries(self) -> None:
         for _ in range(10):
-            self.wakes += 1
-            self.journal.append(EventBatch(float(self.wakes), ()))
+            self.entries += 1
+            self.journal.append(EventBatch(float(self.entries), ()))
 
     def points(self) -> list[RestorePoint]:
         return list(self.snapshots.points(self.journal))
 
-    def file(self, wakes: int) -> Path:
-        return self.folder / f"snapshot-{wakes:09d}.json"
+    def file(self, entries: int) -> Path:
+        return self.folder / f"snapshot-{entries:09d}.json"
 
 
-def state(wakes: int) -> dict[str, Any]:
-    return {"seen": wakes, "loss": math.inf, "rates": [0.1, -0.0], "name": "é\ud800"}
+def state(entries: int) -> dict[str, Any]:
+    return {"seen": entries, "loss": math.inf, "rates": [0.1, -0.0], "name": "é\ud800"}
 
 
 @pytest.fixture
@@ -53,13 +53,13 @@ def run(tmp_path: Path) -> Run:
 
 
 def test_without_a_snapshot_the_resume_point_is_the_beginning(run: Run) -> None:
-    run.ten_wakes()
+    run.append_ten_entries()
     assert run.points() == [RestorePoint(0, 0, None)]
 
 
 def test_the_newest_snapshot_is_first_with_the_position_after_its_record(run: Run) -> None:
-    run.go(2)
-    run.ten_wakes()
+    run.advance(2)
+    run.append_ten_entries()
     newest, before, beginning = run.points()
     assert newest == RestorePoint(since=1 + 20 + 2, batches=20, state=state(20), code=get_code_version())
     assert before == RestorePoint(since=1 + 10 + 1, batches=10, state=state(10), code=get_code_version())
@@ -75,17 +75,17 @@ def test_nan_survives(run: Run) -> None:
 
 
 def test_an_unfinished_snapshot_is_ignored(run: Run) -> None:
-    run.go(1)
-    run.ten_wakes()
-    run.snapshots.save(run.wakes, state(run.wakes))  # and the engine dies before it appends the record
+    run.advance(1)
+    run.append_ten_entries()
+    run.snapshots.save(run.entries, state(run.entries))  # and the engine dies before it appends the record
     with capture_logs() as logs:
         assert [point.batches for point in run.points()] == [10, 0]
     assert logs == []
 
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-5], lambda data: b"", lambda data: data.replace(b"2", b"3", 1)])
-def test_a_bad_one_is_reported_and_passed_over(run: Run, damage: Any) -> None:
-    run.go(2)
+def test_a_corrupt_snapshot_is_reported_and_skipped(run: Run, damage: Any) -> None:
+    run.advance(2)
     run.file(20).write_bytes(damage(run.file(20).read_bytes()))
     with capture_logs() as logs:
         assert [point.batches for point in run.points()] == [10, 0]
@@ -95,34 +95,34 @@ def test_a_bad_one_is_reported_and_passed_over(run: Run, damage: Any) -> None:
 
 
 def test_two_valid_snapshots_exist_at_all_times(run: Run) -> None:
-    run.go(2)
+    run.advance(2)
     for _ in range(5):
-        run.ten_wakes()
-        record = run.snapshots.save(run.wakes, state(run.wakes))
+        run.append_ten_entries()
+        record = run.snapshots.save(run.entries, state(run.entries))
         assert len(run.points()) == 3  # two and the beginning, the new one not counted yet
         run.journal.append(record)
     assert len(list(run.folder.iterdir())) == 3
 
 
 def test_snapshots_missing_from_the_journal_are_replaced_by_new_ones(tmp_path: Path) -> None:
-    Run(tmp_path, MemoryJournal()).go(5)
+    Run(tmp_path, MemoryJournal()).advance(5)
     run = Run(tmp_path, MemoryJournal())  # as after a restore that found only the journal's beginning
-    run.go(2)
+    run.advance(2)
     assert [point.batches for point in run.points()] == [20, 10, 0]
     assert sorted(tmp_path.iterdir()) == [run.file(10), run.file(20)]
-    run.go(2)
+    run.advance(2)
     assert sorted(tmp_path.iterdir()) == [run.file(20), run.file(30), run.file(40)]
 
 
 def test_records_needed_by_kept_snapshots_are_not_truncated(tmp_path: Path) -> None:
     run = Run(tmp_path, FileJournal(tmp_path / "journal", "r-7f3", segment_bytes=100))
     for _ in range(6):
-        run.go(1)
+        run.advance(1)
         run.journal.forget(run.snapshots.needed_since())
         for point in run.points()[:-1]:
             assert next(iter(run.journal.records(point.since)), None) in (None, EventBatch(point.batches + 1.0, ()))
-    for wakes in (60, 50, 40):
-        run.file(wakes).write_bytes(b"")
+    for entries in (60, 50, 40):
+        run.file(entries).write_bytes(b"")
     (beginning,) = run.points()
     with pytest.raises(JournalDamaged, match="keep_journal"):
         list(run.journal.records(beginning.since))

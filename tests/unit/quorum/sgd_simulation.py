@@ -162,12 +162,12 @@ class Cluster:
         now, h, number = 0.0, 0, 0
         while True:
             start = np.full(self.n, now) if self.interrupt else np.maximum(now, free)
-            took = self.round_trip(times, now, self.n)
-            finish = start + took
+            duration = self.round_trip(times, now, self.n)
+            finish = start + duration
             first, first_s = int(finish.argmin()), float(finish.min())
             self._rounds[number] = (now, [])
             self._end_until(first_s)
-            self._end(Started(first_s, self.names[first], took[first], number))
+            self._end(Started(first_s, self.names[first], duration[first], number))
 
             busy_since = np.where(free > first_s, started_s, start)
             busy_since[first] = np.inf
@@ -195,7 +195,7 @@ class Cluster:
             in_time, taken_up = finish <= closes, (start < closes) | (finish <= closes)
             for i in np.flatnonzero(taken_up):
                 if i != first and (in_time[i] or (self.time_late and not self.interrupt)):
-                    heapq.heappush(self._pending, Started(float(finish[i]), self.names[i], float(took[i]), number))
+                    heapq.heappush(self._pending, Started(float(finish[i]), self.names[i], float(duration[i]), number))
             if self.interrupt:
                 for i in np.flatnonzero(~in_time):
                     cut = RoundTrip(closes * self.second_s, (closes - now) * self.second_s, False)

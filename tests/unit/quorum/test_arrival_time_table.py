@@ -90,7 +90,7 @@ def test_without_observations_there_is_no_table() -> None:
     assert fit_order_table([Arrivals(0, [])], 4, current=4, by_rank=parse_rank_times(None)) is None
 
 
-def test_many_workers_make_a_table_of_24_a_side_with_the_step_in_it() -> None:
+def test_many_workers_give_a_24_by_24_table_that_includes_the_step() -> None:
     offsets = [1.0] * 75 + [5.0] * 25
     table = fit_order_table([Arrivals(100, offsets)] * 3, 100, current=100, by_rank={})
     assert table is not None

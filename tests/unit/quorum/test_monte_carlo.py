@@ -44,8 +44,8 @@ def evidence(
 
 def drawn(model: RoundTripModel, n: int = 16, trips: int = 40) -> Evidence:
     random = np.random.default_rng(0)
-    took = np.array([model(random, 0.0, n) for _ in range(trips)])
-    return evidence({f"w{i:05d}": [RoundTrip(90.0, float(s), True) for s in took[:, i]] for i in range(n)})
+    durations = np.array([model(random, 0.0, n) for _ in range(trips)])
+    return evidence({f"w{i:05d}": [RoundTrip(90.0, float(s), True) for s in durations[:, i]] for i in range(n)})
 
 
 def true_times(model: RoundTripModel, n: int, ks: Sequence[int]) -> Array:

@@ -88,7 +88,7 @@ def test_times_are_refreshed_every_fourth_round_and_when_the_number_of_workers_c
     assert times(next_round) == [4.0] * 6
 
 
-def test_a_known_loss_floor_makes_it_wait_for_more() -> None:
+def test_a_known_loss_floor_raises_k() -> None:
     trips = {f"w{i}": [RoundTrip(1.0, 1.0 + 0.1 * i, True)] for i in range(16)}
     noisy = STEP | {"sum_norm2": 40.0, "learning_rate": 0.5}
     few = Dynamic(aim="loss").decide(evidence(16, round_trips=trips, signals=noisy | {"loss": 5.0}))

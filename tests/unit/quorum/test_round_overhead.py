@@ -16,7 +16,7 @@ from tests.support.recorded_events import make_spec, simulate_run
 from tests.unit.quorum.test_policies import STEP, evidence
 
 FREE = {"init": Constant(0.0), "evaluate": Constant(0.0), PREPARE: Constant(0.0)}
-ONE_BESIDE_THE_ENGINE = Latency(
+ONE_ON_THE_ENGINES_HOST = Latency(
     ShiftedExponential(0.1, 0.1), factors={0: 0.1}, by_kind={**FREE, "aggregate": Constant(0.15)}
 )
 
@@ -27,13 +27,13 @@ def play(spec: Spec, latency: Latency) -> list[ClosedRound]:
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
 def test_a_fast_link_to_one_worker_does_not_lengthen_an_epoch(quorum: str) -> None:
-    rounds, full = (play(make_spec(quorum=name, epochs=2), ONE_BESIDE_THE_ENGINE) for name in (quorum, "full"))
+    rounds, full = (play(make_spec(quorum=name, epochs=2), ONE_ON_THE_ENGINES_HOST) for name in (quorum, "full"))
     assert rounds[-1].closed_s <= 1.05 * full[-1].closed_s
 
 
 def test_behavior_1_still_ignores_the_round_overhead() -> None:
     spec = make_spec(quorum="rate").model_copy(update={"behavior": 1})
-    assert fmean(closed.wait_for for closed in play(spec, ONE_BESIDE_THE_ENGINE)) < 1.5
+    assert fmean(closed.wait_for for closed in play(spec, ONE_ON_THE_ENGINES_HOST)) < 1.5
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
@@ -87,7 +87,9 @@ def test_with_equal_workers_dynamic_is_not_slower_than_full(
     workers: int, model: Any, tail_s: float, epochs: int
 ) -> None:
     latency = Latency(model, by_kind={**FREE, "aggregate": Constant(tail_s)})
-    dynamic, full = (play(make_spec(workers=workers, quorum=it, epochs=epochs), latency) for it in ("dynamic", "full"))
+    dynamic, full = (
+        play(make_spec(workers=workers, quorum=name, epochs=epochs), latency) for name in ("dynamic", "full")
+    )
     assert dynamic[-1].closed_s <= 1.005 * full[-1].closed_s  # the two runs draw different durations
 
 

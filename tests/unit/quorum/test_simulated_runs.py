@@ -90,6 +90,7 @@ def test_k_grows_as_the_loss_falls(seed: int) -> None:
         pytest.param(pareto, 6, id="Pareto", marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.slow
 def test_dynamic_is_about_as_fast_as_the_best_static_k(round_trip: object, best_k: int) -> None:
     dynamic = time_to_target(Dynamic(), round_trip=round_trip)
     assert dynamic <= 1.2 * time_to_target(Static(best_k), round_trip=round_trip)

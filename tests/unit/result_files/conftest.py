@@ -2,7 +2,10 @@
 
 import pytest
 
+from tests.support.fixed_costs import draw_every_plot
 
-@pytest.fixture(autouse=True)
-def _draw_each_plot_once() -> None:
-    pass
+
+@pytest.fixture(autouse=True, scope="module")
+def _draw_every_plot():
+    with draw_every_plot():
+        yield

@@ -35,7 +35,7 @@ def test_a_perturbed_config_is_in_the_space(space: Space, seed: int, resample: f
 
 
 @given(seed=seeds)
-def test_without_resampling_numbers_scale_by_four_or_six_fifths_and_options_move_to_a_neighbor(seed: int) -> None:
+def test_perturbation_scales_numbers_and_moves_choices_to_a_neighbor(seed: int) -> None:
     random = Random(seed)
     config: Config = {"lr": 0.1, "batch": 100, "size": 2}
     moved = perturb_config(NUMBERS, config, 0.0, random)
@@ -99,9 +99,9 @@ def test_the_worst_quarter_takes_over_weights_and_settings_of_the_best_quarter()
         assert source in (Checkpoint(6, 1.0), Checkpoint(7, 1.0))
         assert source is not None
         donor = first[source.trial].config
-        lr, theirs = second[trial].config["lr"], donor["lr"]
+        lr, donor_lr = second[trial].config["lr"], donor["lr"]
         assert isinstance(lr, float)
-        assert isinstance(theirs, float)
+        assert isinstance(donor_lr, float)
         assert 0.001 <= lr <= 1.0
         assert second[trial].config != first[trial].config
     assert {segment.end for segment in second.values()} == {2.0}
@@ -183,6 +183,7 @@ def best_of_one_after_another(searcher: Pbt, gain: Callable[[float, float], floa
     return max(scores.values())
 
 
+@pytest.mark.slow
 def test_pb2_settings_beat_random_perturbation() -> None:
     space, _ = read_space({"lr": {"log": [1e-5, 1.0]}})
 
@@ -194,6 +195,7 @@ def test_pb2_settings_beat_random_perturbation() -> None:
 
 
 @pytest.mark.parametrize("explore", ["perturb", "gp"])
+@pytest.mark.slow
 def test_settings_that_change_in_mid_training_beat_every_constant_one(explore: Literal["perturb", "gp"]) -> None:
     space, _ = read_space({"action": {"float": [0, 1]}})
     searchers = (Pbt(Scope(space, seed, 10, 10.0), 1.0, explore=explore) for seed in range(3))

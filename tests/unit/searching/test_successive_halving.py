@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import Counter
 from itertools import pairwise
 from random import Random
@@ -72,8 +73,8 @@ def test_a_rung_promotes_its_best_trials(trials: int, eta: float, seed: int) -> 
     budgets = sorted({segment.end for segment in play.started})
     for rung, (budget, next_budget) in enumerate(pairwise(budgets), start=1):
         scores = {place.trial: value for place, value in play.scores.items() if place.epochs == budget}
-        went_on = {segment.trial for segment in play.started if segment.end == next_budget}
-        assert went_on == set(rank_trials(scores)[: count_survivors(trials, eta, rung)])
+        promoted = {segment.trial for segment in play.started if segment.end == next_budget}
+        assert promoted == set(rank_trials(scores)[: count_survivors(trials, eta, rung)])
 
 
 def test_halving_waits_for_its_rung_and_drops_diverged_trials() -> None:
@@ -145,15 +146,16 @@ def test_asha_drops_only_trials_that_could_never_be_promoted() -> None:
     """Compared with the paper's rule: promote the best unpromoted trial if it is in the top third."""
     rng, searcher = Random(0), Asha(scope(3000, 3), 3, 1)
     scores: dict[int, float] = {}
-    gone_on: set[int] = set()
+    ranking: list[int] = []
+    promoted: set[int] = set()
     for _ in range(3500):
         segment = next_segment(searcher)
-        best = rank_trials(scores)[: len(scores) // 3]
-        waiting = [trial for trial in best if trial not in gone_on]
+        waiting = [trial for trial in ranking[: len(ranking) // 3] if trial not in promoted]
         assert segment.source == (Checkpoint(waiting[0], 1) if waiting else None)
         if segment.source is None:
             scores[segment.trial] = rng.random()
-        gone_on.update(waiting[:1])
+            insort(ranking, segment.trial, key=lambda trial: -scores[trial])
+        promoted.update(waiting[:1])
         searcher.told(segment.trial, scores[segment.trial])
         assert len(set(searcher.needed())) < 150
 

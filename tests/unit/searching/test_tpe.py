@@ -37,7 +37,7 @@ def toy(config: Config, epochs: float) -> float:
     return -((x - 1) ** 2) - ((y - 7) / 5) ** 2 - (config["kind"] == "bad")
 
 
-def test_in_the_median_of_seeds_it_beats_random_search() -> None:
+def test_tpe_beats_random_search_in_the_median_over_seeds() -> None:
     found = {
         searcher: [
             SimulatedSearch(searcher(Scope(QUADRATIC, seed, 60, 1.0)), toy, Random(seed)).run().best()

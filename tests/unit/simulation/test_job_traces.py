@@ -28,7 +28,7 @@ def test_waiting_order_and_waiting_times() -> None:
         JobOutcome(SMALL, 890.0, 950.0, 0),
     ]
     small = simulate_trace([FIRST, WIDE, SMALL], Las(), 2, 4).outcomes[0]
-    assert small == JobOutcome(SMALL, 50.0, 110.0, 0), "it passes the one that does not fit"
+    assert small == JobOutcome(SMALL, 50.0, 110.0, 0), "it is backfilled ahead of the job that does not fit"
 
 
 def test_a_preempted_job_loses_only_its_start_up_time() -> None:
@@ -41,7 +41,7 @@ def test_a_preempted_job_loses_only_its_start_up_time() -> None:
 def test_the_cost_of_failures_matches_their_rate() -> None:
     jobs = [Arrival(str(number), "", 0.0, 8, 360_000.0) for number in range(64)]  # each 100 h on 8 GPUs
     healthy, faulty = (simulate_trace(jobs, Fifo(), 64, 8, failure_h=hours) for hours in (float("inf"), 0.5))
-    lost_s = sum(went.took_s for went in faulty.outcomes) - sum(went.took_s for went in healthy.outcomes)
+    lost_s = sum(job.took_s for job in faulty.outcomes) - sum(job.took_s for job in healthy.outcomes)
     assert lost_s / 45.0 == pytest.approx(64 * 100 / (0.5 * 1024 / 8), rel=0.3)
 
 
@@ -51,11 +51,11 @@ def test_every_job_ends_once_and_not_too_early(policy: str, drawn: list[tuple[in
         Arrival(str(n), "ab"[n % 2], 100.0 * at, gpus, 500.0 * lasts)
         for n, (at, gpus, lasts) in enumerate(sorted(drawn))
     ]
-    played = simulate_trace(arrivals, POLICIES[policy](), 2, 4, shares={"a": 1.0, "b": 1.0})
-    assert sorted(went.arrival for went in played.outcomes) == sorted(arrivals)
-    for went in played.outcomes:
-        assert went.took_s >= went.waited_s + START_S * (1 + went.stopped) + went.arrival.duration_s - 1e-6
-    assert all(moment.used <= 8 for moment in played.moments)
+    simulated = simulate_trace(arrivals, POLICIES[policy](), 2, 4, shares={"a": 1.0, "b": 1.0})
+    assert sorted(job.arrival for job in simulated.outcomes) == sorted(arrivals)
+    for job in simulated.outcomes:
+        assert job.took_s >= job.waited_s + START_S * (1 + job.stopped) + job.arrival.duration_s - 1e-6
+    assert all(moment.used <= 8 for moment in simulated.moments)
 
 
 def test_users_at_their_fair_share_are_treated_equally() -> None:

@@ -153,7 +153,7 @@ def test_micro_batches_do_not_change_the_range_tests_result(spec: Spec) -> None:
 
 
 @pytest.mark.parametrize("quorum", [Quorum.model_validate("full"), FIVE], ids=str)
-def test_a_traced_run_takes_the_time_that_it_took(spec: Spec, quorum: object) -> None:
+def test_simulating_a_traced_run_reproduces_its_duration(spec: Spec, quorum: object) -> None:
     variant = replace_train_options(spec, quorum=quorum, workers=8, epochs=10)
     truth = Latency(Pareto(3.0, 0.2), factors={7: 2.0}, by_kind={"aggregate": Constant(0.05), "evaluate": Constant(0)})
     seen = run_probe(spec, LocalTask(spec)).watch

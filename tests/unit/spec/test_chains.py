@@ -39,9 +39,6 @@ def list_violations(first: Mapping[str, Any], *then: Mapping[str, Any]) -> list[
     return [violation.message for violation in validate_spec(spec)]
 
 
-ONE = "goes on from a search that leaves one model (search), which would only be itself. Let it keep two or more"
-
-
 @pytest.mark.parametrize(
     ("stages", "facts"),
     [
@@ -104,7 +101,7 @@ def test_a_stage_inherits_model_arguments_only_if_it_starts_from_the_previous_mo
         assert resolve_stage(spec, 1, "r.1-train", {"width": 3}).section.model == model
 
 
-def test_a_search_hands_over_as_many_models_as_it_leaves() -> None:
+def test_a_search_passes_all_its_saved_models_to_the_next_stage() -> None:
     spec = Spec.model_validate({"task": TASK, **search(keep=3), "then": [merge()]})
     stage = resolve_stage(spec, 1, "r.1-search", {}).merge
     assert stage is not None
@@ -130,9 +127,9 @@ def test_a_merge_after_a_search_has_the_start_of_its_trials_as_base() -> None:
 def test_later_stages_are_dry_run_with_their_actual_model(tmp_path: Path) -> None:
     chain = {"train": {"workers": 1, "model": {"width": 5}}, "then": [federate()]}
     with pytest.raises(SpecInvalid) as invalid:
-        check({"task": "tests.support.invalid_tasks:Choosy", "state": str(tmp_path / "runs"), **chain})
+        check({"task": "tests.support.invalid_tasks:FailsAtOneWidth", "state": str(tmp_path / "runs"), **chain})
     (problem,) = invalid.value.problems
-    assert problem.message == Mentions("task: Choosy.loss() … RuntimeError")
+    assert problem.message == Mentions("task: FailsAtOneWidth.loss() … RuntimeError")
     own = {"train": {"workers": 1, "model": {"width": 4}}, "then": [merge(method="ensemble")]}
     assert check({"task": TASK, "state": str(tmp_path / "runs"), **own, "then": [federate()]}).then
 

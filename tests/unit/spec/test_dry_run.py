@@ -46,8 +46,8 @@ OF_ANY_VERB = [
     ("EmptyCell", "task: EmptyCell.data(test) … 17 … loss"),
     ("BuggyMetric", "task: BuggyMetric.metrics() … TypeError: list"),
     (
-        "WordyMetric",
-        "task: WordyMetric.metrics … float32 [3, 3 … 'confusion' … number",
+        "StringMetric",
+        "task: StringMetric.metrics … float32 [3, 3 … 'confusion' … number",
     ),
     ("NoneMetric", "task: NoneMetric.metrics … mapping"),
     ("EmptyTrain", "task: EmptyTrain.data(train)"),
@@ -56,7 +56,7 @@ OF_ANY_VERB = [
     ("Nothing", "task: Nothing.data(train) … __len__ … __getitem__"),
     ("WithoutLength", "task: WithoutLength.data(train) … __len__"),
     ("Uneven", "task … Uneven.data(train) … RuntimeError"),
-    ("Popping", "task: Popping.collate() … pop()"),
+    ("MutatingCollate", "task: MutatingCollate.collate() … pop()"),
     ("Shrinking", "task: Shrinking.order(): Task.order … int64 [39 … 40"),
     ("Unseeded", "task: Unseeded.order() … epoch"),
     ("Unrepeatable", "task: Unrepeatable.loss() … RuntimeError: put_"),
@@ -65,11 +65,11 @@ OF_ANY_VERB = [
     ("WordParameter", "train.model: WordParameter.model() … torch.uint16"),
     ("Lazy", "train.model: Lazy.model() … 0.weight"),
     ("NoModule", "train.model: NoModule.model() … torch.nn.Module"),
-    ("Premade", "task: Premade.model() … 0.weight"),
-    ("Centred", "task: Centred.loss() … self.centres … Centred.model()"),
+    ("CachedModel", "task: CachedModel.model() … 0.weight"),
+    ("Centered", "task: Centered.loss() … self.centres … Centered.model()"),
     (
-        "Sloped",
-        "task: Sloped.metrics() … no_grad()",
+        "InputGradients",
+        "task: InputGradients.metrics() … no_grad()",
     ),
     ("PerSample", "task: PerSample.loss() … 4 … mean()"),
     ("Detached", "task: Detached.loss() … detach()"),
@@ -90,7 +90,7 @@ def test_errors_that_would_end_a_run_are_reported_before_it(task: str, facts: st
 
 @pytest.mark.parametrize("verb", VERBS)
 @pytest.mark.parametrize("task", ["MissingTestLabel", "BuggyMetric", "Streamed", "Lazy", "Detached"])
-def test_every_verb_is_rehearsed(verb: str, task: str, tmp_path: Path) -> None:
+def test_every_verb_has_a_dry_run(verb: str, task: str, tmp_path: Path) -> None:
     assert problems(task, tmp_path, **VERBS[verb])
 
 
@@ -147,8 +147,8 @@ def test_selection_by_accuracy_is_rejected_if_the_default_metrics_lack_it(verb: 
 
 
 def test_a_task_without_accuracy_is_selected_by_loss_by_default(tmp_path: Path) -> None:
-    about = {"task": f"{TASKS}:Price", "state": str(tmp_path / "runs")}
-    found = check({**about, **VERBS["merge"], "then": [VERBS["search"]]})
+    common = {"task": f"{TASKS}:Price", "state": str(tmp_path / "runs")}
+    found = check({**common, **VERBS["merge"], "then": [VERBS["search"]]})
     assert found.merge is not None
     assert found.then[0].search is not None
     assert [(by.metric, by.direction) for by in (found.merge, found.then[0].search)] == [("loss", "min")] * 2
@@ -157,8 +157,8 @@ def test_a_task_without_accuracy_is_selected_by_loss_by_default(tmp_path: Path) 
 @pytest.mark.parametrize("metric", ["recall", "auc", "loss"])
 def test_selection_may_use_a_whole_split_metric(metric: str, tmp_path: Path) -> None:
     search = {**VERBS["search"]["search"], "metric": metric}
-    assert problems("Weighing", tmp_path, search=search) == []
-    assert problems("Weighing", tmp_path, **VERBS["federate"]) == []
+    assert problems("WeightedLoss", tmp_path, search=search) == []
+    assert problems("WeightedLoss", tmp_path, **VERBS["federate"]) == []
 
 
 def test_a_choice_by_validation_data_needs_some(tmp_path: Path) -> None:
@@ -211,7 +211,7 @@ def test_a_schedule_that_ends_before_the_run_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("task", "name", "choice", "facts"),
     [
-        ("Choosy", "model.width", [4, 5], "model.width=5, Choosy.loss() … RuntimeError"),
+        ("FailsAtOneWidth", "model.width", [4, 5], "model.width=5, FailsAtOneWidth.loss() … RuntimeError"),
         ("Normed", "batch_size", [8, 1], "batch_size=1, Normed.loss() … ValueError … 1"),
         ("Good", "optimizer.name", ["sgd", "muon"], "optimizer.name='muon' … 'muon'"),
     ],
@@ -239,7 +239,7 @@ def test_a_model_too_large_for_any_machine_is_never_built(tmp_path: Path) -> Non
 
 
 def test_unused_labels_may_be_missing(tmp_path: Path) -> None:
-    assert problems("Unlabelled", tmp_path, **VERBS["train"]) == []
+    assert problems("Unlabeled", tmp_path, **VERBS["train"]) == []
 
 
 def test_a_federation_reports_why_it_cannot_read_the_labels(tmp_path: Path) -> None:

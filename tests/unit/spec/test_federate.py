@@ -32,7 +32,6 @@ from tests.support.message_assertions import Mentions
 TASK = "tests.support.digits_task:Digits"
 DIRICHLET = {"dirichlet": {"alpha": 0.5}}
 ADAM = {"optimizer": {"name": "adam", "lr": 0.01}}
-QUORUM = "federate.quorum says how many updates to wait for, but fedbuff has no rounds to wait for. Leave it out."
 
 
 def problems(state: Path, task: str = TASK, **federate: Any) -> list[Problem]:
@@ -242,7 +241,7 @@ GOOD: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("federate", GOOD, ids=str)
-def test_a_good_federation_is_taken(tmp_path: Path, federate: dict[str, Any]) -> None:
+def test_a_valid_federation_is_accepted(tmp_path: Path, federate: dict[str, Any]) -> None:
     assert problems(tmp_path, **federate) == []
 
 
@@ -324,7 +323,7 @@ class Measured(Digits):
         return {"loss": self.loss(model, batch).item()}
 
 
-class Normalised(Digits):
+class Normalized(Digits):
     """Has a layer that mixes the samples of a batch."""
 
     def model(self) -> nn.Module:  # type: ignore[override]
@@ -332,7 +331,7 @@ class Normalised(Digits):
 
 
 def test_sample_privacy_is_rejected_if_a_layer_mixes_samples(tmp_path: Path) -> None:
-    task, private = f"{__name__}:Normalised", {"privacy": {"noise_multiplier": 1.0}}
+    task, private = f"{__name__}:Normalized", {"privacy": {"noise_multiplier": 1.0}}
     assert [problem.message for problem in problems(tmp_path, task, local=private)] == [
         Mentions("federate.local.privacy … '2' … GroupNorm … privacy")
     ]
@@ -350,7 +349,7 @@ class Counting(Digits):
 @pytest.mark.parametrize(
     ("task", "why"),
     [
-        ("Normalised", "federate.together … together … '2'"),
+        ("Normalized", "federate.together … together … '2'"),
         ("Counting", "federate.together … RuntimeError: vmap"),
     ],
 )

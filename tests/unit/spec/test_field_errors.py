@@ -145,7 +145,7 @@ def test_a_bad_value_gets_its_message(override: str, facts: str) -> None:
         ("epoch", "epochs"),
     ],
 )
-def test_a_key_as_others_call_it_is_answered_with_ours(others: str, ours: str) -> None:
+def test_a_key_from_another_library_suggests_ours(others: str, ours: str) -> None:
     (facts,) = list_violations(f"train.{others}=1")
     assert facts.startswith(f"train.{others}: no such key; did you mean {ours!r}? Allowed: ")
 
@@ -202,7 +202,7 @@ def test_conflicting_values_get_their_message(override: str, facts: str) -> None
         "inject.slow={worker: 3, factor: 5}",
     ],
 )
-def test_a_good_value_is_taken(override: str) -> None:
+def test_a_valid_value_is_accepted(override: str) -> None:
     assert list_violations(override) == []
 
 
@@ -270,7 +270,7 @@ def test_a_missing_key_says_what_to_set() -> None:
     ]
 
 
-def test_a_configuration_of_mergekit_is_sent_where_it_is_read() -> None:
+def test_a_mergekit_config_given_as_a_spec_suggests_the_merge_command() -> None:
     with pytest.raises(SpecInvalid, match=r"merge_method: .*mergekit.* FILE --out"):
         check({"merge_method": "linear", "models": []})
 

@@ -32,10 +32,10 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     packages = tmp_path_factory.mktemp("site-packages")
     groups = tomllib.loads((PLUGIN / "pyproject.toml").read_text(encoding="utf-8"))["project"]["entry-points"]
     for name, points in (("additions", groups), ("broken", {"ripieno.quorums": {"worse": "no_such_module:Worse"}})):
-        (about := packages / f"{name}-0.1.dist-info").mkdir()
-        (about / "METADATA").write_text(f"Name: {name}\nVersion: 0.1\n")
+        (dist_info := packages / f"{name}-0.1.dist-info").mkdir()
+        (dist_info / "METADATA").write_text(f"Name: {name}\nVersion: 0.1\n")
         lines = [line for group in points for line in (f"[{group}]", *(f"{k} = {v}" for k, v in points[group].items()))]
-        (about / "entry_points.txt").write_text("\n".join(lines))
+        (dist_info / "entry_points.txt").write_text("\n".join(lines))
     folders = (packages, PLUGIN, ROOT)
     return {**os.environ, "PYTHONPATH": ":".join(map(str, folders))}
 
@@ -46,7 +46,7 @@ def python(installed: dict[str, str], *arguments: str) -> subprocess.CompletedPr
     )
 
 
-def test_each_is_a_file_and_an_entry_point(installed: dict[str, str], tmp_path: Path) -> None:
+def test_each_plugin_needs_only_a_file_and_an_entry_point(installed: dict[str, str], tmp_path: Path) -> None:
     done = python(installed, "-m", "tests.support.plugin_example", str(tmp_path / "state"))
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout.splitlines()[-1])

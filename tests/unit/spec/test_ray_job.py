@@ -25,7 +25,9 @@ def test_a_state_folder_in_the_jobs_own_copy_is_refused(
     assert "--set state=/shared/runs" in violation.message
 
 
-def test_any_other_is_fine_in_a_job_and_out_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_state_folders_are_accepted_inside_and_outside_a_job(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert not list(check_job_state(Spec(task="a:B")))
     (tmp_path / COPY).mkdir(parents=True)
     monkeypatch.chdir(tmp_path / COPY)

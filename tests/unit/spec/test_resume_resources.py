@@ -12,9 +12,9 @@ SPEC = Spec.model_validate({"task": "m:T", "train": {"workers": 1, "trainer": "f
 
 
 def test_resources_may_change_on_resume() -> None:
-    here = override_resources(SPEC, ["resources.per_worker.cpu=4"])
-    assert here.resources.per_worker.cpu == 4
-    assert here.model_copy(update={"resources": SPEC.resources}) == SPEC
+    overridden = override_resources(SPEC, ["resources.per_worker.cpu=4"])
+    assert overridden.resources.per_worker.cpu == 4
+    assert overridden.model_copy(update={"resources": SPEC.resources}) == SPEC
 
 
 @pytest.mark.parametrize(

@@ -209,9 +209,9 @@ def test_a_space_may_be_declared_in_python(tmp_path: Path) -> None:
 
 
 def test_a_required_model_argument_may_be_given_only_in_the_space(tmp_path: Path) -> None:
-    task = "tests.unit.spec.test_search:Needy"
+    task = "tests.unit.spec.test_search:RequiredWidth"
     assert [p.partition(",")[0] for p in problems_of(task, tmp_path, GOOD["search"]["space"])] == [
-        Mentions("search.model: Needy.model() … 'width'")
+        Mentions("search.model: RequiredWidth.model() … 'width'")
     ]
     assert problems_of(task, tmp_path, {"model.width": {"choice": [8]}}) == []
 
@@ -225,14 +225,14 @@ def problems_of(task: str, state: Path, space: Any) -> list[str]:
 
 
 def test_a_model_that_cannot_be_built_is_rejected_at_its_argument(tmp_path: Path) -> None:
-    task = "tests.unit.spec.test_search:Choosy"
+    task = "tests.unit.spec.test_search:RestrictedModel"
     assert problems_of(task, tmp_path, {"model.activation": {"choice": ["relu", "rleu"]}}) == [
-        Mentions("search.space.model.activation: Choosy.model(activation='rleu') … KeyError: 'rleu'")
+        Mentions("search.space.model.activation: RestrictedModel.model(activation='rleu') … KeyError: 'rleu'")
     ]
     assert problems_of(task, tmp_path, {"model.activation": {"choice": ["relu", "no meta", "odd"]}}) == []
 
 
-class Choosy(Digits):
+class RestrictedModel(Digits):
     def model(self, width: int = 8, activation: str = "relu") -> Any:
         if activation == "no meta":
             raise ValueError("a tensor on device meta has no data")
@@ -241,7 +241,7 @@ class Choosy(Digits):
         return super().model({"relu": width}[activation])
 
 
-class Needy(Digits):
+class RequiredWidth(Digits):
     def model(self, width: int) -> Any:  # type: ignore[override]
         return super().model(width)
 

@@ -146,8 +146,8 @@ def test_valid_deepspeed_keys_are_not_mistaken_for_typos() -> None:
     installed = find_spec("deepspeed")
     assert installed is not None
     assert installed.origin is not None
-    theirs = Path(installed.origin).with_name("runtime") / "constants.py"
-    keys = re.findall('^[A-Z0-9_]+ = "([a-z0-9_]+)"$', theirs.read_text(), re.MULTILINE)
+    constants_file = Path(installed.origin).with_name("runtime") / "constants.py"
+    keys = re.findall('^[A-Z0-9_]+ = "([a-z0-9_]+)"$', constants_file.read_text(), re.MULTILINE)
     assert "zero_allow_untested_optimizer" in keys
     config = dict.fromkeys(keys, "auto")
     check(GOOD, [f"train.trainer={json.dumps({'deepspeed': {'config': config}})}"])

@@ -58,12 +58,12 @@ def test_a_range_starts_at_its_minimum_and_grows_to_its_maximum(verb: str, least
 
 
 def test_strictly_packed_workers_cannot_be_elastic() -> None:
-    together = {"resources": Resources(placement="strict_pack")}
-    assert list_initial_resources(make_spec(workers=4).model_copy(update=together)) == [ResourceRequest(4.5)]
-    assert compute_run_resources(make_spec(workers=4).model_copy(update=together)) == RunResources(
+    packed = {"resources": Resources(placement="strict_pack")}
+    assert list_initial_resources(make_spec(workers=4).model_copy(update=packed)) == [ResourceRequest(4.5)]
+    assert compute_run_resources(make_spec(workers=4).model_copy(update=packed)) == RunResources(
         "CPU", 0.0, 4.5, least=1, most=1
     )
-    (found,) = validate_spec(make_spec(workers={"min": 1, "max": 4}).model_copy(update=together))
+    (found,) = validate_spec(make_spec(workers={"min": 1, "max": 4}).model_copy(update=packed))
     assert found.message == Mentions("train.workers … 1 … 4 … strict_pack")
 
 

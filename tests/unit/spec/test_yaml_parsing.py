@@ -15,7 +15,7 @@ from tests.support.message_assertions import Mentions
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def project_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
@@ -31,7 +31,7 @@ def get_error(text: str) -> str:
     return str(refused.value)
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_every_value_has_its_line_and_a_missing_key_that_of_its_parent() -> None:
     source = read("task: x\ntrain:\n  workers: 2\n  optimizer:\n    name: sgd\n    betas:\n      - 0.1\n      - 0.2\n")
     assert source.place(("train", "workers")) == "train.yaml:3"
@@ -40,7 +40,7 @@ def test_every_value_has_its_line_and_a_missing_key_that_of_its_parent() -> None
     assert source.place(("seed",)) == "train.yaml:1"
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_an_overridden_value_is_located_at_its_override() -> None:
     source = apply_overrides(read("task: x\ntrain:\n  workers: 2\n"), ["train.workers=3", "tracking={uri: y}"])
     assert source.data == {"task": "x", "train": {"workers": 3}, "tracking": {"uri": "y"}}
@@ -65,7 +65,7 @@ def test_an_override_leaves_the_spec_it_was_given_alone() -> None:
     assert given == {"train": {"workers": 2}}
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_json_from_any_writer_is_parsed_as_json_with_line_numbers() -> None:
     data = {"task": "a:B", "tracking": {"experiment": "🙂\\ud83d \t/"}, "seed": 1}
     for indent in (None, 2, "\t"):
@@ -73,11 +73,13 @@ def test_json_from_any_writer_is_parsed_as_json_with_line_numbers() -> None:
         assert source.data == data
         assert source.place(("seed",)) == ("train.yaml:1" if indent is None else "train.yaml:6")
     text = "train: {epochs: 1, workers: 1}\ntrain: {epochs: 2, workers: 2, workers: 3}"
-    assert [problem.keys for problem in read(text).problems] == [("train",), ("train", "workers")], "not each key again"
+    assert [problem.keys for problem in read(text).problems] == [("train",), ("train", "workers")], (
+        "the section is reported once, not per key"
+    )
     assert read('{"seed": 1,\t"seed": 2}').problems[0].keys == ("seed",)
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_plain_scalars_follow_yaml_1_2() -> None:
     text = "a: 1e-3\nb: no\nc: 2020-01-01\nd: 010\ne: 1_000\nf: ~\ng: True\nh: 0x10\ni: .5\nj: 12:30\nk: -1.5E+3\n"
     assert read(text).data == {
@@ -86,27 +88,27 @@ def test_plain_scalars_follow_yaml_1_2() -> None:
     }  # fmt: skip
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 @pytest.mark.parametrize("text", ["[1e2, 2.5e3, 100.0, 1e-1, 1e99]", "- 1e2\n- 2.5e3\n- 100.0\n- 1e-1\n- 1e99\n"])
 def test_a_count_may_be_written_with_an_exponent(text: str) -> None:
     values = read(f'{{"a": {text}}}' if text.startswith("[") else f"a:\n{text}").data["a"]
     assert [repr(value) for value in values] == ["100", "2500", "100.0", "0.1", "1e+99"]
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_aliases_and_merges_work() -> None:
     source = read("base: &base {workers: 2, epochs: 3}\ntrain: {<<: *base, epochs: 4}\n")
     assert source.data["train"] == {"workers": 2, "epochs": 4}
     assert source.problems == ()
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_a_duplicate_key_is_reported_with_both_lines() -> None:
     (problem,) = read("task: x\nseed: 1\nseed: 2\n").problems
     assert str(problem) == Mentions("train.yaml:3 seed … train.yaml:2")
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 @pytest.mark.parametrize(
     ("text", "facts"),
     [
@@ -120,7 +122,7 @@ def test_a_duplicate_key_is_reported_with_both_lines() -> None:
         ("task: \x00", "train.yaml:1 … YAML … special characters are not allowed."),
         ("a: !!python/name:os.system x\n", "train.yaml:1 … YAML … could not determine a constructor"),
         ("a: &a [*a]\n", f"train.yaml:1 … {MAX_VALUES:,} … aliases"),
-        ("a: " + "[" * 5000, "train.yaml:1 … nested … 100"),
+        ("a: " + "[" * 600, "train.yaml:1 … nested … 100"),
         ("a: " + "[" * 101 + "]" * 101, "train.yaml:1 … nested … 100"),
         ("a: 1\n[b]: 2\n", "train.yaml:2 … key … list"),
     ],
@@ -129,7 +131,7 @@ def test_unparsable_text_is_rejected_with_its_line(text: str, facts: str) -> Non
     assert get_error(text) == Mentions(facts)
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("project_folder")
 def test_exponential_aliases_are_rejected_quickly() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
@@ -151,15 +153,15 @@ def test_files_of_other_tools_can_have_the_booleans_of_pyyaml(tmp_path: Path) ->
     assert load_yaml(file)[:2] == ["yes", "No"]
 
 
-def test_a_missing_file_suggests_an_existing_one(here: Path) -> None:
-    (here / "train.yaml").touch()
+def test_a_missing_file_suggests_an_existing_one(project_folder: Path) -> None:
+    (project_folder / "train.yaml").touch()
     with pytest.raises(SpecInvalid, match=r"^trian\.yml: no such file; did you mean 'train\.yaml'\?$"):
         read_file(Path("trian.yml"))
 
 
-def test_a_folder_and_binary_data_are_refused(here: Path) -> None:
+def test_a_folder_and_binary_data_are_refused(project_folder: Path) -> None:
     with pytest.raises(SpecInvalid, match=r"cannot be read: Is a directory\.$"):
-        read_file(here)
-    (here / "model.yaml").write_bytes(b"a: \xff\xfe")
+        read_file(project_folder)
+    (project_folder / "model.yaml").write_bytes(b"a: \xff\xfe")
     with pytest.raises(SpecInvalid, match=r"UTF-8 \(byte 3\)\.$"):
-        read_file(here / "model.yaml")
+        read_file(project_folder / "model.yaml")

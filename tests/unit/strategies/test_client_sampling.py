@@ -20,12 +20,12 @@ from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
 
 @given(st.integers(1, 60), st.integers(1, 60), st.sets(st.integers(0, 59)), st.integers(0, 10**6))
 def test_the_requested_number_of_eligible_clients_is_sampled_without_replacement(
-    population: int, wanted: int, unfit: set[int], seed: int
+    population: int, wanted: int, excluded: set[int], seed: int
 ) -> None:
-    crowd = ClientPopulation(population, {str(client) for client in unfit if client < population})
-    names = sample_clients(ClientSampling(), crowd, wanted, 1, Random(seed))
-    assert len(names) == len(set(names)) == min(wanted, population - len(crowd.unusable))
-    assert set(names) <= {str(client) for client in range(population)} - set(crowd.unusable)
+    clients = ClientPopulation(population, {str(client) for client in excluded if client < population})
+    names = sample_clients(ClientSampling(), clients, wanted, 1, Random(seed))
+    assert len(names) == len(set(names)) == min(wanted, population - len(clients.unusable))
+    assert set(names) <= {str(client) for client in range(population)} - set(clients.unusable)
 
 
 @given(st.lists(st.floats(0.05, 1), min_size=1, max_size=6), st.integers(1, 50), st.integers(0, 10**6))
@@ -53,26 +53,26 @@ def test_a_trace_sets_availability_and_unlisted_clients_are_always_available() -
 def test_a_round_without_available_clients_waits_for_the_next_one() -> None:
     trace, day = {"0": [[1, 2], [900_000_000, 900_000_001]], "1": [[7, 9]]}, [0.9, 1.0]
     for draw in (ClientSampling(trace=trace), ClientSampling(trace=trace, day=day)):
-        who = [
+        sampled = [
             sample_next_available(draw, ClientPopulation(2), 2, round_, Random(0)) for round_ in (4, 10, 900_000_002)
         ]
-        assert who == [["1"], ["0"], ()]
+        assert sampled == [["1"], ["0"], ()]
 
 
 def test_clients_are_sampled_in_proportion_to_their_samples() -> None:
-    crowd = ClientPopulation(4, sizes=[10.0, 20.0, 70.0, 0.0])
+    clients = ClientPopulation(4, sizes=[10.0, 20.0, 70.0, 0.0])
     found = Counter(
         name
         for seed in range(4000)
-        for name in sample_clients(ClientSampling(by_samples=True), crowd, 1, 1, Random(seed))
+        for name in sample_clients(ClientSampling(by_samples=True), clients, 1, 1, Random(seed))
     )
     assert [found[str(client)] / 4000 for client in range(4)] == pytest.approx([0.1, 0.2, 0.7, 0.0], abs=0.03)
 
 
 def test_the_sampled_clients_that_are_fastest_for_their_data_participate() -> None:
-    draw, crowd = ClientSampling(speeds=[1.0, 0.1]), ClientPopulation(6, sizes=[30.0, 2.0, 10.0, 5.0, 20.0, 1.0])
-    assert select_fastest(draw, crowd, ["0", "1", "2", "3", "5"], 3) == ["1", "2", "5"]  # in 30, 20, 10, 50 and 10
-    assert select_fastest(ClientSampling(), crowd, ["4", "0"], 1) == ["4", "0"]
+    draw, clients = ClientSampling(speeds=[1.0, 0.1]), ClientPopulation(6, sizes=[30.0, 2.0, 10.0, 5.0, 20.0, 1.0])
+    assert select_fastest(draw, clients, ["0", "1", "2", "3", "5"], 3) == ["1", "2", "5"]  # in 30, 20, 10, 50 and 10
+    assert select_fastest(ClientSampling(), clients, ["4", "0"], 1) == ["4", "0"]
 
 
 def test_some_drop_out_but_never_all() -> None:

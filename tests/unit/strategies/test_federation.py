@@ -61,7 +61,7 @@ class History:
     most_out: int = 0
     decided: list[DecisionRecord] = field(default_factory=list)
 
-    def asked(self, round_: int) -> list[str]:
+    def list_requested(self, round_: int) -> list[str]:
         works = (work for work in self.works.values() if work.kind == "local_update" and work.round == round_)
         return [str(work.params["client"]) for work in works]
 
@@ -151,7 +151,7 @@ def test_every_round_combines_updates_of_different_clients_all_from_the_newest_w
         clients = [update["client"] for update in updates]
         assert 1 <= len(clients) == len(set(clients)) <= 6
         assert combine.inputs["weights"] == weights
-        assert set(clients) <= set(history.asked(number))
+        assert set(clients) <= set(history.list_requested(number))
         assert {history.works[update["id"]].inputs["weights"] for update in updates} == {weights}
         weights = Ref(f"{combine.id}.weights")
 
@@ -174,7 +174,7 @@ def test_the_clients_of_a_round_depend_on_seed_and_round_alone(seed: int) -> Non
     """They do not depend on workers, speeds or quorums."""
     one = run(Federation(federate.settings("fedlaw")), make_quorum("full"), seed=seed, workers=3)
     other = run(Federation(federate.settings("fedlaw")), make_quorum("static", k=6), seed=seed + 1, workers=9)
-    drawn = [[sorted(history.asked(number)) for number in range(1, 9)] for history in (one, other)]
+    drawn = [[sorted(history.list_requested(number)) for number in range(1, 9)] for history in (one, other)]
     assert drawn[0] == drawn[1]
     assert all(len(set(clients)) == 6 for clients in drawn[0])
     assert len({tuple(clients) for clients in drawn[0]}) > 1
@@ -184,7 +184,7 @@ def test_with_all_clients_required_every_round_samples_each_once() -> None:
     whole = federate.settings("fedlaw", asked=federate.CLIENTS, needed=federate.CLIENTS)
     history = run(Federation(whole), make_quorum("full"))
     for number in range(1, 9):
-        assert sorted(history.asked(number), key=int) == [str(client) for client in range(federate.CLIENTS)]
+        assert sorted(history.list_requested(number), key=int) == [str(client) for client in range(federate.CLIENTS)]
 
 
 def test_over_sampling_proceeds_without_the_slowest() -> None:
@@ -233,9 +233,9 @@ def test_a_client_that_fails_is_not_counted() -> None:
         return Cause.NON_FINITE if work.params.get("client") == "3" else None
 
     history = run(Federation(federate.settings("fedlaw")), make_quorum("full"), fails=fails)
-    asked = sum("3" in history.asked(number) for number in range(1, 9))
-    assert asked > 0
-    assert sum(row.metrics["counted"] for row in history.rounds()) == 8 * 6 - asked
+    requested = sum("3" in history.list_requested(number) for number in range(1, 9))
+    assert requested > 0
+    assert sum(row.metrics["counted"] for row in history.rounds()) == 8 * 6 - requested
 
 
 @pytest.mark.parametrize("able", [1, 2, 11])
@@ -249,8 +249,8 @@ def test_permanently_ineligible_clients_are_excluded_and_named(able: int, buffer
 
     history = run(strategy, make_quorum("first" if buffered else "full"), fails=fails)
     assert len(history.rounds()) == 8
-    asked = [int(str(work.params["client"])) for work in history.works.values() if work.kind == "local_update"]
-    unable = [client for client in asked if client >= able]
+    requested = [int(str(work.params["client"])) for work in history.works.values() if work.kind == "local_update"]
+    unable = [client for client in requested if client >= able]
     assert len(unable) == len(set(unable)) > 0 or able == 11  # each once at most
     named = [text for _, text in strategy.excluded.rows()]
     assert sorted(named) == sorted(
@@ -320,16 +320,16 @@ def test_a_site_with_rejected_results_is_asked_once_per_version_and_the_others_c
         make_quorum("first") if buffered else make_quorum("static", k=4),
         fails=lambda work: Cause.BAD_REPLY if work.params.get("client") == "worker-3" else None,
     )
-    asked = [work for work in history.works.values() if work.params.get("client") == "worker-3"]
+    requested = [work for work in history.works.values() if work.params.get("client") == "worker-3"]
     assert len(history.rounds()) == 8
-    assert 0 < len(asked) <= 9
+    assert 0 < len(requested) <= 9
 
 
-@pytest.mark.parametrize("asked", [1, 2, 4])
+@pytest.mark.parametrize("requested", [1, 2, 4])
 @pytest.mark.parametrize("cause", [Cause.BAD_REPLY, Cause.LOST_WORKER, Cause.TIMEOUT])
 @pytest.mark.parametrize("buffered", [False, True], ids=["rounds", "buffered"])
-def test_one_site_that_always_fails_at_once_ends_no_run(cause: Cause, asked: int, buffered: bool) -> None:
-    chosen = federate.settings("fedlaw", asked=asked, needed=min(asked, 2), real=True)
+def test_one_site_that_always_fails_at_once_ends_no_run(cause: Cause, requested: int, buffered: bool) -> None:
+    chosen = federate.settings("fedlaw", asked=requested, needed=min(requested, 2), real=True)
     strategy = BufferedFederation(chosen) if buffered else Federation(chosen)
 
     def fails(work: Work) -> Cause | None:
@@ -342,7 +342,11 @@ def test_one_site_that_always_fails_at_once_ends_no_run(cause: Cause, asked: int
 def test_a_site_that_was_lost_may_try_again_in_the_same_round() -> None:
     strategy = Federation(federate.settings("fedlaw", asked=4, needed=4, real=True))
     history = run(strategy, make_quorum("full"), workers=4, faults=Faults(crash=0.15, back_s=0.1))
-    again = [number for number in range(1, 9) if len(history.asked(number)) > len(set(history.asked(number)))]
+    again = [
+        number
+        for number in range(1, 9)
+        if len(history.list_requested(number)) > len(set(history.list_requested(number)))
+    ]
     assert again
 
 
@@ -391,7 +395,7 @@ def test_a_buffer_larger_than_the_number_of_sites_is_combined_with_all_of_them()
 
 
 @pytest.mark.parametrize("strategy", [Federation, BufferedFederation])
-def test_a_model_that_was_given_is_held_until_it_was_taken_over(
+def test_given_initial_weights_stay_live_until_they_are_loaded(
     strategy: type[Federation | BufferedFederation],
 ) -> None:
     given_ = strategy(replace(federate.settings("fedlaw"), started=True))

@@ -55,7 +55,7 @@ class MergeDriver:
             assert [work.id for work in request] == list(range(len(self.works), len(self.works) + len(request)))
             self.works.extend(request)
             waiting.extend(request)
-            assert waiting, "nothing is asked and it is not finished"
+            assert waiting, "the strategy is stuck: unfinished, with no work requested"
             work = waiting.pop(self.draw.randrange(min(self.workers, len(waiting))))
             missing = {ref for ref in work.inputs.values() if not ref.startswith("given")} - self.values.keys()
             assert not missing
@@ -148,9 +148,9 @@ def test_the_best_candidate_within_the_negative_flip_limit_is_chosen(most: float
     def evaluate(inputs: Any, params: Any, seed: int, work_id: int) -> Any:
         """Negative flips grow with the distance from the base."""
         assert params["before"] == {}
-        far = float((inputs["weights"]["w"] - inputs["before"]["w"]).norm())
+        distance = float((inputs["weights"]["w"] - inputs["before"]["w"]).norm())
         outputs, metrics = KINDS["evaluate"](inputs, params, seed, work_id)
-        return outputs, {**metrics, "negative_flips": far / (1 + far)}
+        return outputs, {**metrics, "negative_flips": distance / (1 + distance)}
 
     settings = replace(strategy(*ALL).settings, negative_flips=most)
     merging = MergeDriver(MergeStrategy(settings), kinds={**KINDS, "evaluate": evaluate}).to_end().merging

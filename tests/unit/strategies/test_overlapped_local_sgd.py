@@ -51,13 +51,13 @@ class Run:
         pool = VirtualPool(
             spec.section.max_worker_count, execute, latency=latency, faults=faults, slots=spec.section.slots
         )
-        self.told = [completed for _, actions in run_event_loop(core, pool) for completed in actions.completed]
+        self.results = [completed for _, actions in run_event_loop(core, pool) for completed in actions.completed]
         assert core.strategy.model is not None
         self.weights, self.took_s = self.values.get(core.strategy.model.weights)[PARAMETERS], core.state.now_s
 
-    def of(self, kind: str) -> list[WorkResult]:
+    def list_results(self, kind: str) -> list[WorkResult]:
         return [
-            completed for completed in self.told if completed.work.kind == kind and completed.result.failure is None
+            completed for completed in self.results if completed.work.kind == kind and completed.result.failure is None
         ]
 
 
@@ -70,7 +70,9 @@ def blocks_of(completed: WorkResult) -> list[tuple[int, int]]:
 
 def test_weights_equal_a_plain_loop_with_one_round_of_staleness() -> None:
     run, context, model = Run(optimizer=SGD), Context(Digits(), seed=0), Digits().model()
-    shared = torch.nn.Parameter(run.values.get(run.of("init")[0].result.outputs["weights"])[PARAMETERS].clone())
+    shared = torch.nn.Parameter(
+        run.values.get(run.list_results("init")[0].result.outputs["weights"])[PARAMETERS].clone()
+    )
     outer = torch.optim.SGD([shared], lr=0.5, momentum=0.9, nesterov=True)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     batches = (context.batch(Split.TRAIN, block) for epoch in (0, 1) for block in context.order(epoch).split(50))
@@ -117,18 +119,20 @@ def test_weights_are_prefetched_before_the_steps_that_use_them() -> None:
     run = Run()
     sent_s = {
         (completed.result.worker, completed.work.inputs["weights"]): completed.dispatched_s
-        for completed in run.of(RECEIVE)
+        for completed in run.list_results(RECEIVE)
     }
-    for completed in run.of("local_steps")[2 * WORKERS :]:
+    for completed in run.list_results("local_steps")[2 * WORKERS :]:
         assert sent_s[completed.result.worker, completed.work.inputs["weights"]] < completed.dispatched_s
 
 
 @pytest.mark.parametrize("quorum", ["bell", "full"])
 def test_every_block_is_applied_once_although_pseudo_gradients_are_lost_in_transit(quorum: str) -> None:
     run = Run(faults=Faults(crash=0.12), slower=3, quorum=quorum, min_workers=1)
-    assert any(completed.work.kind == SEND and completed.result.failure for completed in run.told)
-    steps = {f"gradient.{completed.work.id}": completed for completed in run.of("local_steps")}
-    deltas = [steps[name] for completed in run.of("aggregate") for name in completed.work.inputs if name in steps]
+    assert any(completed.work.kind == SEND and completed.result.failure for completed in run.results)
+    steps = {f"gradient.{completed.work.id}": completed for completed in run.list_results("local_steps")}
+    deltas = [
+        steps[name] for completed in run.list_results("aggregate") for name in completed.work.inputs if name in steps
+    ]
     used = Counter(block for delta in deltas for block in blocks_of(delta))
     assert set(used.values()) == {1}
     assert used.keys() >= {divmod(block, BLOCKS // 2) for block in range(BLOCKS)}

@@ -71,7 +71,7 @@ class Run:
     def of(self, metric: str) -> list[float]:
         return [row.metrics[metric] for row in self.rows if metric in row.metrics]
 
-    def asked(self, kind: str) -> list[Work]:
+    def list_requested(self, kind: str) -> list[Work]:
         return [work for work in self.works if work.kind == kind]
 
     def weights(self, ref: Ref) -> Any:
@@ -82,7 +82,7 @@ def test_late_gradients_are_interrupted_and_their_workers_restart_at_once() -> N
     dropped, interrupted = Run(strategy(), "static", k=3), Run(strategy(late=Late.INTERRUPT), "static", k=3)
     assert Cause.CANCELLED not in dropped.failures
     assert interrupted.failures.count(Cause.CANCELLED) > 5
-    assert len(interrupted.asked("gradient")) > len(dropped.asked("gradient"))
+    assert len(interrupted.list_requested("gradient")) > len(dropped.list_requested("gradient"))
     assert interrupted.of("epoch")[-1] >= 2
 
 
@@ -106,13 +106,13 @@ def test_the_scale_is_the_smallest_that_was_used_and_many_good_steps_double_it()
 def test_local_steps_use_their_blocks_and_keep_each_workers_optimizer_state() -> None:
     outer = {"name": "sgd", "lr": 0.7}
     run = Run(strategy(local=LocalSteps(3, outer)))
-    assert not run.asked("gradient")
-    asked = run.asked("local_steps")
-    assert all(work.params["stop_after"] == 3 for work in asked)
-    assert {work.params["optimizer"]["lr"] for work in run.asked("aggregate")} == {0.7}  # type: ignore[index, call-overload]
-    assert len(asked) == pytest.approx(240 * 2 / 30, abs=4)  # blocks of 3 · 10 samples
-    latest = [work for work in asked if "inner" in work.inputs]
-    assert len(latest) >= len(asked) - 4
+    assert not run.list_requested("gradient")
+    requested = run.list_requested("local_steps")
+    assert all(work.params["stop_after"] == 3 for work in requested)
+    assert {work.params["optimizer"]["lr"] for work in run.list_requested("aggregate")} == {0.7}  # type: ignore[index, call-overload]
+    assert len(requested) == pytest.approx(240 * 2 / 30, abs=4)  # blocks of 3 · 10 samples
+    latest = [work for work in requested if "inner" in work.inputs]
+    assert len(latest) >= len(requested) - 4
 
 
 def test_at_the_bell_every_worker_returns_its_steps_so_far() -> None:
@@ -146,8 +146,8 @@ def test_the_final_model_is_the_weight_average_if_enabled() -> None:
 
 def test_lawa_is_the_mean_of_the_versions_at_its_intervals() -> None:
     run = Run(strategy(lawa=Lawa(3, {"rounds": 4})))
-    due = [work for work in run.asked("aggregate") if "lawa" in work.params]
-    steps = [run.asked("aggregate").index(work) + 1 for work in due]
+    due = [work for work in run.list_requested("aggregate") if "lawa" in work.params]
+    steps = [run.list_requested("aggregate").index(work) + 1 for work in due]
     assert steps == [4, 8, 12]
     assert [len(work.inputs) for work in due] == [6, 7, 8]  # weights, optimizer, four gradients, and those kept
     assert run.strategy.model is not None
@@ -170,7 +170,9 @@ def test_an_average_is_evaluated_once_however_often_evaluation_is_due() -> None:
     run = Run(
         strategy(lawa=Lawa(2, {"rounds": 6}), best=("loss", "min"), stopping=stopping, evaluate_every={"rounds": 1})
     )
-    weights = [work.inputs["weights"] for work in run.asked("evaluate") if work.params["split"] == "validation"]
+    weights = [
+        work.inputs["weights"] for work in run.list_requested("evaluate") if work.params["split"] == "validation"
+    ]
     averages = [ref for ref in weights if ref.endswith("average")]
     assert run.of("epoch")[-1] == 2
     assert len(set(averages)) == 2
@@ -192,7 +194,7 @@ def test_epochs_and_intervals_end_on_their_block_despite_rounding() -> None:
     """1.1 · 50 and 3 · 0.1 · 50 are above 55 and 15 in floats."""
     training = strategy(epochs=1.1, checkpoints=Checkpoints({"epochs": 0.1}, 99))
     run = Run(training, train_samples=500, workers=1)
-    assert len(run.asked("aggregate")) == 55
+    assert len(run.list_requested("aggregate")) == 55
     assert run.checkpoints[-1] == tuple(f"step-{step:08}" for step in range(5, 56, 5))
 
 
@@ -236,7 +238,7 @@ def test_small_improvements_count_once_they_add_up_to_more_than_min_delta(
 def test_the_learning_rate_follows_k_by_its_rule(rule: Any, p: float) -> None:
     """The toy range tests give a rate that grows with the square root of the batch size."""
     run = Run(strategy(workers=4, learning_rate=LearningRate(rule)), "static", k=2)
-    assert len(run.asked("range_test")) == (3 if rule == "knee" else 0)
+    assert len(run.list_requested("range_test")) == (3 if rule == "knee" else 0)
     expected = [0.2 * (k / 4) ** p for k in run.of("waited_for")]
     assert run.of("learning_rate") == pytest.approx(expected)
     assert run.strategy.signals["learning_rate_exponent"] == pytest.approx(p)
@@ -261,12 +263,12 @@ def test_a_schedule_is_stepped_each_round_or_each_epoch() -> None:
     counts = {}
     for per in ("round", "epoch"):
         run = Run(strategy(learning_rate=LearningRate(schedule=schedule, per=per)))  # type: ignore[arg-type]
-        counts[per] = [work.params["scheduled"]["count"] for work in run.asked("aggregate")]  # type: ignore[index, call-overload]
+        counts[per] = [work.params["scheduled"]["count"] for work in run.list_requested("aggregate")]  # type: ignore[index, call-overload]
     assert counts["round"] == list(range(len(counts["round"])))
     assert counts["epoch"] == [0] * 6 + [1] * 6  # an epoch is 24 blocks, four a step
 
 
-def test_a_schedule_in_parts_of_the_training_ends_with_it_however_many_rounds_it_has() -> None:
+def test_a_schedule_in_percentages_ends_with_training_for_any_number_of_rounds() -> None:
     schedule = {
         "name": "SequentialLR",
         "milestones": ["25%"],
@@ -276,10 +278,10 @@ def test_a_schedule_in_parts_of_the_training_ends_with_it_however_many_rounds_it
         settings = strategy(learning_rate=LearningRate(schedule=schedule), workers=workers)
         run = Run(settings, "static", k=k, workers=workers)
         steps = 48 // workers
-        asked = [work.params["scheduled"] for work in run.asked("aggregate")]
-        assert [scheduled["count"] for scheduled in asked] == [number * steps // rounds for number in range(rounds)]  # type: ignore[index, call-overload]
-        assert asked[0]["schedule"]["milestones"] == [steps // 4]  # type: ignore[index, call-overload]
-        assert asked[0]["schedule"]["schedulers"][0]["T_max"] == 3 * steps // 4  # type: ignore[index, call-overload]
+        requested = [work.params["scheduled"] for work in run.list_requested("aggregate")]
+        assert [scheduled["count"] for scheduled in requested] == [number * steps // rounds for number in range(rounds)]  # type: ignore[index, call-overload]
+        assert requested[0]["schedule"]["milestones"] == [steps // 4]  # type: ignore[index, call-overload]
+        assert requested[0]["schedule"]["schedulers"][0]["T_max"] == 3 * steps // 4  # type: ignore[index, call-overload]
 
 
 def test_a_plateau_lowers_the_learning_rate_of_the_next_steps() -> None:

@@ -29,9 +29,9 @@ def test_the_same_entry_gives_the_same_points(entry: Entry) -> None:
 
 def test_a_closed_round_adds_its_own_metrics() -> None:
     entry = Entry(3.0, [Row(5, {"loss": 0.5, "samples": 96.0})], [closed_round(5, 1.0, 3.0)], results=4, useful=3)
-    figures = {point.key: point for point in make_points(entry, STARTED_MS)}
-    assert figures["loss"] == Point("loss", 0.5, STARTED_MS + 3000, 5)
-    assert {name: point.value for name, point in figures.items()} == {
+    points = {point.key: point for point in make_points(entry, STARTED_MS)}
+    assert points["loss"] == Point("loss", 0.5, STARTED_MS + 3000, 5)
+    assert {name: point.value for name, point in points.items()} == {
         "loss": 0.5,
         "samples": 96.0,
         "round_s": 2.0,
@@ -41,7 +41,7 @@ def test_a_closed_round_adds_its_own_metrics() -> None:
         "samples_per_s": 48.0,
         "wasted_share": 0.25,
     }
-    assert {point.step for point in figures.values()} == {5}
+    assert {point.step for point in points.values()} == {5}
 
 
 def test_a_round_of_no_duration_has_no_throughput() -> None:

@@ -44,14 +44,14 @@ def test_a_long_value_is_cut() -> None:
 
 
 def test_tags_have_the_commit_dirty_flag_and_environment() -> None:
-    about = make_tags(started())
-    for name, value in about.items():
+    tags = make_tags(started())
+    for name, value in tags.items():
         _validate_tag(name, value)
-    assert about["ripieno.run"] == "r-1"
-    assert about["ripieno.seed"] == "7"
-    assert about["mlflow.source.git.commit"] == "0123456789abcdef0123456789abcdef01234567"
-    assert about["ripieno.dirty"] == "true"
-    assert about["ripieno.environment.torch"] == "2.13"
+    assert tags["ripieno.run"] == "r-1"
+    assert tags["ripieno.seed"] == "7"
+    assert tags["mlflow.source.git.commit"] == "0123456789abcdef0123456789abcdef01234567"
+    assert tags["ripieno.dirty"] == "true"
+    assert tags["ripieno.environment.torch"] == "2.13"
 
 
 def test_time_zero_is_when_the_run_started() -> None:

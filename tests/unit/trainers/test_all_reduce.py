@@ -24,7 +24,7 @@ from ripieno.trainers.operations.gradient import GradientParams
 from ripieno.trainers.operations.streamed_gradient import stream_gradient
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
 from ripieno.trainers.weights.flat_layout import Layout
-from tests.support.digits_task import Digits, MotleyDigits
+from tests.support.digits_task import Digits, MixedDigits
 
 CPU = torch.device("cpu")
 SIZES = (1, 300_001, 255, 256, 7, 140_000)
@@ -247,7 +247,7 @@ def test_closing_a_group_releases_the_peer_that_waits():
     on_members(2, work)
 
 
-class Weighing(MotleyDigits):
+class UnevenWeights(MixedDigits):
     """Micro-batches weigh differently, so gradients are divided after backward."""
 
     def loss(self, model, batch):
@@ -258,7 +258,7 @@ def gradient_params(**more):
     return {"epoch": 0, "block": 1, "batch_size": 30, "model": {}, **more}
 
 
-@pytest.mark.parametrize("task", [MotleyDigits, Weighing])
+@pytest.mark.parametrize("task", [MixedDigits, UnevenWeights])
 @pytest.mark.parametrize("more", [{}, {"micro_batch_size": 8}, {"precision": "float16", "loss_scale": 2.0**24}])
 def test_a_streamed_gradient_has_the_bits_of_an_ordinary_one(task, more):
     context, params = Context(task(), 3), gradient_params(**more)
@@ -294,7 +294,7 @@ def test_a_gradient_that_changes_after_it_was_published_is_not_used():
 
 @pytest.mark.parametrize("optimizer", [{"name": "adamw", "lr": 0.01}, {"name": "sgd", "lr": 0.1, "momentum": 0.9}])
 def test_replicas_step_as_the_aggregator_does_and_their_statistics_add_up(optimizer):
-    context = Context(MotleyDigits(), 3)
+    context = Context(MixedDigits(), 3)
     inputs = dict(run_kind("init", {}, {"model": {}, "optimizer": optimizer}, context)[0])
     replicas, layout = [Replica.load(inputs, CPU) for _ in range(3)], context.model({}).layout
     params = {"gradients": [0], "samples": [30], "optimizer": optimizer, "clip_norm": 0.1, "model": {}}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import multiprocessing
 import pickle
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +30,8 @@ from ripieno.trainers.data.labels import read_labels
 from ripieno.trainers.errors import DataInvalid, LabelsMissing
 from ripieno.trainers.tables.path_resolution import DataFile
 from ripieno.trainers.tables.reader import read_batches
+from tests.support.forked_command import Command
+from tests.support.remote_worker import wait_until
 
 HUGGING_FACE = Path(__file__).parent / "hugging_face"
 NUMBERS = {
@@ -172,13 +173,6 @@ def test_the_dataset_is_pickled_as_its_arguments(pixels: Path) -> None:
     assert torch.equal(pickle.loads(encoded).batch_of(torch.tensor([7]))[0], ArrowData(pixels)[7][0][None])
 
 
-def _hold(file: Path, ready: Any, release: Any) -> None:
-    dataset = ArrowData(file)
-    dataset.batch_of(torch.arange(len(dataset)))
-    ready.release()
-    release.wait()
-
-
 def mapping(pid: int | str | None, file: Path) -> dict[str, int]:
     """Return the sizes in kB that /proc reports for a process's mapping of a file."""
     lines = iter(Path(f"/proc/{pid}/smaps").read_text().splitlines())
@@ -190,23 +184,17 @@ def mapping(pid: int | str | None, file: Path) -> dict[str, int]:
 
 
 @pytest.mark.skipif(not Path("/proc/self/smaps").exists(), reason="needs Linux")
-def test_processes_share_the_pages_of_a_file(pixels: Path) -> None:
-    spawn = multiprocessing.get_context("spawn")
-    ready, release = spawn.Semaphore(0), spawn.Event()
-    reader = spawn.Process(target=_hold, args=(pixels, ready, release))
+def test_processes_share_the_pages_of_a_file(pixels: Path, tmp_path: Path) -> None:
     dataset = ArrowData(pixels)
     dataset.batch_of(torch.arange(len(dataset)))
-    reader.start()
-    try:
-        assert ready.acquire(timeout=120)
+    entry = "tests.support.forked_entry_points:read_dataset_and_stay"
+    with Command(entry, str(pixels), output=tmp_path / "output", folder=tmp_path) as reader:
+        wait_until(lambda: "ready" in reader.read_output(), 120)
         for process in ("self", reader.pid):
             held = mapping(process, pixels)
             assert held["Rss"] * 1024 >= 784_000
             assert held["Private_Clean"] == held["Private_Dirty"] == 0
             assert held["Pss"] <= 0.6 * held["Rss"]
-    finally:
-        release.set()
-        reader.join()
 
 
 def convert(source: Path, cache: Path) -> Path:
@@ -439,7 +427,7 @@ def test_a_path_without_data_is_rejected(tmp_path: Path, names: tuple[str, ...],
         ArrowData(tmp_path / path)
 
 
-def test_a_folder_of_hugging_face_is_read_as_it_was_shuffled_and_sharded() -> None:
+def test_a_hugging_face_folder_keeps_its_shuffled_and_sharded_order() -> None:
     dataset = ArrowData(HUGGING_FACE / "sharded", transform=lambda *columns: columns)
     image, pixels, tokens, pair, text, label = dataset.batch_of(torch.arange(12))
     rows = [int(row.removeprefix("row ")) for row in text]

@@ -20,8 +20,8 @@ from ripieno.trainers.tasks.losses import run_backward
 from ripieno.trainers.weights.flat_layout import PARAMETERS
 
 
-def gradient(training: Training, **how: Any) -> tuple[torch.Tensor, float]:
-    params = {"epoch": 0, "block": 2, "batch_size": 60, **how}
+def gradient(training: Training, **options: Any) -> tuple[torch.Tensor, float]:
+    params = {"epoch": 0, "block": 2, "batch_size": 60, **options}
     outputs, metrics = training.run("gradient", {"weights": training.weights}, params)
     return outputs["gradient"][PARAMETERS], metrics["loss"]
 
@@ -160,9 +160,9 @@ def test_one_local_step_of_sgd_and_a_plain_outer_step_is_a_step_along_the_mean_g
     torch.testing.assert_close(local.weights[PARAMETERS], plain.weights[PARAMETERS], rtol=1e-5, atol=1e-7)
 
 
-def knee(batch_size: int, **how: Any) -> float:
+def knee(batch_size: int, **options: Any) -> float:
     training, optimizer = Training("mlp"), {"name": "sgd", "lr": 1.0}
-    params = {"batch_size": batch_size, "steps": 60, "low": 1e-4, "high": 100.0, "optimizer": optimizer, **how}
+    params = {"batch_size": batch_size, "steps": 60, "low": 1e-4, "high": 100.0, "optimizer": optimizer, **options}
     return training.run("range_test", {"weights": training.weights}, params)[1]["knee"]
 
 
@@ -171,6 +171,7 @@ def test_larger_batches_may_take_larger_steps() -> None:
 
 
 @pytest.mark.parametrize("loss_scale", [2.0**10, 2.0**40])
+@pytest.mark.slow
 def test_a_range_test_is_not_ended_by_gradients_that_overflow_in_float16(loss_scale: float) -> None:
     assert knee(64, precision="float16", loss_scale=loss_scale) == pytest.approx(knee(64), rel=0.5)
 

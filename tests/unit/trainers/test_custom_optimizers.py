@@ -68,7 +68,7 @@ class Memo:
         self.total, self.label = first.double(), "sum"
 
 
-class Hoarder(_Base):
+class ManyStateTypes(_Base):
     """Keeps values of many types, state that belongs to no parameter, and the weights that it was constructed with."""
 
     def __init__(self, params: Any, lr: float) -> None:
@@ -180,7 +180,7 @@ def assert_equals_plain_loop(model: nn.Module, settings: Mapping[str, Any]) -> N
     assert train_in_segments(deepcopy(model), settings).tolist() == expected.tolist()
 
 
-@pytest.mark.parametrize("name", [COUNTING, *map(name_of, (AdaptsItsGroup, Normalized, Hoarder))])
+@pytest.mark.parametrize("name", [COUNTING, *map(name_of, (AdaptsItsGroup, Normalized, ManyStateTypes))])
 @pytest.mark.parametrize("groups", [[], [{"match": "0.*", "lr": 0.003}, {"match": "2.*", "lr": 0.02}]], ids=len)
 def test_a_custom_optimizer_equals_the_plain_loop_on_any_number_of_cores(
     name: str, groups: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
@@ -216,7 +216,11 @@ def test_state_that_a_release_stored_as_plain_tensors_is_resumed() -> None:
 
 
 def test_state_of_another_optimizer_or_with_a_foreign_class_is_rejected() -> None:
-    layout, flat, settings = Layout.from_module(nn.Linear(1, 1)), torch.zeros(2), {"name": name_of(Hoarder), "lr": 0.1}
+    layout, flat, settings = (
+        Layout.from_module(nn.Linear(1, 1)),
+        torch.zeros(2),
+        {"name": name_of(ManyStateTypes), "lr": 0.1},
+    )
     state = dict(Stepper(layout, settings).step(flat, torch.ones(2), {}))
     for other in (LION, "sgd"):
         with pytest.raises(WeightsMismatch):
@@ -261,14 +265,14 @@ class Lenient(torch.optim.SGD):
         self.fixed = fixed
 
 
-class Rateless(_Base):
+class WithoutLr(_Base):
     def __init__(self, params: Any) -> None:
         Optimizer.__init__(self, params, {})
 
 
 def test_an_optimizer_without_a_learning_rate_is_rejected_with_a_fix_that_a_spec_allows() -> None:
     with pytest.raises(OptimizerInvalid, match="subclass"):
-        check_optimizer({"name": name_of(Rateless), "lr": 0.1})
+        check_optimizer({"name": name_of(WithoutLr), "lr": 0.1})
 
 
 def test_a_typo_is_not_swallowed_by_keyword_arguments() -> None:
@@ -297,7 +301,7 @@ def test_a_group_option_that_prodigy_reads_from_only_one_group_is_rejected(optio
         check_optimizer({**settings, "groups": [{"match": "*.bias", **option}]})
 
 
-class Remembering(torch.optim.Optimizer):
+class OptionInAttribute(torch.optim.Optimizer):
     """Keeps an option as an attribute too, and reads it from the groups without quoting its name."""
 
     def __init__(self, params, lr, shrink=0.0):
@@ -316,7 +320,7 @@ class Remembering(torch.optim.Optimizer):
 
 def test_a_group_option_that_is_also_an_attribute_is_accepted():
     groups = [{"match": "*.weight", "shrink": 0.1}, {"match": "*.bias", "shrink": 0.0}]
-    settings = {"name": name_of(Remembering), "lr": 0.1, "groups": groups}
+    settings = {"name": name_of(OptionInAttribute), "lr": 0.1, "groups": groups}
     check_optimizer(settings)
     assert_equals_plain_loop(make_model(), settings)
 

@@ -124,7 +124,7 @@ def test_digits_are_split_into_disjoint_parts_with_equal_shares_of_each_class() 
     assert (shares.amax(dim=0) - shares.amin(dim=0)).max() < 0.01
 
 
-def test_normalised_pixels_have_mean_zero_and_deviation_one() -> None:
+def test_normalized_pixels_have_mean_zero_and_deviation_one() -> None:
     images, _ = digits(Split.TRAIN).batch_of(torch.arange(1300))
     assert images.shape == (1300, 1, 8, 8)
     assert images.mean().abs() < 0.01

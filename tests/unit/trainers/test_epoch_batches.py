@@ -49,8 +49,8 @@ def test_drop_last_drops_less_than_a_batch(samples: int, batch_size: int) -> Non
 
 @given(samples_, batch_sizes, st.booleans())
 def test_engine_and_workers_count_the_same_blocks(samples: int, batch_size: int, drop_last: bool) -> None:
-    here = count_blocks(count_kept_samples(samples, batch_size, drop_last), batch_size)
-    assert count_blocks_per_epoch(samples, batch_size, drop_last) == here
+    block_count = count_blocks(count_kept_samples(samples, batch_size, drop_last), batch_size)
+    assert count_blocks_per_epoch(samples, batch_size, drop_last) == block_count
 
 
 @given(samples_, batch_sizes, seeds)

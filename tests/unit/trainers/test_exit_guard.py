@@ -35,7 +35,7 @@ def test_an_exception_by_a_handler_of_signals_is_meant() -> None:
         signal.signal(signal.SIGINT, before)
 
 
-def test_pythons_own_handler_of_ctrl_c_leaves_no_trace_and_is_believed() -> None:
+def test_ctrl_c_under_pythons_default_handler_counts_as_a_shutdown_request() -> None:
     raised = KeyboardInterrupt()
     before = signal.getsignal(signal.SIGINT)
     try:
@@ -47,7 +47,7 @@ def test_pythons_own_handler_of_ctrl_c_leaves_no_trace_and_is_believed() -> None
         signal.signal(signal.SIGINT, before)
 
 
-def test_os_exit_is_an_exception_here_and_ends_whatever_is_forked() -> None:
+def test_os_exit_raises_in_this_process_and_exits_a_forked_child() -> None:
     end = os._exit
     with intercept_exits():
         with pytest.raises(ProcessExit, match=r"os\._exit\(3\) was called") as caught:

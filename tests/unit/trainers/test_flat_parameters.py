@@ -100,22 +100,22 @@ def test_a_frozen_parameter_is_in_no_gradient_and_in_no_weights_but_as_a_hash() 
     assert fingerprint(state) == fingerprint(model.state_dict())
 
 
-def test_a_frozen_parameter_that_was_given_travels_beside_the_hash() -> None:
+def test_a_given_frozen_parameter_is_sent_with_the_hash() -> None:
     def build(start: float) -> FlatModel:
         model = nn.Linear(2, 1)
         nn.init.constant_(model.weight, start)
         model.weight.requires_grad_(False)
         return FlatModel(model, CPU)
 
-    mine, other = build(1.0), build(2.0)
+    own, other = build(1.0), build(2.0)
     with pytest.raises(WeightsMismatch, match="frozen parameters"):
-        mine.load(other.weights())
-    weights = mine.layout.flatten_state(other.module.state_dict())
+        own.load(other.weights())
+    weights = own.layout.flatten_state(other.module.state_dict())
     assert weights["frozen.weight"].tolist() == [[2.0, 2.0]]
-    mine.load(weights)
-    assert fingerprint(mine.weights()) == fingerprint(weights)
-    assert fingerprint(mine.module.state_dict()) == fingerprint(other.module.state_dict())
-    assert fingerprint(mine.layout.flatten_state(mine.module.state_dict())) == fingerprint(weights)
+    own.load(weights)
+    assert fingerprint(own.weights()) == fingerprint(weights)
+    assert fingerprint(own.module.state_dict()) == fingerprint(other.module.state_dict())
+    assert fingerprint(own.layout.flatten_state(own.module.state_dict())) == fingerprint(weights)
 
 
 def test_frozen_parameters_may_be_of_any_dtype() -> None:

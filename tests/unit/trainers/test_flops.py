@@ -31,7 +31,7 @@ PADDED = {"input_ids": TEXT, "attention_mask": torch.arange(7) < torch.tensor([[
         (object(), 0),
     ],
 )
-def test_whole_numbers_in_rows_are_tokens_but_for_padding(batch: Any, tokens: int) -> None:
+def test_integer_rows_count_as_tokens_except_for_padding(batch: Any, tokens: int) -> None:
     assert count_tokens(batch) == tokens
 
 

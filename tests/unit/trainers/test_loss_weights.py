@@ -47,10 +47,10 @@ class ByDefault(Tagger):
     loss = Task.loss
 
     def model(self) -> nn.Module:
-        return nn.Sequential(super().model(), Turned())
+        return nn.Sequential(super().model(), Transposed())
 
 
-class Turned(nn.Module):
+class Transposed(nn.Module):
     def forward(self, scores: Tensor) -> Tensor:
         return scores.transpose(1, 2)
 
@@ -214,12 +214,12 @@ def test_an_evaluation_is_a_mean_over_the_tokens_however_it_is_cut(task: Task, b
     assert mean == pytest.approx(plain(task, torch.arange(SAMPLES))[1], rel=1e-6)
 
 
-class Unweighable(Tagger):
+class InvalidWeight(Tagger):
     def loss(self, model: nn.Module, batch: Any) -> Weighted:
         return Weighted(model(batch[0]).sum(), float("nan"))
 
 
 def test_an_invalid_weight_is_rejected() -> None:
-    task = Unweighable()
+    task = InvalidWeight()
     with pytest.raises(MetricsInvalid, match=r"Task\.loss returned a weight of nan"):
         run(task, "gradient", {"weights": first(task)["weights"]}, epoch=0, block=0, batch_size=4)

@@ -132,7 +132,7 @@ def test_a_schedule_is_run_through_before_the_run(settings: Mapping[str, Any], s
         check_schedule(settings, SGD, steps)
 
 
-def test_a_schedule_that_lasts_is_taken() -> None:
+def test_a_schedule_that_covers_the_training_is_accepted() -> None:
     check_schedule(ONE_CYCLE, SGD, 10)
     check_schedule({"name": "StepLR", "step_size": 3}, SGD, 10**9)
 

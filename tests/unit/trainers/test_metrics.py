@@ -141,9 +141,9 @@ def test_an_evaluation_in_half_precision_is_near() -> None:
     params = {"model": {}, "split": "test", "start": 0, "count": SAMPLES}
     exact, half = (
         run_kind(
-            "evaluate", {"weights": weights()}, params, replace(Context(Screening(), 2), evaluation_precision=how)
+            "evaluate", {"weights": weights()}, params, replace(Context(Screening(), 2), evaluation_precision=precision)
         )[1]
-        for how in ("float32", "bfloat16")
+        for precision in ("float32", "bfloat16")
     )
     assert half["loss"] != exact["loss"]
     assert half["loss"] == pytest.approx(exact["loss"], rel=0.02)
@@ -292,7 +292,7 @@ def test_only_the_selection_metric_marks_a_trial_as_diverged(metric: str | None,
 
 
 @pytest.mark.parametrize(("samples", "raises"), [(3, False), (SAMPLES, True)])
-def test_a_summary_that_a_part_of_the_split_is_too_little_for_leaves_the_means(samples: int, raises: bool) -> None:
+def test_a_summary_that_fails_on_a_subset_keeps_the_mean_metrics(samples: int, raises: bool) -> None:
     params = {"draw": 0, "epoch": 0, "block": 0, "steps": 1, "start": 0, "count": samples, "batch_size": 10}
     params |= {"optimizer": {"name": "sgd", "lr": 0.1}, "clip_norm": None, "model": {}, "metric": "auc"}
     with pytest.raises(ValueError, match="one class") if raises else nullcontext():

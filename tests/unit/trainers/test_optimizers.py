@@ -55,11 +55,11 @@ def test_k_functional_steps_equal_k_live_ones(name: str, steps: int, seed: int, 
     live = model_for(name)
     optimizer_class: Any = OPTIMIZERS[name]
     groups = data.draw(st.sampled_from(GROUPS))
-    apart = [
+    differences = [
         {"params": [parameter], **next((own for match, own in groups.items() if fnmatchcase(called, match)), {})}
         for called, parameter in live.named_parameters()
     ]
-    optimizer = optimizer_class(apart, **options)
+    optimizer = optimizer_class(differences, **options)
     flat_model = FlatModel(model_for(name), torch.device("cpu"))
     flat_model.module.load_state_dict(live.state_dict())
     flat = flat_model.weights()[PARAMETERS]
@@ -152,16 +152,16 @@ def test_an_invalid_parameter_group_is_rejected(groups: list[dict[str, Any]], pa
 LION = "tests.support.custom_optimizers:Lion"
 
 
-@pytest.mark.parametrize("apart", [{"name": "muon", "lr": 0.02, "weight_decay": 0.1}, {"name": LION, "lr": 0.01}])
-def test_parameters_with_an_optimizer_of_their_own_take_its_steps(apart: dict[str, Any]) -> None:
+@pytest.mark.parametrize("differences", [{"name": "muon", "lr": 0.02, "weight_decay": 0.1}, {"name": LION, "lr": 0.01}])
+def test_parameters_with_an_optimizer_of_their_own_take_its_steps(differences: dict[str, Any]) -> None:
     """They equal two live optimizers, and a schedule changes only their learning rate."""
     torch.manual_seed(0)
     live = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2))
     flat_model = FlatModel(deepcopy(live), torch.device("cpu"))
     flat = flat_model.weights()[PARAMETERS]
-    settings = {"name": "sgd", "lr": 0.1, "momentum": 0.9, "groups": [{"match": "*.weight", **apart}]}
-    own: Any = Lion if apart["name"] == LION else OPTIMIZERS["muon"]
-    others = {name: value for name, value in apart.items() if name != "name"}
+    settings = {"name": "sgd", "lr": 0.1, "momentum": 0.9, "groups": [{"match": "*.weight", **differences}]}
+    own: Any = Lion if differences["name"] == LION else OPTIMIZERS["muon"]
+    others = {name: value for name, value in differences.items() if name != "name"}
     plain = [
         torch.optim.SGD([live[0].bias, live[1].bias], lr=0.1, momentum=0.9),
         own([live[0].weight, live[1].weight], **others),
@@ -172,7 +172,7 @@ def test_parameters_with_an_optimizer_of_their_own_take_its_steps(apart: dict[st
         gradient = torch.randn(len(flat))
         for parameter, part in zip(live.parameters(), flat_model.layout.views(gradient), strict=True):
             parameter.grad = part.clone()
-        for optimizer, lr in zip(plain, (0.1, apart["lr"]), strict=True):
+        for optimizer, lr in zip(plain, (0.1, differences["lr"]), strict=True):
             optimizer.param_groups[0]["lr"] = lr * factor
             optimizer.step()
         state = stepper.step(flat, gradient, state, options={"lr": 0.1 * factor, "momentum": 0.9})
@@ -259,7 +259,7 @@ def test_a_model_that_is_frozen_altogether_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", [*SUPPORTED, "SGD", "AdamW", LION])
-def test_every_name_is_taken_in_any_case(name: str) -> None:
+def test_optimizer_names_are_case_insensitive(name: str) -> None:
     check_optimizer({"name": name, "lr": 0.1})
 
 
@@ -280,7 +280,7 @@ def test_every_name_is_taken_in_any_case(name: str) -> None:
         ({"name": "tests.support.custom_optimizers:Lyon"}, "'Lyon'.*'Lion'"),
         ({"name": "tests.support.custom_optimizers:annotations"}, "subclass of torch.optim.Optimizer"),
         ({"name": "no.such:Lion"}, "module.* 'no'"),
-        ({"name": "tests.support.custom_optimizers:Forgetful"}, r"state_dict.*self\.steps"),
+        ({"name": "tests.support.custom_optimizers:UnsavedCounter"}, r"state_dict.*self\.steps"),
     ],
 )
 def test_unusable_optimizers_are_rejected_before_start(given_settings: dict[str, Any], pattern: str) -> None:
@@ -302,6 +302,7 @@ def test_a_step_that_raised_leaves_nothing_to_the_next() -> None:
     assert torch.equal(stepped, fresh)
 
 
+@pytest.mark.slow
 def test_validation_and_workers_do_not_import_slow_optional_modules() -> None:
     """Torch's compiler takes as long to import as torch.
 

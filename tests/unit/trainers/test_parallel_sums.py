@@ -15,7 +15,7 @@ from ripieno.trainers.tensors.deterministic_sums import CHUNK, squared_norm, wei
 
 
 @given(count=st.integers(0, 10**8), cores=st.integers(1, 64))
-def test_the_ranges_are_all_numbers_once_in_order_and_begin_with_a_chunk(count: int, cores: int) -> None:
+def test_ranges_cover_each_element_once_in_order_and_are_chunk_aligned(count: int, cores: int) -> None:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(thread_pools, "_count_cores", lambda: cores)
         ranges = thread_pools.map_ranges(count, CHUNK, lambda start, end: (start, end))

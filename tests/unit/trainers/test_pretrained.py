@@ -12,7 +12,7 @@ from torch import Tensor
 from ripieno.trainers import Context, Task, run_kind
 from ripieno.trainers.errors import WeightsMismatch
 from tests.support.invalid_tasks import Good
-from tests.support.pretrained_start_tasks import Confused, HeadAnew, Sliced
+from tests.support.pretrained_start_tasks import NewHead, Sliced, UnknownTensor
 
 SEED = 3
 
@@ -34,7 +34,7 @@ def test_tensors_that_a_task_omits_keep_their_initial_values() -> None:
     given = trained(4)
     torch.manual_seed(SEED)
     fresh = Good().model().state_dict()
-    ours = initialize(HeadAnew(), given)
+    ours = initialize(NewHead(), given)
     assert all(torch.equal(ours[name], given[name]) for name in ("0.weight", "0.bias"))
     assert all(torch.equal(ours[name], fresh[name]) for name in ("2.weight", "2.bias"))
 
@@ -50,10 +50,10 @@ def test_a_small_model_may_begin_with_slices_of_a_larger_one() -> None:
 
 def test_merge_sources_are_loaded_unchanged() -> None:
     given = trained(4)
-    ours = initialize(HeadAnew(), given, source=True)
+    ours = initialize(NewHead(), given, source=True)
     assert all(torch.equal(tensor, given[name]) for name, tensor in ours.items())
 
 
 def test_a_part_that_the_model_does_not_have_is_refused() -> None:
     with pytest.raises(WeightsMismatch, match=r"encoder\.weight"):
-        initialize(Confused(), trained(4))
+        initialize(UnknownTensor(), trained(4))

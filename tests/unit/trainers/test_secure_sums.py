@@ -32,9 +32,9 @@ def hidden(sites: list[str], staying: list[str]) -> tuple[Mapping[str, Party], M
 
 @given(st.sets(st.sampled_from(SITES), max_size=3), st.data())
 @settings(max_examples=20, deadline=None)
-def test_the_sum_covers_all_sites_that_answered(away: set[str], data: st.DataObject) -> None:
+def test_the_sum_covers_all_sites_that_answered(absent: set[str], data: st.DataObject) -> None:
     """Some sites drop out at each step, and four stay to the end."""
-    staying = [site for site in SITES if site not in away]
+    staying = [site for site in SITES if site not in absent]
     parties, numbers, masked = hidden(SITES, staying)
     present = data.draw(st.sets(st.sampled_from(staying), min_size=THRESHOLD))
     openers = data.draw(st.sets(st.sampled_from(sorted(present)), min_size=THRESHOLD))
@@ -65,9 +65,7 @@ def test_a_sum_is_opened_once_and_for_more_than_half_only() -> None:
     with pytest.raises(SecureSumRefused, match=r"at least 4 .*got 3"):
         parties["site-0"].reveal_shares(frozenset(SITES[:3]), frozenset(SITES[3:]))
     first = parties["site-0"].reveal_shares(all_sites, frozenset())
-    assert parties["site-0"].reveal_shares(all_sites, frozenset()) == first, (
-        "the server asks again what it has not heard"
-    )
+    assert parties["site-0"].reveal_shares(all_sites, frozenset()) == first, "a repeated request gets the same answer"
     with pytest.raises(SecureSumRefused, match="already revealed"):
         parties["site-0"].reveal_shares(all_sites - {"site-6"}, frozenset({"site-6"}))
     with pytest.raises(SecureSumRefused, match=r"threshold is 3, .* 7 sites"):

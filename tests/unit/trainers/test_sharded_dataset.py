@@ -24,7 +24,7 @@ from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 SIZES = [5, 1, 7, 4]
 
 
-class Noted:
+class ReadRecorder:
     """Records the order in which its parts are read."""
 
     def __init__(self) -> None:
@@ -40,18 +40,18 @@ class Noted:
 
 
 def test_samples_are_the_concatenation_of_all_parts() -> None:
-    shards = Shards(range(4), Noted().stream, SIZES)
+    shards = Shards(range(4), ReadRecorder().stream, SIZES)
     expected = [100 * part + number for part, size in enumerate(SIZES) for number in range(size)]
     assert [shards[index] for index in range(len(shards))] == expected
     assert shards[-1] == expected[-1]
-    in_tensors = Shards(range(4), Noted().tensors, SIZES)
+    in_tensors = Shards(range(4), ReadRecorder().tensors, SIZES)
     assert [int(in_tensors[index][0]) for index in range(len(shards))] == expected
     with pytest.raises(IndexError):
         shards[len(shards)]
 
 
 def test_an_epoch_has_every_sample_once_and_reads_every_part_once() -> None:
-    noted = Noted()
+    noted = ReadRecorder()
     shards = Shards(range(4), noted.stream, SIZES)
     torch.manual_seed(1)
     order = shards.shuffled(torch.arange(len(shards)))
@@ -97,7 +97,7 @@ def test_spooled_samples_equal_the_originals_after_one_read_per_shard(
     monkeypatch: pytest.MonkeyPatch, memory_bytes: int
 ) -> None:
     monkeypatch.setattr(sequential_sample_cache, "MEMORY_BYTES", memory_bytes)
-    noted, order = Noted(), torch.randperm(200, generator=torch.Generator().manual_seed(0))
+    noted, order = ReadRecorder(), torch.randperm(200, generator=torch.Generator().manual_seed(0))
     with sequential_sample_cache.open_random_access(
         Subset(Shards(range(4), noted.tensors, 50), order.tolist()), order[:90]
     ) as dataset:
@@ -109,7 +109,7 @@ def test_spooled_samples_equal_the_originals_after_one_read_per_shard(
 
 class Streamed(Task):
     def __init__(self) -> None:
-        self.noted = Noted()
+        self.noted = ReadRecorder()
 
     def model(self) -> nn.Module:
         return nn.Linear(1, 2)
@@ -149,7 +149,7 @@ def test_dp_sgd_rejects_a_custom_order_before_the_run_and_on_a_site() -> None:
         train_site(Ordered())
 
 
-def test_a_run_on_a_stream_is_that_on_the_same_data_in_memory_also_if_it_was_stopped(tmp_path: Path) -> None:
+def test_a_streamed_run_equals_an_in_memory_one_even_after_a_resume(tmp_path: Path) -> None:
     streamed, in_memory = (
         digits_spec(tmp_path, epochs=1.5).model_copy(update={"task": f"tests.support.sharded_task:{task}"})
         for task in ("Digits", "InMemory")

@@ -37,7 +37,7 @@ class Squared(Digits):
         return (model(inputs).squeeze(-1) - targets).square().mean()
 
 
-class Between(nn.Module):
+class TwoInputs(nn.Module):
     """A model of two inputs, which a loss of its own gives it."""
 
     def forward(self, one: Tensor, other: Tensor) -> Tensor:
@@ -68,8 +68,8 @@ NUMBERS = torch.arange(12.0).view(6, 2)
         (Squared(), nn.Identity(), (torch.rand(6, 6, 1), torch.randint(2, (6, 6)))),  # class numbers in another place
         (Words(), nn.Identity(), (torch.rand(6, 4, 4), torch.randint(4, (6, 4)))),  # an ambiguous class dimension
         (Digits(), nn.Identity(), (torch.rand(6, 3), torch.rand(6, 3))),  # probabilities
-        (Distance(), Between(), (NUMBERS, NUMBERS + 1)),
-        (Distance(), Between(), {"one": NUMBERS, "other": NUMBERS + 1}),
+        (Distance(), TwoInputs(), (NUMBERS, NUMBERS + 1)),
+        (Distance(), TwoInputs(), {"one": NUMBERS, "other": NUMBERS + 1}),
     ],
 )
 def test_if_accuracy_does_not_apply_the_default_metric_is_the_loss(task: Digits, model: nn.Module, batch: Any) -> None:

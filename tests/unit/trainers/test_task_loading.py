@@ -24,7 +24,7 @@ class Complete(Task):
     def model(self, width=3, *, depth): ...
     def data(self, split): ...
 
-class Wanting(Complete):
+class RequiredArgument(Complete):
     def __init__(self, folder): ...
 
 class Unfinished(Task):
@@ -62,7 +62,7 @@ def test_random_draws_at_import_are_equal_in_every_process(folder: Path) -> None
 import torch
 DRAWN = torch.rand(3)
 
-class Drawing(Complete):
+class RandomInConstructor(Complete):
     def __init__(self):
         self.own = torch.rand(3)
 """
@@ -71,7 +71,7 @@ class Drawing(Complete):
     for first in (True, False, True):
         if first:  # as in a new process
             sys.modules.pop("house_of_tasks.drawing", None)
-        task: Any = load_task("house_of_tasks.drawing:Drawing")
+        task: Any = load_task("house_of_tasks.drawing:RandomInConstructor")
         drawn.append([*task.own.tolist(), *sys.modules["house_of_tasks.drawing"].DRAWN.tolist()])
         torch.rand(1)
     torch.set_rng_state(before)
@@ -93,7 +93,7 @@ def test_the_example_is_a_task() -> None:
         ("house_of_tasks.good:Unrelated", "subclass of ripieno.Task"),
         ("house_of_tasks.good:Task", "subclass of ripieno.Task"),
         ("house_of_tasks.good:Unfinished", "Unfinished does not define data"),
-        ("house_of_tasks.good:Wanting", "__init__"),
+        ("house_of_tasks.good:RequiredArgument", "__init__"),
     ],
 )
 def test_an_invalid_task_path_is_rejected(given: str, fragment: str) -> None:

@@ -68,7 +68,7 @@ def test_equal_tensors_give_equal_bytes_whatever_their_order(value: dict[str, Te
 
 
 @given(values, st.data())
-def test_a_shortened_value_is_damaged(value: dict[str, Tensor], data: st.DataObject) -> None:
+def test_a_truncated_value_is_damaged(value: dict[str, Tensor], data: st.DataObject) -> None:
     whole = encoded(value)
     with pytest.raises(ValueDamaged):
         decode(whole[: data.draw(st.integers(0, len(whole) - 1))])
@@ -136,7 +136,7 @@ def test_tensors_are_aligned_to_their_elements() -> None:
         assert (tensor.data_ptr() - start) % tensor.element_size() == 0
 
 
-def test_a_tensor_that_is_not_contiguous_is_stored_as_it_looks() -> None:
+def test_a_noncontiguous_tensor_round_trips() -> None:
     value = {"a": torch.arange(6).view(2, 3).T}
     assert torch.equal(decode(encoded(value))["a"], value["a"])
 

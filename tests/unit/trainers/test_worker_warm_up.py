@@ -47,7 +47,7 @@ class Watched(Digits):
         return super().loss(model, batch)
 
 
-def test_a_gradient_after_it_is_the_same_to_the_bit() -> None:
+def test_warm_up_does_not_change_later_gradients() -> None:
     fresh, prepared = Training("dropout"), Training("dropout")
     run_kind("prepare", {}, PARAMS, prepared.context.for_work(-1))
     torch.rand(3)  # nor does anybody else's chance change it

@@ -25,12 +25,12 @@ class Pages:
     title = "some"
 
     def __init__(self, *contents: PageContent) -> None:
-        self._looks = iter(contents)
+        self._contents = iter(contents)
 
     def collect(self) -> PageContent:
-        if (look := next(self._looks, None)) is None:
+        if (content := next(self._contents, None)) is None:
             raise NoSuchPage("some", "")
-        return look
+        return content
 
 
 async def first(count: int, events: AsyncIterator[str]) -> Sequence[str]:

@@ -41,7 +41,7 @@ def observe_live() -> History:
 
 @pytest.mark.parametrize("failed_at", [None, 5, len(EVENT_BATCHES) - 1])
 @pytest.mark.parametrize("each", [1, 7])
-def test_followed_record_by_record_it_has_the_history_of_one_that_is_read_at_once(
+def test_incremental_reading_gives_the_same_history_as_reading_at_once(
     tmp_path: Path, failed_at: int | None, each: int
 ) -> None:
     follower: JournalFollower[History] | None = None

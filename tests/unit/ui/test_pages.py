@@ -30,7 +30,7 @@ from ripieno.orchestrator.ui.server import create_app
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.unit.cli.test_run_listing import append, make
 
-HERE = "http://127.0.0.1:7302"
+ORIGIN = "http://127.0.0.1:7302"
 WHY = "it needs 2 of 2 CPUs, of which 0 are free; it is next"
 EVIL = "<img src=x onerror=alert(1)>"
 
@@ -39,7 +39,7 @@ def source(state: Path) -> Source:
     return Source(state, lambda folder: f"said of {folder.name}")
 
 
-def browser(state: Path, *, visitors: bool = False, at: str = HERE) -> TestClient:
+def browser(state: Path, *, visitors: bool = False, at: str = ORIGIN) -> TestClient:
     """Return a client for a local or a remote user."""
     return TestClient(
         create_app(source(state), Authenticator(state) if visitors else None), base_url=at, follow_redirects=False
@@ -68,7 +68,7 @@ def test_a_run_without_a_controller_shows_metrics_and_curves(tmp_path: Path) -> 
     curves = RunPage(source(tmp_path), Client(tmp_path), run.run).collect().draw
     assert curves is not None
     assert [chart.title for chart in curves()[:2]] == ["loss by step", "loss by time"]
-    assert "<button" not in page, "nobody could do it"
+    assert "<button" not in page, "no action is possible without a controller"
 
 
 def test_a_search_shows_best_trials_and_plots_before_its_table_is_written(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_the_page_of_a_served_run_lists_connected_and_rejected_sites(tmp_path: P
     RejectionLog(files.rejection_log)("192.0.2.7", f"it shows {EVIL}")
     with browser(tmp_path) as visit:
         page = visit.get("/runs/r-1").text
-    rows = [page.partition(f'id="site-{who}"')[2].partition("</tr>")[0] for who in ("a", "b", "c", "192.0.2.7")]
+    rows = [page.partition(f'id="site-{site}"')[2].partition("</tr>")[0] for site in ("a", "b", "c", "192.0.2.7")]
     for row, expected in zip(
         rows, ("here", "gone: lost worker", "has not come", "turned away: it shows &lt;img"), strict=True
     ):
@@ -150,7 +150,7 @@ def test_cross_site_requests_change_nothing(queue: Queue, origin: str | None) ->
         sent = visit.post("/runs/sweep/cancel", headers={} if origin is None else {"origin": origin})
         assert sent.status_code == 403
         assert queue.get("sweep").wish is DesiredState.RUN
-        assert visit.post("/runs/sweep/cancel", headers={"origin": HERE}).status_code == 303
+        assert visit.post("/runs/sweep/cancel", headers={"origin": ORIGIN}).status_code == 303
         assert queue.get("sweep").wish is DesiredState.CANCEL
 
 
@@ -161,7 +161,7 @@ def test_a_waiting_run_shows_its_reason_and_can_be_prioritized_paused_and_resume
         page = visit.get("/runs/sweep").text
         assert WHY in page
         assert "the last word</pre>" in page
-        ours = {"origin": HERE}
+        ours = {"origin": ORIGIN}
         assert visit.post("/runs/sweep/priority", headers=ours, data={"number": "-5"}).status_code == 303
         assert queue.get("sweep").priority == -5
         visit.post("/runs/sweep/pause", headers=ours)
@@ -218,7 +218,7 @@ def test_without_a_controller_runs_are_shown_from_their_files(tmp_path: Path) ->
         assert (missing.status_code, "controller is unreachable" in missing.text) == (404, True)
 
 
-def test_a_run_that_takes_the_name_of_one_that_was_deleted_is_shown_and_not_that_one(tmp_path: Path) -> None:
+def test_a_new_run_replaces_a_deleted_one_of_the_same_name(tmp_path: Path) -> None:
     page = RunPage(source(tmp_path), Client(tmp_path), "again")
     for epochs in (0.2, 0.4):
         run = start(digits_spec(tmp_path, epochs=epochs), open_pool=open_inline_pool, name="again")

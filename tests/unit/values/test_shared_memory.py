@@ -106,7 +106,7 @@ def test_a_draft_is_computed_in_place(folder: SharedFolder, path: Path) -> None:
     assert not [entry for entry in path.iterdir() if entry.name not in (".owner", ".spare")]
 
 
-def test_a_draft_is_written_over_a_spare_that_this_process_knows(folder: SharedFolder, path: Path) -> None:
+def test_a_draft_reuses_a_spare_file_that_this_process_has_mapped(folder: SharedFolder, path: Path) -> None:
     inodes = []
     other = SharedFolder(path, create=False)
     for number in range(5):
@@ -199,13 +199,13 @@ def test_two_living_owners_cannot_have_one_folder(folder: SharedFolder, path: Pa
 
 def test_a_linked_value_is_not_written_over_when_its_first_folder_removes_it(folder: SharedFolder, path: Path) -> None:
     size_bytes = 1 << 17
-    with closing(SharedFolder(path.with_name("neighbour"), create=True)) as neighbour:
-        assert not neighbour.link("a", path)
+    with closing(SharedFolder(path.with_name("neighbour"), create=True)) as neighbor:
+        assert not neighbor.link("a", path)
         folder.write("a", [b"a" * size_bytes])
-        assert neighbour.link("a", path)
+        assert neighbor.link("a", path)
         folder.remove(["a"])
         folder.write("b", [b"b" * size_bytes])
-        assert neighbour.read("a") == b"a" * size_bytes
+        assert neighbor.read("a") == b"a" * size_bytes
 
 
 def test_joining_requires_an_existing_folder(path: Path) -> None:
@@ -346,7 +346,7 @@ def said_on_a_small_disk(program: str, folder: Path) -> list[str]:
     small = ["unshare", "--map-root-user", "--mount", "sh", "-c"]
     mount = 'mount -t tmpfs -o size=1m none "$0"'
     if subprocess.run([*small, mount, str(folder)], capture_output=True).returncode:
-        pytest.skip("this machine lets nobody mount a tmpfs in a namespace of their own")
+        pytest.skip("needs permission to mount a tmpfs in a user namespace")
     ran = subprocess.run(
         [*small, f'{mount} && exec "$@"', str(folder), sys.executable, "-c", program, str(folder)],
         capture_output=True,
@@ -407,12 +407,12 @@ def test_unfinished_writes_of_a_dead_process_can_be_freed(folder: SharedFolder, 
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
     subprocess.run([sys.executable, "-c", program, str(path)], check=False)
-    mine = folder.draft(LARGE)
+    own = folder.draft(LARGE)
     folder.abandon("ab")
     assert list(path.glob(".abc-*"))
     folder.abandon("abc")
     assert not list(path.glob(".abc-*"))
-    folder.publish("mine", mine)
+    folder.publish("mine", own)
     assert folder.names() == ["mine", "there"]
 
 

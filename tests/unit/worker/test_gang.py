@@ -20,10 +20,10 @@ from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, run_kind
 from tests.support.fork_server import get_fork_server
-from tests.support.gpt_task import Sleepy
+from tests.support.gpt_task import HangingRank
 from tests.support.two_host_worker import simulate_peer_host
 
-TASK = "tests.support.gpt_task:Sleepy"
+TASK = "tests.support.gpt_task:HangingRank"
 OPTIMIZER = {"name": "sgd", "lr": 0.1}
 PARAMS = {
     "blocks": [[0, 0, 2]],
@@ -54,7 +54,7 @@ def test_a_process_that_the_others_wait_for_is_named_with_its_line(
     values: SharedFolder, monkeypatch: pytest.MonkeyPatch, task: str, hosts: int, where: str
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))
-    weights = run_kind("init", {}, {"model": {}}, Context(Sleepy(), seed=1))[0]["weights"]
+    weights = run_kind("init", {}, {"model": {}}, Context(HangingRank(), seed=1))[0]["weights"]
     SharedValues(values).put(Ref("w"), weights)
     with ExitStack() as stack:
         peer_hosts = [stack.enter_context(simulate_peer_host(get_fork_server(), TASK)) for _ in range(1, hosts)]

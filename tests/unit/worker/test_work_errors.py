@@ -81,9 +81,9 @@ def test_a_missing_input_is_not_a_user_error(failing: Callable[[Work], object]) 
     assert raised.value.failure.cause is Cause.BAD_REPLY
 
 
-@pytest.mark.parametrize("how", ["strict", "warn"])
+@pytest.mark.parametrize("determinism", ["strict", "warn"])
 def test_a_differing_value_is_a_fault_only_for_deterministic_work(
-    how: Determinism,
+    determinism: Determinism,
 ) -> None:
     values, before = MemoryValues(), get_determinism()
     first = {"x": torch.ones(2)}
@@ -93,9 +93,9 @@ def test_a_differing_value_is_a_fault_only_for_deterministic_work(
         return {"out": {"x": torch.zeros(2)}}, {}
 
     execute = make_executor(values, Context(Good(), seed=0), another)
-    set_determinism(how)
+    set_determinism(determinism)
     try:
-        with pytest.raises(WorkFailed) if how == "strict" else nullcontext():
+        with pytest.raises(WorkFailed) if determinism == "strict" else nullcontext():
             execute(Work(3, 0, "any", {}, {}))
     finally:
         set_determinism(before)

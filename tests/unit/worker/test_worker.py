@@ -60,7 +60,7 @@ def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
     return {"out": Ref(f"{work.id}.out")}, {"loss": float("inf")}
 
 
-def test_getting_ready_is_as_quick_as_it_is_on_a_slow_worker_too() -> None:
+def test_an_injected_slowdown_does_not_delay_the_warm_up() -> None:
     settings = WorkerSettings(
         SessionCredentials("r-1", "", "/s", "/f"), "worker-0", slow_factor=5.0, delay=Pareto(1.5, 1.0)
     )

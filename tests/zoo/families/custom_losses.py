@@ -26,13 +26,13 @@ def mlp(inputs: int, outputs: int) -> nn.Sequential:
     return nn.Sequential(nn.Linear(inputs, 5), nn.Tanh(), nn.Linear(5, outputs))
 
 
-def pair(**parts: nn.Module) -> nn.Module:
+def module_dict(**parts: nn.Module) -> nn.Module:
     return nn.ModuleDict(parts)
 
 
-def adversarial(model: Any, batch: Batch) -> Tensor:
-    """Both players in one loss, the critic held still for the maker's part."""
-    real, maker, critic = batch[0], model["maker"], model["critic"]
+def gan_loss(model: Any, batch: Batch) -> Tensor:
+    """Generator and critic losses in one, with the critic detached in the generator's term."""
+    real, maker, critic = batch[0], model["generator"], model["critic"]
     fake = maker(torch.randn(len(real), 3, device=real.device))
     truth = real.new_ones(len(real), 1)
     of_critic = binary_cross_entropy_with_logits(critic(real), truth) + binary_cross_entropy_with_logits(
@@ -44,16 +44,16 @@ def adversarial(model: Any, batch: Batch) -> Tensor:
     return of_critic + of_maker
 
 
-def penalised(model: Any, batch: Batch) -> Tensor:
-    """Wasserstein, with the critic's gradient kept near one."""
-    real, fake = batch[0], model["maker"](torch.randn(len(batch[0]), 3, device=batch[0].device))
+def gradient_penalty_loss(model: Any, batch: Batch) -> Tensor:
+    """The WGAN-GP loss."""
+    real, fake = batch[0], model["generator"](torch.randn(len(batch[0]), 3, device=batch[0].device))
     mixed = torch.lerp(real, fake.detach(), torch.rand(len(real), 1, device=real.device)).requires_grad_()
     with torch.enable_grad():
         (slope,) = torch.autograd.grad(model["critic"](mixed).sum(), mixed, create_graph=True)
     return (model["critic"](fake) - model["critic"](real)).mean() + 10 * (slope.norm(dim=1) - 1).square().mean()
 
 
-def variational(model: Any, batch: Batch) -> Tensor:
+def vae_loss(model: Any, batch: Batch) -> Tensor:
     mean, log_variance = model["encoder"](batch[0]).chunk(2, dim=1)
     drawn = mean + torch.randn_like(mean) * (log_variance / 2).exp()
     divergence = (mean.square() + log_variance.exp() - 1 - log_variance).sum(dim=1).mean() / 2
@@ -81,11 +81,11 @@ class ArcFace(nn.Module):
         return 8 * angles.cos()
 
 
-def angular(model: Any, batch: Batch) -> Tensor:
+def arcface_loss(model: Any, batch: Batch) -> Tensor:
     return cross_entropy(model(*batch), batch[1])
 
 
-def denoised(model: Any, batch: Batch) -> Tensor:
+def diffusion_loss(model: Any, batch: Batch) -> Tensor:
     """The diffusion loss at a random time step."""
     times = torch.randint(1, 10, (len(batch[0]), 1), device=batch[0].device) / 10
     noise = torch.randn_like(batch[0])
@@ -93,7 +93,7 @@ def denoised(model: Any, batch: Batch) -> Tensor:
     return (model(torch.cat([noised, times], dim=1)) - noise).square().mean()
 
 
-def physical(model: Any, batch: Batch) -> Tensor:
+def pinn_loss(model: Any, batch: Batch) -> Tensor:
     """u'' = -u and u(0) = 1, by derivatives of the network."""
     with torch.enable_grad():
         at = batch[0].clone().requires_grad_()
@@ -103,27 +103,27 @@ def physical(model: Any, batch: Batch) -> Tensor:
     return (second + u).square().mean() + (model(u.new_zeros(1, 1)) - 1).square().mean()
 
 
-def flowing(model: Any, batch: Batch) -> Tensor:
-    """A neural ODE, by Euler's steps."""
+def neural_ode_loss(model: Any, batch: Batch) -> Tensor:
+    """A neural ODE, solved with Euler steps."""
     state = batch[0]
     for _ in range(4):
         state = state + 0.25 * model["field"](state)
     return cross_entropy(model["head"](state), batch[1])
 
 
-def mixed_densities(model: Any, batch: Batch) -> Tensor:
+def mixture_density_loss(model: Any, batch: Batch) -> Tensor:
     mean, scale = model(batch[0]).chunk(2, dim=1)
     return gaussian_nll_loss(mean, batch[1][:, None].float(), scale.exp())
 
 
-def predictive(model: Any, batch: Batch) -> Tensor:
+def simsiam_loss(model: Any, batch: Batch) -> Tensor:
     """SimSiam: the other view's gradient is stopped."""
     one, other = (model["body"](batch[0] + 0.1 * torch.randn_like(batch[0])) for _ in range(2))
     sides = (cosine_similarity(model["head"](a), b.detach()).mean() for a, b in ((one, other), (other, one)))
     return -sum(sides, start=torch.zeros(()))
 
 
-def weighted_tasks(model: Any, batch: Batch) -> Tensor:
+def multi_task_loss(model: Any, batch: Batch) -> Tensor:
     """Two heads, weighted by learned uncertainties."""
     hidden = model["body"](batch[0])
     losses = torch.stack(
@@ -149,7 +149,7 @@ class Experts(nn.Module):
         return outputs
 
 
-class SometimesUsed(nn.Module):
+class RandomBranches(nn.Module):
     """Its branches are chosen at random, and one is never used."""
 
     def __init__(self) -> None:
@@ -164,8 +164,8 @@ class SometimesUsed(nn.Module):
         return outputs
 
 
-def weights_of_tasks() -> nn.Module:
-    return pair(
+def multi_task_model() -> nn.Module:
+    return module_dict(
         body=nn.Linear(6, 5),
         one=nn.Linear(5, CLASSES),
         other=nn.Linear(5, 6),
@@ -174,18 +174,25 @@ def weights_of_tasks() -> nn.Module:
 
 
 CASES = [
-    ModelCase("gan", lambda: pair(maker=mlp(3, 6), critic=mlp(6, 1)), FEATURES, adversarial),
-    ModelCase("gan with gradient penalty", lambda: pair(maker=mlp(3, 6), critic=mlp(6, 1)), FEATURES, penalised),
-    ModelCase("vae", lambda: pair(encoder=mlp(6, 4), decoder=mlp(2, 6)), FEATURES, variational),
+    ModelCase("gan", lambda: module_dict(generator=mlp(3, 6), critic=mlp(6, 1)), FEATURES, gan_loss),
+    ModelCase(
+        "gan with gradient penalty",
+        lambda: module_dict(generator=mlp(3, 6), critic=mlp(6, 1)),
+        FEATURES,
+        gradient_penalty_loss,
+    ),
+    ModelCase("vae", lambda: module_dict(encoder=mlp(6, 4), decoder=mlp(2, 6)), FEATURES, vae_loss),
     ModelCase("contrastive", lambda: mlp(6, 4), FEATURES, contrastive),
-    ModelCase("stopped gradient", lambda: pair(body=mlp(6, 4), head=mlp(4, 4)), FEATURES, predictive),
+    ModelCase("stop-gradient", lambda: module_dict(body=mlp(6, 4), head=mlp(4, 4)), FEATURES, simsiam_loss),
     ModelCase("triplets", lambda: mlp(6, 4), FEATURES, triplets),
-    ModelCase("arcface", ArcFace, FEATURES, angular),
-    ModelCase("diffusion", lambda: mlp(7, 6), FEATURES, denoised),
-    ModelCase("physics-informed", lambda: mlp(1, 1), POINTS, physical),
-    ModelCase("neural ode", lambda: pair(field=mlp(6, 6), head=nn.Linear(6, CLASSES)), FEATURES, flowing),
-    ModelCase("mixture density", lambda: mlp(6, 2), FEATURES, mixed_densities),
-    ModelCase("several tasks", weights_of_tasks, FEATURES, weighted_tasks),
+    ModelCase("arcface", ArcFace, FEATURES, arcface_loss),
+    ModelCase("diffusion", lambda: mlp(7, 6), FEATURES, diffusion_loss),
+    ModelCase("physics-informed", lambda: mlp(1, 1), POINTS, pinn_loss),
+    ModelCase(
+        "neural ode", lambda: module_dict(field=mlp(6, 6), head=nn.Linear(6, CLASSES)), FEATURES, neural_ode_loss
+    ),
+    ModelCase("mixture density", lambda: mlp(6, 2), FEATURES, mixture_density_loss),
+    ModelCase("multi-task", multi_task_model, FEATURES, multi_task_loss),
     ModelCase("experts", Experts, FEATURES),
-    ModelCase("branches by chance", SometimesUsed, FEATURES),
+    ModelCase("random branches", RandomBranches, FEATURES),
 ]

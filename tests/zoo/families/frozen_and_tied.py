@@ -1,4 +1,4 @@
-"""Partly frozen models, tied ones, low-rank adaptation, and files that hold less than the model."""
+"""Partly frozen models, tied ones, low-rank adaptation, and incomplete state dicts."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def mlp(width: int = 5) -> nn.Sequential:
     return nn.Sequential(nn.Linear(6, width), nn.Tanh(), nn.Linear(width, CLASSES))
 
 
-def head_alone() -> nn.Module:
+def head_only() -> nn.Module:
     model = nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Linear(5, CLASSES))
     model[:2].requires_grad_(False)
     return model
 
 
-def biases_alone() -> nn.Module:
+def biases_only() -> nn.Module:
     model = mlp()
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name.endswith("bias"))
@@ -34,7 +34,7 @@ def biases_alone() -> nn.Module:
 
 
 class Adapter(nn.Module):
-    """Hands its optimizer the head alone, though the body requires gradients."""
+    """`parameters()` returns only the head, though the body requires gradients."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ class Backbone(nn.Module):
         return outputs
 
 
-class Forgetful(nn.Module):
+class BrokenLoad(nn.Module):
     """Cannot load its own `state_dict`."""
 
     def __init__(self) -> None:
@@ -143,7 +143,7 @@ class SameMemory(nn.Module):
 
 
 class ExtraState(nn.Module):
-    """Counts its calls beside the buffers."""
+    """Counts its calls in its extra state."""
 
     def __init__(self, as_tensor: bool) -> None:
         super().__init__()
@@ -161,7 +161,7 @@ class ExtraState(nn.Module):
         return outputs
 
 
-class Waves(nn.Module):
+class ComplexBuffer(nn.Module):
     def __init__(self, persistent: bool) -> None:
         super().__init__()
         self.register_buffer("shift", torch.exp(1j * torch.arange(4.0)), persistent=persistent)
@@ -172,7 +172,7 @@ class Waves(nn.Module):
         return outputs
 
 
-def unrolled(model: nn.Module, batch: Batch) -> Tensor:
+def loss_with_parameter_sum(model: nn.Module, batch: Batch) -> Tensor:
     return nn.functional.cross_entropy(model(batch[0]), batch[1]) + 0.01 * sum(p.sum() for p in model.parameters())
 
 
@@ -201,7 +201,7 @@ def on_meta() -> nn.Module:
         return mlp()
 
 
-def untouched_low_rank() -> nn.Module:
+def low_rank_mlp() -> nn.Module:
     return nn.Sequential(LowRank(6, 5), nn.Tanh(), LowRank(5, CLASSES))
 
 
@@ -209,20 +209,20 @@ CASES = [
     ModelCase("mlp", mlp, FEATURES),
     ModelCase("scripted", scripted, FEATURES),
     ModelCase("shared layer", Shared, FEATURES),
-    ModelCase("on meta", on_meta, FEATURES, refused=r"0\.weight.* meta"),
-    ModelCase("a term of all parameters", mlp, FEATURES, unrolled),
-    ModelCase("head alone", head_alone, FEATURES),
-    ModelCase("biases alone", biases_alone, FEATURES),
-    ModelCase("parameters() of the head alone", Adapter, FEATURES),
-    ModelCase("frozen half numbers", HalfPrecision, FEATURES),
-    ModelCase("merged in eval", untouched_low_rank, FEATURES),
+    ModelCase("on the meta device", on_meta, FEATURES, refused=r"0\.weight.* meta"),
+    ModelCase("regularizer over all parameters", mlp, FEATURES, loss_with_parameter_sum),
+    ModelCase("head only", head_only, FEATURES),
+    ModelCase("biases only", biases_only, FEATURES),
+    ModelCase("parameters() returns only the head", Adapter, FEATURES),
+    ModelCase("frozen bfloat16 body", HalfPrecision, FEATURES),
+    ModelCase("merged in eval", low_rank_mlp, FEATURES),
     ModelCase("tied autoencoder", TiedAutoencoder, FEATURES),
-    ModelCase("state_dict without the frozen", lambda: Backbone(frozen=True), FEATURES),
-    ModelCase("state_dict without a trained part", lambda: Backbone(frozen=False), FEATURES),
-    ModelCase("forgets its file", Forgetful, FEATURES, refused="weight differs.* loading"),
-    ModelCase("same memory", SameMemory, FEATURES, refused="one and other.* memory"),
+    ModelCase("state_dict omits a frozen part", lambda: Backbone(frozen=True), FEATURES),
+    ModelCase("state_dict omits a trained part", lambda: Backbone(frozen=False), FEATURES),
+    ModelCase("broken load_state_dict", BrokenLoad, FEATURES, refused="weight differs.* loading"),
+    ModelCase("parameters sharing storage", SameMemory, FEATURES, refused="one and other.* memory"),
     ModelCase("extra state, a tensor", lambda: ExtraState(True), FEATURES),
     ModelCase("extra state, a dict", lambda: ExtraState(False), FEATURES, refused="extra state.* dict"),
-    ModelCase("complex buffer", lambda: Waves(False), FEATURES),
-    ModelCase("complex buffer in the file", lambda: Waves(True), FEATURES, refused=r"shift .*torch\.complex64"),
+    ModelCase("complex buffer", lambda: ComplexBuffer(False), FEATURES),
+    ModelCase("persistent complex buffer", lambda: ComplexBuffer(True), FEATURES, refused=r"shift .*torch\.complex64"),
 ]

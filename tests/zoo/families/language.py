@@ -30,7 +30,7 @@ def case(name: str, model: str, data: Any = WORDS, loss: Any = language) -> Mode
 CASES = [
     case("gpt-2", "gpt2"),
     case("bert", "bert"),
-    case("distilbert under a head", "distilbert", loss=labels),
+    case("distilbert classifier", "distilbert", loss=labels),
     case("llama", "llama"),
     case("mixtral", "mixtral"),
     case("t5", "t5"),

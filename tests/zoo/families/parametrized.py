@@ -1,4 +1,4 @@
-"""Parameters that are computed from others, quantisation-aware training, and autograd functions of one's own."""
+"""Parameters that are computed from others, quantization-aware training, and custom autograd functions."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def symmetric() -> nn.Module:
     return nn.Sequential(layer, nn.Linear(6, CLASSES))
 
 
-class Quantised(nn.Module):
+class Quantized(nn.Module):
     """A layer prepared by torch.ao, whose weight and output are rounded to eight bits."""
 
     def __init__(self, per_channel: bool) -> None:
@@ -123,13 +123,13 @@ class Hypernetwork(nn.Module):
 
 CASES = [
     ModelCase("weight norm", lambda: with_first(parametrizations.weight_norm), FEATURES),
-    ModelCase("weight norm, as it was", lambda: with_first(old_weight_norm), FEATURES),
+    ModelCase("legacy weight norm", lambda: with_first(old_weight_norm), FEATURES),
     ModelCase("spectral norm", lambda: with_first(parametrizations.spectral_norm), FEATURES),
-    ModelCase("spectral norm, as it was", lambda: with_first(nn.utils.spectral_norm), FEATURES),
+    ModelCase("legacy spectral norm", lambda: with_first(nn.utils.spectral_norm), FEATURES),
     ModelCase("orthogonal", lambda: with_first(parametrizations.orthogonal), FEATURES),
     ModelCase("symmetric", symmetric, FEATURES),
-    ModelCase("quantised by tensor", lambda: Quantised(per_channel=False), FEATURES),
-    ModelCase("quantised by channel", lambda: Quantised(per_channel=True), FEATURES),
+    ModelCase("per-tensor QAT", lambda: Quantized(per_channel=False), FEATURES),
+    ModelCase("per-channel QAT", lambda: Quantized(per_channel=True), FEATURES),
     ModelCase("binary weights", lambda: with_first(lambda layer: Binary(6, 5)), FEATURES),
     ModelCase("gradient reversal", Adversarial, FEATURES),
     ModelCase("hypernetwork", Hypernetwork, FEATURES),

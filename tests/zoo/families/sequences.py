@@ -30,7 +30,7 @@ class Recurrent(nn.Module):
 
 
 class Cells(nn.Module):
-    """A cell in a loop, its gradient cut in the middle."""
+    """A cell in a loop, with truncated backpropagation."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Bag(nn.Module):
         return outputs
 
 
-class Aligned(nn.Module):
+class CtcModel(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.head = nn.Conv1d(3, 4, 3, padding=1)
@@ -66,7 +66,7 @@ class Aligned(nn.Module):
         return outputs
 
 
-def aligned(model: nn.Module, batch: Batch) -> Tensor:
+def ctc(model: nn.Module, batch: Batch) -> Tensor:
     scores = model(batch[0]).permute(2, 0, 1).log_softmax(2)
     lengths = torch.full((len(batch[0]),), 6)
     return ctc_loss(scores, batch[1][:, None] + 1, lengths, torch.ones_like(lengths))
@@ -101,8 +101,8 @@ class Packed(nn.Module):
         return outputs
 
 
-def uneven(generator: torch.Generator) -> Batch:
-    """Series, how long each is, and two targets."""
+def variable_length_series(generator: torch.Generator) -> Batch:
+    """Return series, their lengths and two targets."""
     series, classes = SERIES(generator)
     return series, torch.randint(1, 7, (SAMPLES,), generator=generator), classes, series.mean(dim=(1, 2))
 
@@ -114,7 +114,7 @@ def packed(samples: list[Any]) -> dict[str, Any]:
     return {"series": pack_sequence(cut, enforce_sorted=False), "targets": targets}
 
 
-def of_both_targets(model: nn.Module, batch: Any) -> Tensor:
+def two_target_loss(model: nn.Module, batch: Any) -> Tensor:
     outputs, targets = model(batch["series"]), batch["targets"]
     return cross_entropy(outputs, targets["class"]) + (outputs[:, 0] - targets["mean"]).square().mean()
 
@@ -122,7 +122,7 @@ def of_both_targets(model: nn.Module, batch: Any) -> Tensor:
 NORMS = "words.weight was modified in the forward"
 
 
-class Listed(nn.Module):
+class NestedLists(nn.Module):
     """Blocks in nested lists: one is repeated, one is tied to an outside layer, and one has experts."""
 
     def __init__(self) -> None:
@@ -143,8 +143,8 @@ class Listed(nn.Module):
         return x
 
 
-class Towers(nn.Module):
-    """Used by a method of its own, with a temperature that is a single number, as CLIP is."""
+class CustomEncode(nn.Module):
+    """Called through `encode`, with a scalar temperature parameter, like CLIP."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -157,30 +157,30 @@ class Towers(nn.Module):
         return x / self.temperature
 
 
-def encoded(model: Towers, batch: Batch) -> Tensor:
+def encode_loss(model: CustomEncode, batch: Batch) -> Tensor:
     return nn.functional.cross_entropy(model.encode(batch[0]), batch[1])
 
 
-def decayed(model: Towers, batch: Batch) -> Tensor:
-    return encoded(model, batch) + 0.1 * sum(parameter.square().sum() for parameter in model.parameters())
+def encode_loss_with_l2(model: CustomEncode, batch: Batch) -> Tensor:
+    return encode_loss(model, batch) + 0.1 * sum(parameter.square().sum() for parameter in model.parameters())
 
 
 CASES = [
-    ModelCase("lists of blocks", Listed, labeled(6)),
-    ModelCase("a method in place of forward", Towers, labeled(6), encoded),
-    ModelCase("a term of the parameters of blocks", Towers, labeled(6), decayed),
+    ModelCase("nested module lists", NestedLists, labeled(6)),
+    ModelCase("encode instead of forward", CustomEncode, labeled(6), encode_loss),
+    ModelCase("regularizer over block parameters", CustomEncode, labeled(6), encode_loss_with_l2),
     ModelCase("lstm", lambda: Recurrent(nn.LSTM, num_layers=2, dropout=0.2), SERIES),
-    ModelCase("gru, both ways", lambda: Recurrent(nn.GRU, bidirectional=True), SERIES),
+    ModelCase("bidirectional gru", lambda: Recurrent(nn.GRU, bidirectional=True), SERIES),
     ModelCase("rnn", lambda: Recurrent(nn.RNN), SERIES),
     ModelCase("lstm with projection", lambda: Recurrent(nn.LSTM, proj_size=2), SERIES),
-    ModelCase("sequences of any length, two targets", Packed, uneven, of_both_targets, collate=packed),
+    ModelCase("packed sequences, two targets", Packed, variable_length_series, two_target_loss, collate=packed),
     ModelCase("cell in a loop", Cells, SERIES),
-    ModelCase("ctc", Aligned, SERIES, aligned),
+    ModelCase("ctc", CtcModel, SERIES, ctc),
     ModelCase("embedding with padding", lambda: Bag(nn.Embedding(11, 4, padding_idx=0)), WORDS),
     ModelCase("embedding bag", lambda: Bag(nn.EmbeddingBag(11, 4)), offsets),
     ModelCase("embedding with max_norm", lambda: Bag(nn.Embedding(11, 4, max_norm=0.5)), WORDS, changes=NORMS),
     ModelCase("embedding within its max_norm", lambda: Bag(nn.Embedding(11, 4, max_norm=99.0)), WORDS),
     ModelCase("graph", lambda: Graph(persistent=False), SERIES),
-    ModelCase("graph in the file", lambda: Graph(persistent=True), SERIES, refused="adjacency is sparse"),
+    ModelCase("persistent sparse buffer", lambda: Graph(persistent=True), SERIES, refused="adjacency is sparse"),
     ModelCase("lazy", lambda: nn.Sequential(nn.Flatten(), nn.LazyLinear(3)), SERIES, refused="lazy module"),
 ]

@@ -14,7 +14,7 @@ from tests.zoo.model_case import CLASSES, Batch, ModelCase, labeled
 FEATURES = labeled(6)
 
 
-class Assigned(nn.Module):
+class ReassignedBuffers(nn.Module):
     """Replaces its mean buffer with a new tensor in each step."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ def reconstruct(model: nn.Module, batch: Batch) -> Tensor:
 
 
 class Queue(nn.Module):
-    """Keys of earlier batches, in a ring."""
+    """A ring buffer of keys from earlier batches, as in MoCo."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -93,12 +93,12 @@ class Queue(nn.Module):
         return scores
 
 
-def against_queue(model: nn.Module, batch: Batch) -> Tensor:
+def queue_loss(model: nn.Module, batch: Batch) -> Tensor:
     return cross_entropy(model(batch[0]), batch[0].new_zeros(len(batch[0]), dtype=torch.long))
 
 
 class TeacherOfBuffers(nn.Module):
-    """The teacher follows the student, in buffers."""
+    """An EMA teacher stored in buffers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -109,39 +109,39 @@ class TeacherOfBuffers(nn.Module):
         with torch.no_grad():
             if self.training:
                 self.teacher.lerp_(self.student.weight, 0.1)
-            aim = x @ self.teacher.T
-        outputs: Tensor = (self.student(x + 0.1 * torch.randn_like(x)) - aim).square().mean()
+            target = x @ self.teacher.T
+        outputs: Tensor = (self.student(x + 0.1 * torch.randn_like(x)) - target).square().mean()
         return outputs
 
 
 class Teacher(nn.Module):
-    """A teacher that follows the student in frozen parameters: through `.data`, in place, or by assignment."""
+    """An EMA teacher in frozen parameters, updated through `.data`, in place, or by assignment."""
 
-    def __init__(self, how: str) -> None:
+    def __init__(self, mode: str) -> None:
         super().__init__()
-        self.student, self.how = nn.Linear(6, 4), how
+        self.student, self.mode = nn.Linear(6, 4), mode
         self.teacher = copy.deepcopy(self.student).requires_grad_(False)
 
     def forward(self, x: Tensor) -> Tensor:
-        for mine, its in zip(self.teacher.parameters(), self.student.parameters(), strict=True):
-            followed = 0.9 * mine.data + 0.1 * (its.data + 0.01)
-            if self.how == "data":
-                mine.data = followed
-            elif self.how == "in place":
-                mine.data.copy_(followed)
-        if self.how == "anew":
+        for teacher, student in zip(self.teacher.parameters(), self.student.parameters(), strict=True):
+            followed = 0.9 * teacher.data + 0.1 * (student.data + 0.01)
+            if self.mode == "data":
+                teacher.data = followed
+            elif self.mode == "in place":
+                teacher.data.copy_(followed)
+        if self.mode == "reassign":
             self.teacher.weight = nn.Parameter(self.teacher.weight.data * 0.9, requires_grad=False)
         outputs: Tensor = (self.student(x) - self.teacher(x)).square().mean()
         return outputs
 
 
-def own_loss(model: Any, batch: Batch) -> Tensor:
+def output_as_loss(model: Any, batch: Batch) -> Tensor:
     loss: Tensor = model(batch[0])
     return loss
 
 
 class Prototypes(nn.Module):
-    """Normalised before use, in place or through `.data`."""
+    """Prototypes that are normalized before use, in place or through `.data`."""
 
     def __init__(self, in_place: bool) -> None:
         super().__init__()
@@ -184,31 +184,31 @@ class Flattened(nn.Module):
         return outputs
 
 
-class Late(nn.Module):
-    """Makes something in its first forward."""
+class LateRegistration(nn.Module):
+    """Adds a layer or buffer in its first forward pass."""
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, variant: str) -> None:
         super().__init__()
-        self.head, self.what = nn.Linear(6, CLASSES), what
+        self.head, self.variant = nn.Linear(6, CLASSES), variant
         self.register_buffer("history", torch.zeros(0, 6))
         self.register_buffer("nothing", None)
 
     def forward(self, x: Tensor) -> Tensor:
-        if self.what == "layer" and not hasattr(self, "extra"):
+        if self.variant == "layer" and not hasattr(self, "extra"):
             self.extra = nn.Linear(6, CLASSES)
-        if self.what == "buffer":
+        if self.variant == "buffer":
             self.register_buffer("shift", x.mean(dim=0))
-        if self.what == "none":
+        if self.variant == "none":
             self.nothing = x.mean(dim=0)
-        if self.what == "cache":
+        if self.variant == "cache":
             self.register_buffer("cache", x.mean(dim=0), persistent=False)
-        if self.what == "history":
+        if self.variant == "history":
             self.history = torch.cat([self.history, x.detach()])[-5:]
         outputs: Tensor = self.head(x)
         return outputs
 
 
-class Parted(nn.Module):
+class UntiedBuffers(nn.Module):
     """Has one buffer under two names, one of which is replaced in the first step."""
 
     def __init__(self) -> None:
@@ -223,25 +223,25 @@ class Parted(nn.Module):
         return outputs
 
 
-class Outside(nn.Module):
+class HiddenState(nn.Module):
     """Depends on state that is neither a parameter nor saved."""
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, variant: str) -> None:
         super().__init__()
-        self.head, self.what, self.calls = nn.Linear(6, CLASSES), what, 0
+        self.head, self.variant, self.calls = nn.Linear(6, CLASSES), variant, 0
         self.drawn, self.fused = torch.randn(6), torch.zeros(0)
         self.register_buffer("mean", torch.zeros(6), persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
-        if self.what == "count":
+        if self.variant == "count":
             self.calls += self.training
             x = x / (1 + 0.01 * self.calls)
-        if self.what == "drawn":
+        if self.variant == "drawn":
             x = x * self.drawn
-        if self.what == "mean":
+        if self.variant == "mean":
             self.mean.lerp_(x.mean(dim=0), 0.1)
             x = x - self.mean
-        if self.what == "fused":  # in eval mode, until it is trained again
+        if self.variant == "fused":  # in eval mode, until it is trained again
             self.fused = self.fused if len(self.fused) and not self.training else self.head.weight.detach().clone()
             return x @ self.fused.T + self.head(x)
         outputs: Tensor = self.head(x)
@@ -259,44 +259,65 @@ class Unfreezing(nn.Module):
         return outputs
 
 
-def late(what: str) -> Any:
-    return lambda: Late(what)
+def late(variant: str) -> Any:
+    return lambda: LateRegistration(variant)
 
 
-def outside(name: str, what: str) -> ModelCase:
-    return ModelCase(name, lambda: Outside(what), FEATURES, outside=True)
+def hidden_state_case(name: str, variant: str) -> ModelCase:
+    return ModelCase(name, lambda: HiddenState(variant), FEATURES, hidden_state=True)
 
 
 FROZEN = r"teacher\.weight is frozen.* modified"
 VIEW = r"before shares memory with head\.weight"
-MOVED = "was modified in the forward"
+MODIFIED = "was modified in the forward"
 
 CASES = [
-    ModelCase("buffers assigned anew", Assigned, FEATURES),
+    ModelCase("reassigned buffers", ReassignedBuffers, FEATURES),
     ModelCase("buffers that are views", lambda: Aliased(False), FEATURES),
-    ModelCase("buffer in a weight's memory", lambda: Aliased(True), FEATURES, changes=VIEW, locally_too=True),
+    ModelCase("buffer aliasing a weight", lambda: Aliased(True), FEATURES, changes=VIEW, fails_locally=True),
     ModelCase("codebook", Codebook, FEATURES, reconstruct),
-    ModelCase("queue", Queue, FEATURES, against_queue),
-    ModelCase("teacher in buffers", TeacherOfBuffers, FEATURES, own_loss),
-    ModelCase("teacher through data", lambda: Teacher("data"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
-    ModelCase("teacher in place", lambda: Teacher("in place"), FEATURES, own_loss, changes=FROZEN, locally_too=True),
+    ModelCase("queue", Queue, FEATURES, queue_loss),
+    ModelCase("teacher in buffers", TeacherOfBuffers, FEATURES, output_as_loss),
     ModelCase(
-        "teacher anew", lambda: Teacher("anew"), FEATURES, own_loss, changes="weight was replaced", locally_too=True
+        "teacher updated through .data",
+        lambda: Teacher("data"),
+        FEATURES,
+        output_as_loss,
+        changes=FROZEN,
+        fails_locally=True,
     ),
-    ModelCase("prototypes in place", lambda: Prototypes(True), FEATURES, changes=f"prototypes {MOVED}"),
-    ModelCase("prototypes through data", lambda: Prototypes(False), FEATURES, changes=f"prototypes {MOVED}"),
-    ModelCase("clipped", lambda: Clipped(0.05), FEATURES, changes=rf"critic\.weight {MOVED}"),
-    ModelCase("clipped far out", lambda: Clipped(50.0), FEATURES),
-    ModelCase("moved in memory", Flattened, FEATURES),
-    ModelCase("layer made late", late("layer"), FEATURES, changes=r"extra\.weight was added", locally_too=True),
-    ModelCase("buffer made late", late("buffer"), FEATURES, changes="shift was added", locally_too=True),
-    ModelCase("buffer out of none", late("none"), FEATURES, changes="nothing was added", locally_too=True),
-    ModelCase("cache made late", late("cache"), FEATURES),
-    ModelCase("growing buffer", late("history"), FEATURES, changes=r"history .* shape \[\d, 6\]", locally_too=True),
-    ModelCase("buffers parted", Parted, FEATURES, changes="start .*untied.* mean", locally_too=True),
-    outside("count of its calls", "count"),
-    outside("drawn attribute", "drawn"),
-    outside("mean in no file", "mean"),
-    outside("fused in eval", "fused"),
-    ModelCase("unfrozen later", Unfreezing, FEATURES, changes=r"body\.weight was unfrozen", locally_too=True),
+    ModelCase(
+        "teacher updated in place",
+        lambda: Teacher("in place"),
+        FEATURES,
+        output_as_loss,
+        changes=FROZEN,
+        fails_locally=True,
+    ),
+    ModelCase(
+        "teacher reassigned",
+        lambda: Teacher("reassign"),
+        FEATURES,
+        output_as_loss,
+        changes="weight was replaced",
+        fails_locally=True,
+    ),
+    ModelCase("prototypes in place", lambda: Prototypes(True), FEATURES, changes=f"prototypes {MODIFIED}"),
+    ModelCase("prototypes through .data", lambda: Prototypes(False), FEATURES, changes=f"prototypes {MODIFIED}"),
+    ModelCase("weight clipping", lambda: Clipped(0.05), FEATURES, changes=rf"critic\.weight {MODIFIED}"),
+    ModelCase("inactive weight clipping", lambda: Clipped(50.0), FEATURES),
+    ModelCase("reallocated weights", Flattened, FEATURES),
+    ModelCase(
+        "layer added in forward", late("layer"), FEATURES, changes=r"extra\.weight was added", fails_locally=True
+    ),
+    ModelCase("buffer added in forward", late("buffer"), FEATURES, changes="shift was added", fails_locally=True),
+    ModelCase("None buffer set in forward", late("none"), FEATURES, changes="nothing was added", fails_locally=True),
+    ModelCase("cache added in forward", late("cache"), FEATURES),
+    ModelCase("growing buffer", late("history"), FEATURES, changes=r"history .* shape \[\d, 6\]", fails_locally=True),
+    ModelCase("untied buffers", UntiedBuffers, FEATURES, changes="start .*untied.* mean", fails_locally=True),
+    hidden_state_case("call counter", "count"),
+    hidden_state_case("random attribute", "drawn"),
+    hidden_state_case("non-persistent running mean", "mean"),
+    hidden_state_case("fused in eval", "fused"),
+    ModelCase("unfrozen later", Unfreezing, FEATURES, changes=r"body\.weight was unfrozen", fails_locally=True),
 ]

@@ -1,4 +1,4 @@
-"""Convolutions, their normalisations, and transformers over patches."""
+"""Convolutions, their normalization layers, and transformers over patches."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class FrozenNorm(nn.Module):
         return outputs
 
 
-class Patches(nn.Module):
+class VisionTransformer(nn.Module):
     """A small vision transformer."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class Patches(nn.Module):
         return outputs
 
 
-class Hourglass(nn.Module):
+class UNet(nn.Module):
     """A U-Net with one skip."""
 
     def __init__(self) -> None:
@@ -102,13 +102,13 @@ def channels_last() -> nn.Module:
 CASES = [
     ModelCase("convolutions", lambda: body(nn.ReLU(), nn.Dropout(0.3)), IMAGES),
     ModelCase("batch norm", lambda: body(Residual(nn.BatchNorm2d(4))), IMAGES),
-    ModelCase("batch norm of cumulative mean", lambda: body(Residual(nn.BatchNorm2d(4, momentum=None))), IMAGES),
+    ModelCase("batch norm with momentum=None", lambda: body(Residual(nn.BatchNorm2d(4, momentum=None))), IMAGES),
     ModelCase("group norm", lambda: body(Residual(nn.GroupNorm(2, 4))), IMAGES),
     ModelCase("instance norm", lambda: body(nn.InstanceNorm2d(4, affine=True, track_running_stats=True)), IMAGES),
     ModelCase("squeeze and excite", lambda: body(SqueezeExcite(), nn.Conv2d(4, 4, 3, padding=1, groups=4)), IMAGES),
     ModelCase("stochastic depth", lambda: body(*(StochasticDepth(nn.GroupNorm(1, 4)) for _ in range(3))), IMAGES),
     ModelCase("frozen batch norm", FrozenNorm, IMAGES),
-    ModelCase("vision transformer", Patches, IMAGES),
-    ModelCase("u-net", Hourglass, IMAGES, reconstruct),
+    ModelCase("vision transformer", VisionTransformer, IMAGES),
+    ModelCase("u-net", UNet, IMAGES, reconstruct),
     ModelCase("channels last", channels_last, IMAGES),
 ]

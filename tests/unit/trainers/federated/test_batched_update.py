@@ -27,7 +27,7 @@ DIRICHLET = {"kind": "dirichlet", "clients": 6, "seed": 1, "alpha": 0.3, "minimu
 SGD, ADAM = {"name": "sgd", "lr": 0.1, "momentum": 0.9}, {"name": "adamw", "lr": 0.01, "weight_decay": 0.1}
 
 
-class Centred(nn.Module):
+class Centered(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         return inputs - inputs.mean(0)
 
@@ -53,7 +53,7 @@ def large_convolutions(flatten: nn.Module) -> nn.Module:
 
 MODELS: Mapping[str, Any] = {
     "linear": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10)),
-    "perceptron": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10)),
+    "mlp": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10)),
     "convolutions": lambda: nn.Sequential(
         nn.Conv2d(1, 6, 3), nn.GroupNorm(2, 6), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(54, 10)
     ),
@@ -63,7 +63,7 @@ MODELS: Mapping[str, Any] = {
     "large and counting": lambda: nn.Sequential(nn.Flatten(), Counting(), nn.Linear(64, 1000), nn.Linear(1000, 10)),
     "large convolutions": lambda: large_convolutions(nn.Flatten()),
     "large convolutions, viewed": lambda: large_convolutions(Viewing()),
-    "centred": lambda: nn.Sequential(nn.Flatten(), Centred(), nn.Linear(64, 10)),
+    "centred": lambda: nn.Sequential(nn.Flatten(), Centered(), nn.Linear(64, 10)),
     "counting": lambda: nn.Sequential(nn.Flatten(), Counting(), nn.Linear(64, 10)),
 }
 
@@ -79,7 +79,7 @@ class Small(Task):
 
     ignoring = False
 
-    def model(self, name: str = "perceptron") -> nn.Module:
+    def model(self, name: str = "mlp") -> nn.Module:
         model: nn.Module = MODELS[name]()
         return model
 
@@ -147,7 +147,7 @@ def require_equal(task: Task, model: str, request: Mapping[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("optimizer", [SGD, ADAM], ids=["sgd", "adamw"])
-@pytest.mark.parametrize("model", ["linear", "perceptron", "convolutions"])
+@pytest.mark.parametrize("model", ["linear", "mlp", "convolutions"])
 def test_clients_end_where_each_would_end_alone(model: str, optimizer: Mapping[str, Any]) -> None:
     require_equal(Small(), model, settings(model, optimizer))
 
@@ -192,8 +192,8 @@ def test_a_large_model_with_running_statistics_is_still_rejected() -> None:
 MORE: Mapping[str, Any] = {
     "held near the first weights": (Small, {"proximal": 0.5}),
     "without the last batch": (Small, {"drop_last": True}),
-    "one sample at a time, of which some count nothing": (Ignoring, {"batch_size": 1, "epochs": 1}),
-    "a loss of their own, with weights": (OwnLoss, {"batch_size": 2, "epochs": 1}),
+    "batches of one, some with zero weight": (Ignoring, {"batch_size": 1, "epochs": 1}),
+    "a custom weighted loss": (OwnLoss, {"batch_size": 2, "epochs": 1}),
     "batches of their own": (OwnBatches, {}),
 }
 
@@ -201,7 +201,7 @@ MORE: Mapping[str, Any] = {
 @pytest.mark.parametrize("case", MORE)
 def test_clients_with_other_settings_match_too(case: str) -> None:
     task, more = MORE[case]
-    require_equal(task(), "perceptron", settings("perceptron", ADAM, **more))
+    require_equal(task(), "mlp", settings("mlp", ADAM, **more))
 
 
 def test_dropout_draws_for_each_client_and_from_the_seed() -> None:
@@ -216,8 +216,8 @@ def test_dropout_draws_for_each_client_and_from_the_seed() -> None:
 def test_the_summed_updates_give_the_weighted_mean_of_the_countable_clients(model: str) -> None:
     context = Context(Exploding(), seed=3)
     weights, request = first(context, model), settings(model, SGD)
-    (apart, metrics), (whole, same) = (
-        together(context, weights, {**request, "summed": how}) for how in ("", "weighted")
+    (separate, metrics), (whole, same) = (
+        together(context, weights, {**request, "summed": summed}) for summed in ("", "weighted")
     )
     assert same == pytest.approx(metrics, nan_ok=True)
     counted = [
@@ -236,12 +236,12 @@ def test_the_summed_updates_give_the_weighted_mean_of_the_countable_clients(mode
     params = {**rule, "model": {"name": model}, "updates": counted}
     (one, values), (other, same) = (
         run_kind("combine", {**weights, f"{name}.{FIRST_ID}": value}, params, context.for_work(99))
-        for (name, value) in [*apart.items(), *whole.items()]
+        for (name, value) in [*separate.items(), *whole.items()]
     )
     torch.testing.assert_close(other["weights"], one["weights"], rtol=2**-23, atol=0)
     compared = ("counted", "samples", "dropped", "update_norm", "sum_norm2")
     assert [same[name] for name in compared] == pytest.approx([values[name] for name in compared], rel=1e-4)
-    deltas = apart["updates"][PARAMETERS].double() - weights["weights"][PARAMETERS]
+    deltas = separate["updates"][PARAMETERS].double() - weights["weights"][PARAMETERS]
     heavy = torch.stack([deltas[one["id"] - FIRST_ID] * one["weight"] for one in counted])
     lengths, two = heavy.norm(dim=1), ~torch.eye(len(counted), dtype=torch.bool)
     cosine = (heavy @ heavy.T)[two].sum() / torch.outer(lengths, lengths)[two].sum()

@@ -45,6 +45,7 @@ def test_the_noise_has_the_requested_deviation_and_never_repeats() -> None:
     assert abs(float(torch.corrcoef(torch.stack([one, other]))[0, 1])) < 0.02
 
 
+@pytest.mark.slow
 def test_the_bound_follows_the_quantile_of_the_norms() -> None:
     privacy = Privacy(clip_norm=0.1, noise_multiplier=0.0, expected=101, quantile=0.5)
     updates = [

@@ -46,7 +46,7 @@ def test_without_noise_a_step_is_the_mean_of_the_clipped_gradients(clip_norm: fl
     assert clipped == longer / len(SAMPLES) == (clip_norm == 0.5)
 
 
-def test_a_sample_moves_the_sum_by_its_own_gradient_alone_also_where_buffers_learn_from_it() -> None:
+def test_a_sample_affects_only_its_own_gradient_even_if_it_updates_buffers() -> None:
     context = Context(Codebook(), 0)
     model, weights = context.model({}), run_kind("init", {}, {"model": {}}, context)[0]["weights"]
 

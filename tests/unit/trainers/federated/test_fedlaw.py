@@ -43,8 +43,8 @@ class NearTarget:
     sign: float = 1.0  # -1 learns away from the target
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
-        away = weights[PARAMETERS] - self.target
-        return away.square().sum().item(), 2 * self.sign * away
+        offset = weights[PARAMETERS] - self.target
+        return offset.square().sum().item(), 2 * self.sign * offset
 
     def judge(self, weights: Tensors) -> ProxyScore:
         return ProxyScore((weights[PARAMETERS] - self.target).square().sum().item(), next(self.accuracies), 200)
@@ -161,6 +161,7 @@ def test_a_clamped_scale_is_reported(limit: float, clamped: float) -> None:
     assert combined.metrics["clamped"] == clamped
 
 
+@pytest.mark.slow
 def test_a_few_non_iid_clients_per_round_do_not_stall_training() -> None:
     rules = {
         "fedavg": FEDAVG,
@@ -185,7 +186,7 @@ def test_the_scale_grows_or_shrinks_to_where_the_loss_is_least() -> None:
 
 
 @pytest.mark.parametrize("epochs", [1, 20])
-def test_a_normalised_models_buffers_are_averaged_by_the_shares_and_never_scaled(epochs: int) -> None:
+def test_a_normalized_models_buffers_are_averaged_by_the_shares_and_never_scaled(epochs: int) -> None:
     federation = Federation({**FEDLAW, "epochs": epochs, "lr": 0.1}, architecture="batch norm", alpha=0.3)
     sent: dict[int, tuple[str, float, Tensors]] = {}
     for client in range(4):
@@ -222,6 +223,7 @@ def test_a_client_whose_labels_are_wrong_loses_its_share() -> None:
     assert metrics["proxy_loss_after"] < metrics["proxy_loss_before"]
 
 
+@pytest.mark.slow
 def test_learning_on_the_proxy_helps_non_iid_clients() -> None:
     accuracies = {}
     for rule in (FEDAVG, FEDLAW, {"name": "fine_tuning"}):

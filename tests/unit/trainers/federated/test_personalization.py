@@ -54,6 +54,6 @@ def test_personal_and_sent_parameters_together_are_the_trained_model() -> None:
     parts, _ = trained(federation, HEAD)
     whole, _ = trained(federation, ["*"])
     head = len(parts["own"][PARAMETERS])
-    together = torch.cat([parts["update"][PARAMETERS][:-head], parts["own"][PARAMETERS]])
-    assert torch.equal(together, whole["own"][PARAMETERS])
+    joined = torch.cat([parts["update"][PARAMETERS][:-head], parts["own"][PARAMETERS]])
+    assert torch.equal(joined, whole["own"][PARAMETERS])
     assert torch.equal(whole["update"][PARAMETERS], federation.weights[PARAMETERS])

@@ -57,11 +57,11 @@ def test_median_and_trimmed_mean_are_numpys_and_scipys(numbers: list[list[float]
     ],
     ids=lambda rule: str(rule["name"]),
 )
-@pytest.mark.parametrize("far", [50.0, 1e12])
-def test_two_arbitrary_outliers_of_nine_cannot_move_the_result_far(rule: dict[str, Any], far: float) -> None:
+@pytest.mark.parametrize("outlier", [50.0, 1e12])
+def test_two_arbitrary_outliers_of_nine_cannot_move_the_result_far(rule: dict[str, Any], outlier: float) -> None:
     torch.manual_seed(0)
     honest = [0.1 * torch.randn(3, dtype=torch.float64) for _ in range(7)]
-    weights = combined(rule, [ZERO + far, ZERO + far, *honest]).weights[PARAMETERS]
+    weights = combined(rule, [ZERO + outlier, ZERO + outlier, *honest]).weights[PARAMETERS]
     assert weights.norm() < 0.3
 
 
@@ -99,9 +99,9 @@ def test_fedawa_favors_agreeing_clients_per_the_papers_formulas() -> None:
     logits, mean, mean_square = np.zeros(5), np.zeros(5), np.zeros(5)
     for step in range(1, 8):
         shares = np.exp(logits) / np.exp(logits).sum()
-        apart = moved - shares @ moved
-        distances = np.linalg.norm(apart, axis=1)
-        by_share = distances + turned - moved @ ((shares / distances) @ apart)
+        deviations = moved - shares @ moved
+        distances = np.linalg.norm(deviations, axis=1)
+        by_share = distances + turned - moved @ ((shares / distances) @ deviations)
         gradient = shares * (by_share - shares @ by_share)
         mean, mean_square = 0.5 * mean + 0.5 * gradient, 0.999 * mean_square + 0.001 * gradient**2
         logits -= 0.05 * mean / (1 - 0.5**step) / (np.sqrt(mean_square / (1 - 0.999**step)) + 1e-8)
@@ -131,7 +131,7 @@ def test_a_server_optimizer_equals_torchs_on_the_aggregated_update(optimizer: di
         assert fingerprint({"w": federation.weights[PARAMETERS]}) == fingerprint({"w": live.detach()})
 
 
-def test_fedprox_is_a_loss_with_the_distance_in_it() -> None:
+def test_fedprox_equals_a_loss_with_a_proximal_term() -> None:
     """The optimum for ½·a·(y - b)² is (a·b + μ·w)/(a + μ)."""
     from tests.unit.trainers.federated.test_scaffold import quadratics, task_of
 

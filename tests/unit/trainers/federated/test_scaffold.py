@@ -73,7 +73,7 @@ def mean_of_controls(federation: Federation) -> Tensor:
 
 
 @pytest.mark.slow
-def test_the_servers_state_of_feddyn_is_the_mean_of_the_clients_and_a_fixed_point_the_common_optimum() -> None:
+def test_feddyn_keeps_the_mean_client_state_and_converges_to_the_common_optimum() -> None:
     federation = quadratics(3, rule=FEDDYN, steps=60)
     generator = torch.Generator().manual_seed(0)
     for number in range(120):
@@ -97,7 +97,7 @@ def test_the_server_control_is_the_mean_over_all_clients_under_partial_participa
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_on_networks_too_the_servers_control_is_the_mean_of_the_clients(momentum: float) -> None:
+def test_the_server_control_is_the_client_mean_for_neural_networks_too(momentum: float) -> None:
     optimizer = {"name": "sgd", "lr": 0.05, "momentum": momentum}
     federation = Federation(SCAFFOLD, architecture="batch norm", optimizer=optimizer)
     for cohort in ([0, 2], [1, 2, 3], [0]):
@@ -132,6 +132,7 @@ def test_one_step_of_all_clients_is_a_step_of_gradient_descent(seed: int, server
 
 
 @pytest.mark.parametrize("momentum", [0.5, *soak_only(0.0)])
+@pytest.mark.slow
 def test_scaffold_reaches_the_optimum_of_heterogeneous_clients_that_fedavg_misses(momentum: float) -> None:
     distances = {}
     for rule in (SCAFFOLD, {"name": "fedavg"}):
@@ -189,6 +190,7 @@ class Short(FedDyn, frozen=True):
 
 
 @pytest.mark.usefixtures("plugins")
+@pytest.mark.slow
 def test_a_plugin_with_its_own_client_state_finds_the_common_optimum() -> None:
     federation = quadratics(3, rule={"name": "fedadmm", "rho": 1.0}, steps=30)
     for _ in range(40):

@@ -25,12 +25,12 @@ SAMPLES = 9
 
 
 class Small(Task):
-    """Nine samples; `normalised` models cannot train on one."""
+    """Nine samples. With `batch_norm`, the model cannot train on one."""
 
     samples = SAMPLES
 
-    def model(self, normalised: bool = True) -> nn.Module:
-        return nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4) if normalised else nn.Identity(), nn.Linear(4, 2))
+    def model(self, batch_norm: bool = True) -> nn.Module:
+        return nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4) if batch_norm else nn.Identity(), nn.Linear(4, 2))
 
     def data(self, split: Split) -> Dataset[Any]:
         generator = torch.Generator().manual_seed(1)
@@ -40,7 +40,7 @@ class Small(Task):
 
 def update(task: Task, simulated: Any, **more: Any) -> Outputs:
     context = Context(task, seed=1).for_work(1)
-    model = {"normalised": more.pop("normalised", True)}
+    model = {"batch_norm": more.pop("batch_norm", True)}
     weights = run_kind("init", {}, {"model": model, "splits": ["validation"]}, context)[0]["weights"]
     params = {
         "client": "north",
@@ -63,7 +63,7 @@ def test_a_client_whose_single_sample_is_untrainable_is_named() -> None:
 
 
 def test_a_client_with_one_sample_trains_on_it_where_the_model_can() -> None:
-    _, metrics = update(Small(), ALONE, normalised=False)
+    _, metrics = update(Small(), ALONE, batch_norm=False)
     assert (metrics["samples"], metrics["steps"]) == (1, 1)
 
 
@@ -94,7 +94,7 @@ def test_a_federation_continues_without_clients_that_are_too_small() -> None:
         optimizer={"name": "sgd", "lr": 0.1},
         rule={"name": "fedavg"},
         proxy={"split": "validation", "samples": 2},
-        model={"normalised": True},
+        model={"batch_norm": True},
     )
     federation = Federation(settings)
     core, pool = Core(federation, make_quorum("full")), InlinePool(2, make_executor(values, Context(Small(), 1)))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 from datasets import Array2D, ClassLabel, Dataset, DatasetDict, Features, Image, List, Value
-from PIL import Image as Picture
+from PIL import Image as PillowImage
 
 FEATURES = Features(
     image=Image(),
@@ -16,7 +16,7 @@ FEATURES = Features(
 )
 ROWS = range(12)
 data = {
-    "image": [Picture.fromarray(np.full((4, 5), 20 * row, np.uint8)) for row in ROWS],
+    "image": [PillowImage.fromarray(np.full((4, 5), 20 * row, np.uint8)) for row in ROWS],
     "pixels": [np.arange(12, dtype=np.uint8).reshape(3, 4) + row for row in ROWS],
     "tokens": [list(range(row % 4)) for row in ROWS],
     "pair": [[row / 2, -row] for row in ROWS],

@@ -16,7 +16,7 @@ from tests.support.merge_command import run_merge_command
 
 peft = pytest.importorskip("peft")
 transformers = pytest.importorskip("transformers")
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 TEXT = torch.arange(4, 24)[None]
 EMBEDDING = {"target_modules": ["embed_tokens", "q_proj"]}
@@ -69,7 +69,6 @@ def train_adapter(folder: Path, base: str, settings: dict[str, Any]) -> list[str
     ],
     ids=str,
 )
-@pytest.mark.slow
 def test_the_merged_model_has_pefts_logits(tmp_path: Path, base: str, settings: dict[str, Any], streamed: bool) -> None:
     assert run_merge_command(train_adapter(tmp_path, base, settings)) == 0
     adapted = peft.PeftModel.from_pretrained(load(tmp_path / "base"), tmp_path / "adapter").eval()
@@ -106,7 +105,6 @@ def test_an_adapter_that_cannot_be_merged_is_refused_by_its_setting(
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.slow
 def test_a_square_conv1d_is_transposed_although_a_later_linear_layer_is_not(tmp_path: Path) -> None:
     torch.manual_seed(0)
     small = transformers.GPT2Config(vocab_size=48, n_embd=8, n_layer=1, n_head=2)

@@ -15,6 +15,7 @@ import torch
 from ripieno.trainers import encode
 from ripieno.trainers.merging import open_source
 from ripieno.trainers.merging.io.shard_writer import UNFINISHED
+from tests.support.forked_command import Command
 from tests.support.merge_command import run_merge_command
 
 
@@ -62,7 +63,7 @@ def test_all_errors_are_reported_together_and_nothing_is_written(
     assert not out.exists()
 
 
-def test_a_folder_with_something_in_it_is_left_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_nonempty_output_folder_is_not_modified(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, two = saved(tmp_path, "one", 1), saved(tmp_path, "two", 2)
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
     assert run_merge_command(["uniform", "--out", str(tmp_path), one, two]) == 2
@@ -173,25 +174,21 @@ def test_an_invalid_output_folder_gives_a_one_line_error(
     assert output[1:] == ["nothing was written"]
 
 
-def test_a_full_disk_leaves_nothing_and_the_same_again_succeeds(tmp_path: Path) -> None:
+def test_a_full_disk_leaves_no_output_and_a_retry_succeeds(tmp_path: Path) -> None:
     one, two = saved(tmp_path, "one", 1, width=512), saved(tmp_path, "two", 2, width=512)
     out = tmp_path / "out"
-    # -B: the size limit would truncate bytecode files
-    arguments = [sys.executable, "-B", "-m", "ripieno", "merge", "uniform", "--out", str(out), one, two]
-    limit = (
-        "import os, resource, signal, sys; signal.signal(signal.SIGXFSZ, signal.SIG_IGN);"
-        "resource.setrlimit(resource.RLIMIT_FSIZE, (4096, resource.RLIM_INFINITY));"
-        "os.execv(sys.argv[1], sys.argv[1:])"
-    )
-    limited = [sys.executable, "-c", limit, *arguments]
-    failed = subprocess.run(limited, capture_output=True, text=True, check=False)
-    assert failed.returncode == 1
-    assert failed.stderr.splitlines()[0].startswith(f"--out {out}: cannot access ")
-    assert "Traceback" not in failed.stderr
+    arguments = ["uniform", "--out", str(out), one, two]
+    entry, words = "tests.support.forked_entry_points:run_with_file_size_limit", json.dumps(["merge", *arguments])
+    with Command(entry, words, output=tmp_path / "output", folder=tmp_path) as limited:
+        assert limited.wait(120) == 1
+        errors = (tmp_path / "errors").read_text()
+    assert errors.splitlines()[0].startswith(f"--out {out}: cannot access ")
+    assert "Traceback" not in errors
     assert not out.exists()
-    assert run_merge_command(arguments[5:]) == 0
+    assert run_merge_command(arguments) == 0
 
 
+@pytest.mark.slow
 def test_a_merge_that_is_terminated_leaves_nothing(tmp_path: Path) -> None:
     file, out = tmp_path / "large.safetensors", tmp_path / "out"
     file.write_bytes(b"".join(encode({"weight": torch.randn(1000, 1000)})))

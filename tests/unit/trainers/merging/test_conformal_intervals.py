@@ -80,6 +80,7 @@ def test_no_member_lowers_the_minimal_pinball_loss(seed: int, members: int) -> N
 
 
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
+@pytest.mark.slow
 def test_each_quantile_has_its_nominal_coverage_on_new_samples(weighting: str) -> None:
     """Oracle: among n + 1 exchangeable samples the last has a uniform rank, however good the members are."""
     below, draws, samples = np.zeros(3), 60, 60

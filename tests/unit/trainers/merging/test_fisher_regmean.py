@@ -173,7 +173,8 @@ def test_fisher_merging_uses_per_sample_squared_gradients() -> None:
 @pytest.mark.parametrize("architecture", ["cnn", "batch norm"])
 def test_every_recipe_that_learns_gives_the_same_bits_again(recipe: str, architecture: str) -> None:
     base, children = parents(architecture, 2)
-    params = {"sources": 2, "options": {}, "model": {"architecture": architecture}}
+    options = {"steps": 20} if recipe == "atlas" else {}
+    params = {"sources": 2, "options": options, "model": {"architecture": architecture}}
     inputs = {"base": base, **sources(children)}
     one, other = (run_kind(recipe, inputs, params, OWNED.for_work(5))[0]["weights"] for _ in range(2))
     assert fingerprint(one) == fingerprint(other)

@@ -72,6 +72,7 @@ def test_the_first_of_equal_members_is_selected() -> None:
 
 @pytest.mark.parametrize("predicted", [draw_classifiers, draw_regressors])
 @given(seed=seeds, members=st.integers(2, 9))
+@pytest.mark.slow
 def test_the_order_of_the_members_changes_no_weight(predicted: object, seed: int, members: int) -> None:
     given_: MemberPredictions = predicted(seed, members)  # type: ignore[operator]
     order = torch.randperm(members, generator=torch.Generator().manual_seed(seed))

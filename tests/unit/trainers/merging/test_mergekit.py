@@ -1,4 +1,4 @@
-"""A configuration of mergekit comes to what its method is defined as, with weights, gradients and filters."""
+"""A mergekit configuration gives the result that its method defines, with weights, gradients and filters."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_gradient_runs_along_the_layers_and_a_filter_picks_tensors(models: Mod
     torch.testing.assert_close(result["embed.weight"], expected)
 
 
-def test_task_arithmetic_is_no_average_unless_it_is_said(models: Models) -> None:
+def test_task_arithmetic_normalizes_only_if_configured(models: Models) -> None:
     given = two("task_arithmetic", {"weight": 0.5}, {"weight": -0.2}, base_model="base", parameters={"lambda": 2})
     result = merged(given)
     for name, tensor in result.items():
@@ -113,7 +113,7 @@ def test_the_other_methods_are_read_too(models: Models, method: str) -> None:
         ({"models": None, "slices": [{}, {}]}, "missing key `sources`"),
     ],
 )
-def test_what_cannot_be_done_is_said_before_anything_is_written(
+def test_errors_are_reported_before_anything_is_written(
     models: Models, capsys: pytest.CaptureFixture[str], change: dict[str, Any], clause: str
 ) -> None:
     own = {} if change.get("merge_method") == "slerp" else {"weight": 1}
@@ -124,7 +124,7 @@ def test_what_cannot_be_done_is_said_before_anything_is_written(
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "expected"),
     [
         (two("linear", {"weight": 1}, {"weight": -1}), "are 1, -1"),
         ({"merge_method": "linear", "models": [3]}, "models[0]"),
@@ -144,12 +144,12 @@ def test_what_cannot_be_done_is_said_before_anything_is_written(
         ),
     ],
 )
-def test_what_it_cannot_mean_is_refused_in_a_sentence(
-    given: dict[str, Any], said: str, models: Models, capsys: pytest.CaptureFixture[str]
+def test_an_invalid_config_is_rejected_with_a_short_message(
+    given: dict[str, Any], expected: str, models: Models, capsys: pytest.CaptureFixture[str]
 ) -> None:
     Path("merge.yaml").write_text(yaml.safe_dump(given))
     assert run_merge_command(["merge.yaml", "--out", "out"]) == 2
-    assert said in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
     assert not Path("out").exists()
 
 
@@ -159,7 +159,7 @@ def test_the_base_is_no_source(models: Models, capsys: pytest.CaptureFixture[str
     assert not Path("out").exists()
 
 
-def test_nuslerp_goes_along_the_arc_by_the_weights_and_with_a_base_along_that_of_the_changes(models: Models) -> None:
+def test_nuslerp_interpolates_weights_or_with_a_base_task_vectors(models: Models) -> None:
     options = {"t": 0.25}
     for base, method in ((None, method_of("slerp")), ("base", method_of("nuslerp"))):
         result = merged(two("nuslerp", {"weight": 3}, {"weight": 1}, **({"base_model": base} if base else {})))

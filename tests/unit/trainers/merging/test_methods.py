@@ -126,7 +126,7 @@ def test_model_stock_is_the_mean_where_all_agree_and_the_base_where_none_does(se
     close(apply("model_stock", base, opposed), base)
 
 
-def test_model_stock_shrinks_a_noisy_mean_as_is_best() -> None:
+def test_model_stock_shrinks_a_noisy_mean_optimally() -> None:
     generator = torch.Generator().manual_seed(1)
     truth = torch.randn(20_000, generator=generator)
     base = torch.zeros(20_000)
@@ -224,14 +224,14 @@ def test_dare_that_drops_nothing_is_task_arithmetic_and_with_signs_ties(seed: in
 
 @pytest.mark.parametrize("name", ["dare", "dare_ties"])
 @pytest.mark.parametrize("density", [0.1, 0.5])
-def test_dare_drops_a_share_of_the_changes_and_makes_up_for_it(name: str, density: float) -> None:
+def test_dare_drops_a_fraction_of_the_deltas_and_rescales_the_rest(name: str, density: float) -> None:
     base, sources = torch.zeros(100_000), [torch.ones(100_000)]
     steps = [apply(name, base, sources, density=density, alpha=1.0, seed=seed) for seed in (1, 2)]
     for step in steps:
         assert sorted(set(step.tolist())) == pytest.approx([0, 1 / density])
         assert float(step.mean()) == pytest.approx(1, abs=0.05)
     both = float(((steps[0] > 0) & (steps[1] > 0)).double().mean())
-    assert both == pytest.approx(density**2, abs=0.01), "masks of two seeds have nothing to do with each other"
+    assert both == pytest.approx(density**2, abs=0.01), "masks of different seeds are independent"
 
 
 @given(seed=seeds, density=st.floats(0.01, 1), gamma=st.floats(0, 0.5))
@@ -280,7 +280,9 @@ def test_a_single_model_is_returned_unchanged(name: str, seed: int) -> None:
 
 @given(seed=seeds, count=counts)
 def test_no_other_task_vector_disturbs_the_models_less_than_wudis(seed: int, count: int) -> None:
-    base, sources = (torch.stack(it).double() for it in ([models(seed, count, 7, 5)[0]], models(seed, count, 7, 5)[1]))
+    base, sources = (
+        torch.stack(tensors).double() for tensors in ([models(seed, count, 7, 5)[0]], models(seed, count, 7, 5)[1])
+    )
     deltas = sources - base
     step = apply("wudi", base[0], list(sources)) - base[0]
 

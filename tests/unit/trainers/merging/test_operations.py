@@ -146,8 +146,8 @@ def test_an_ensemble_is_cross_fitted_on_every_fifth_sample() -> None:
     for fold in range(5):
         fit, judge = numbers % 5 != fold, numbers % 5 == fold
         shares = torch.linspace(0, 1, 10_001)
-        errors = [(share * one[fit] + (1 - share) * other[fit] - truth[fit]).square().sum() for share in shares]
-        share = shares[int(torch.stack(errors).argmin())]
+        errors = (torch.lerp(other[fit], one[fit], shares[:, None, None].double()) - truth[fit]).square().sum((1, 2))
+        share = shares[int(errors.argmin())]
         mixed[judge] = share * one[judge] + (1 - share) * other[judge]
     right = (mixed.argmax(1) == targets).double().mean()
     loss = -mixed.gather(1, targets[:, None]).log().mean()

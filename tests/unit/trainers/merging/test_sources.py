@@ -111,7 +111,7 @@ def test_a_tensor_of_a_file_is_the_callers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "what"),
+    ("content", "expected"),
     [
         (b"", "is not a safetensors"),
         (b"no tensors", "is not a safetensors"),
@@ -124,10 +124,10 @@ def test_a_tensor_of_a_file_is_the_callers(tmp_path: Path) -> None:
         (b"GGUF\x03" + bytes(64), "is a GGUF file"),
     ],
 )
-def test_a_file_without_tensors_is_identified(tmp_path: Path, content: bytes, what: str) -> None:
+def test_a_file_without_tensors_is_identified(tmp_path: Path, content: bytes, expected: str) -> None:
     path = tmp_path / "x.safetensors"
     path.write_bytes(content)
-    with pytest.raises(SourceInvalid, match=rf"source 'mine': .*x\.safetensors {what}"):
+    with pytest.raises(SourceInvalid, match=rf"source 'mine': .*x\.safetensors {expected}"):
         open_source("mine", path)
 
 

@@ -100,7 +100,7 @@ def test_few_samples_leave_the_weights_nearly_equal(samples: int) -> None:
     )
 
 
-def test_a_fresh_module_takes_all_members_for_equal() -> None:
+def test_a_new_module_weights_all_members_equally() -> None:
     members = [nn.Linear(4, 3), nn.Linear(4, 3)]
     inputs = torch.randn(5, 4)
     mean = torch.stack([member(inputs).log_softmax(dim=1) for member in members]).mean(dim=0)

@@ -152,7 +152,7 @@ def test_the_thread_count_does_not_change_the_output(method: str, tmp_path: Path
     assert files[0] == files[1]
 
 
-def test_a_source_that_holds_nan_is_found_while_it_is_merged_and_nothing_stays(tmp_path: Path) -> None:
+def test_nan_in_a_source_stops_the_merge_without_output(tmp_path: Path) -> None:
     broken = {**model(1), "a": torch.full((16, 8), torch.nan)}
     plan = Plan(method_of("uniform"), {}, (InMemory("good", model(0)), InMemory("broken", broken)), threads=2)
     with pytest.raises(SourceNonFinite, match=r"'broken'.* 128 .*'a'.* NaN"):
@@ -214,6 +214,6 @@ def test_a_merge_stays_within_its_predicted_memory(dtype: str, tmp_path: Path) -
     measured = json.loads(done.stdout)
     assert measured.keys() == METHODS.keys()
     for method, metrics in measured.items():
-        assert metrics["taken"] <= metrics["said"] + 2 * MIB, method  # what the allocator rounds up
+        assert metrics["measured"] <= metrics["planned"] + 2 * MIB, method  # what the allocator rounds up
         copies, written = (1, 1) if dtype == "float32" else (1.5, 0.5)
-        assert metrics["said"] <= (4 * copies + METHODS[method].scratch + written) * metrics["largest"]
+        assert metrics["planned"] <= (4 * copies + METHODS[method].scratch + written) * metrics["largest"]

@@ -16,7 +16,7 @@ from ripieno.trainers.merging.weight_matching import Symmetries, find_symmetries
 from tests.unit.trainers.merging.test_operations import CONTEXT, evaluated, parents, run, sources
 
 
-def perceptron() -> nn.Module:
+def mlp() -> nn.Module:
     layers = [nn.Linear(6, 31), nn.ReLU(), nn.Linear(31, 40), nn.Tanh(), nn.Linear(40, 40), nn.GELU()]
     return nn.Sequential(*layers, nn.Linear(40, 3))
 
@@ -68,7 +68,7 @@ class Attentive(nn.Module):
 
 
 MODELS: Mapping[str, tuple[Callable[[], nn.Module], list[int]]] = {
-    "perceptron": (perceptron, [31, 40, 40]),
+    "mlp": (mlp, [31, 40, 40]),
     "convolutions": (convolutions, [3, 4, 7]),
     "residual": (Residual, [16, 24, 24]),
     "attentive": (Attentive, [2, 4, 20]),
@@ -116,9 +116,9 @@ def test_independently_trained_models_merge_well_after_alignment(architecture: s
     both: dict[str, Any] = {"sources": 2, "options": {}}
     mean, _ = run("merge", sources([child, unrelated]), architecture, method="uniform", **both)
     merged, metrics = run("git_re_basin", sources([child, unrelated]), architecture, **both)
-    of = {"architecture": architecture}
+    options = {"architecture": architecture}
     assert metrics["cosine"] > metrics["cosine_before"]
-    assert evaluated(merged["weights"], of)["loss"] < evaluated(mean["weights"], of)["loss"]
+    assert evaluated(merged["weights"], options)["loss"] < evaluated(mean["weights"], options)["loss"]
     same, _ = run("git_re_basin", sources([child, child]), architecture, **both)
     expected, _ = run("merge", sources([child, child]), architecture, method="uniform", **both)
     assert fingerprint(same["weights"]) == fingerprint(expected["weights"])
