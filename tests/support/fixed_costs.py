@@ -73,7 +73,7 @@ def _build_cli_once() -> None:
 def _draw_each_plot_once() -> None:
     """Reuse the first image of each file name, since plotting dominates a short run."""
     from ripieno.orchestrator.result_files.png_charts import draw_charts
-    from ripieno.orchestrator.verbs.federate.results.partition_plot import draw_histogram
+    from ripieno.orchestrator.verbs.federate.results.tables import draw_histogram
 
     def draw_charts_once(charts: Any, file: Path) -> None:
         if charts := list(charts):  # without charts, there is no file
