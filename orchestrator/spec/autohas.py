@@ -67,7 +67,8 @@ class AutohasOptions(Section):
     )
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
-        description="rule for how many candidate results each policy update waits for",
+        description="rule for how many gradients each step of a supernet waits for or, with short runs, how many "
+        "candidate results each policy update waits for",
     )
     late: bool = Field(
         default=True,
@@ -153,7 +154,7 @@ class AutohasOptions(Section):
         ge=0,
         lt=1,
         description="share of the policy's probability that is spread evenly over all options, so that every option "
-        "can still be sampled",
+        "can still be sampled. For a supernet's architecture, 0 means 0.3",
     )
     confident: float = Field(
         default=0.9,

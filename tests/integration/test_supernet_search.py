@@ -56,10 +56,11 @@ def make_spec(state, autohas, top=None, **keys):
 
 class Recorder:
     def __init__(self):
-        self.results = []
+        self.results, self.rows = [], []
 
     def observe(self, events, actions):
         self.results += [one for one in actions.completed if one.result.failure is None]
+        self.rows += actions.rows
 
     def list_params(self, kind):
         return [one.work.params for one in self.results if one.work.kind == kind]
@@ -104,6 +105,13 @@ def test_the_search_finds_the_only_good_architecture_within_its_budget(autohas, 
     assert recorder.list_params("trial")[0]["model"] == {"width": 16, "activation": "relu"}
     assert load_file(outcome.folder / "model.safetensors")["0.weight"].shape == (16, 2)
     assert recorder.count_steps() == pytest.approx(budget, rel=0.03)
+
+
+@pytest.mark.parametrize("budget", [100, 103])
+def test_progress_ends_at_its_total_and_counts_the_rounds_of_the_shared_training(budget, tmp_path):
+    outcome, recorder = search(make_spec(tmp_path, {}, budget_steps=budget, epochs=0.2))
+    assert outcome.done == outcome.total == 1
+    assert [row.step for row in recorder.rows if "searched" in row.metrics][-1] >= outcome.rounds - 2
 
 
 def test_the_shared_training_follows_the_searched_learning_rate(tmp_path):

@@ -106,7 +106,7 @@ SUPERNET = Method(
     _build_strategy,
     lambda spec: TRAIN.quorum(_make_train_spec(spec)),
     lambda spec: Goal(
-        "searched", 1.0, "of the search", "retraining the best configurations", extra_metrics=("confidence",)
+        "searched", 1.0, "supernet trainings", "retraining the best configurations", extra_metrics=("confidence",)
     ),
     _plan,
     _describe,

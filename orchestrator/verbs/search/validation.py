@@ -229,11 +229,12 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
             "set it to a value such as {top: 3, seeds: 2}."
         )
         yield reject(("search", "confirm"), why, ("search", "method"))
+    limit = "trainings" if search.has_supernet else "trainings for a supernet, or `updates` for short runs"
     for key in ("budget_s", "patience", *(() if search.has_supernet else ("budget_steps", "budget_gpu_s"))):
         if getattr(search, key) is not None:
             why = (
                 f"limits ordinary trials, but autohas runs policy updates instead of trials. Remove search.{key}, and "
-                f"limit the search with search.method.autohas.{'trainings' if search.has_supernet else 'updates'}."
+                f"limit the search with search.method.autohas.{limit}."
             )
             yield reject(("search", key), why, ("search", "method"))
     if options.cost is not None and not options.cost.targets:

@@ -138,7 +138,7 @@ class SupernetSearch(PolicySearch):
         if state.first_final_id is not None:
             for completed in (one for one in results if one.work.id >= state.first_final_id):
                 finals = state.final_selection.tell(completed, self.final_settings)
-                rows += [row._replace(step=row.step + state.rows) for row in finals]
+                rows += [row._replace(step=row.step + self._training.state.step) for row in finals]
             return rows
         for completed in sorted(results, key=lambda one: one.work.id):
             if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
@@ -346,17 +346,18 @@ class SupernetSearch(PolicySearch):
                 if not all(isinstance(option, bool) for option in decision.options):
                     policy.remove_lead(number)
         state.rows += 1
+        is_last = plan.gradients - state.gradients < settings.candidates
         metrics = {
             "update": float(state.rows),
             "reward": fmean(values),
             "reward_sd": pstdev(values),
             "diverged": 1 - len(known) / len(pending),
             "cost_steps": state.cost_steps,
-            "searched": min(1.0, state.gradients / plan.gradients),
+            "searched": 1.0 if is_last else state.gradients / plan.gradients,
             **compute_policy_metrics(self._tuner),
             **compute_policy_metrics(self.policy),
         }
-        return [Row(state.rows, metrics)]
+        return [Row(self._training.state.step, metrics)]
 
     def _widen_validation(self) -> None:
         if self.validation_samples == self._training.state.samples["validation"]:
