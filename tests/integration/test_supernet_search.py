@@ -184,9 +184,16 @@ def test_a_scripted_model_trains_the_shared_weights():
     assert torch.equal(supernet.get_parameter("weight").grad, inputs[None])
 
 
-def test_a_cost_target_outweighs_the_metric(tmp_path):
-    _, recorder = search(make_spec(tmp_path, {"trainings": 2, "cost": {"parameters": 9, "weight": 1}}))
+@pytest.mark.parametrize("target", [{"parameters": 9}, {"flops": 8}])
+def test_a_cost_target_outweighs_the_metric(target, tmp_path):
+    _, recorder = search(make_spec(tmp_path, {"trainings": 2, "cost": {**target, "weight": 1}}, epochs=1))
     assert recorder.list_params("trial")[0]["model"]["width"] == 1
+
+
+def test_batch_norm_evaluates_a_single_sample_as_a_new_layer_does():
+    model, inputs = Supernet(lambda _: nn.BatchNorm1d(3), [{}]).eval().bind(), torch.arange(6.0).view(2, 3)
+    torch.testing.assert_close(model(inputs[1:]), nn.BatchNorm1d(3).eval()(inputs[1:]))
+    torch.testing.assert_close(model(inputs), nn.BatchNorm1d(3)(inputs))
 
 
 @pytest.mark.parametrize("variant", [{"trainings": 2}, {"updates": 5, "steps": 10, "weights": "fresh"}])
@@ -233,6 +240,20 @@ def test_gpu_workers_search_with_an_all_reduce(tmp_path):
 )
 def test_what_a_supernet_cannot_honor_is_rejected(autohas, keys, rejected, tmp_path):
     assert [violation.paths[0][-1] for violation in validate_spec(make_spec(tmp_path, autohas, **keys))] == [rejected]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "rejected"),
+    [
+        ({"name": "OneCycleLR", "max_lr": 0.1, "total_steps": "100%"}, ["optimizer.lr", "optimizer.momentum"]),
+        ({"name": "CyclicLR", "base_lr": 0.01, "max_lr": 0.1, "cycle_momentum": False}, ["optimizer.lr"]),
+        ({"name": "CosineAnnealingLR", "T_max": "100%"}, []),
+    ],
+)
+def test_searching_what_the_schedule_overwrites_is_rejected(schedule, rejected, tmp_path):
+    space = {"optimizer.lr": {"log": [0.01, 0.1]}, "optimizer.momentum": {"float": [0.5, 0.9]}}
+    spec = make_spec(tmp_path, {}, method="random", space=space, learning_rate_schedule=schedule)
+    assert [violation.paths[0][-1] for violation in validate_spec(spec)] == rejected
 
 
 def test_a_trials_schedule_equals_torchs_across_segments():

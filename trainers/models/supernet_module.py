@@ -30,7 +30,7 @@ class _Use(NamedTuple):
 class Supernet(nn.Module):
     """The weights that all architectures of a search space share.
 
-    BatchNorm always uses the statistics of its batch, since running ones belong to one architecture.
+    BatchNorm uses the statistics of its batch, since running ones belong to one architecture.
 
     Args:
         build: Builds the model with these arguments.
@@ -60,6 +60,7 @@ class Supernet(nn.Module):
                 use.owner._parameters[use.name.rpartition(".")[2]] = None
         for norm in (child for child in model.modules() if isinstance(child, _BatchNorm)):
             norm.track_running_stats, norm.running_mean, norm.running_var = False, None, None
+            norm.register_forward_pre_hook(_allow_single_value)
         device = next(self.parameters()).device
         self._selected[:] = [(model if device.type == "cpu" else model.to(device), uses)]
 
@@ -100,6 +101,17 @@ class Supernet(nn.Module):
         for part in path:
             owner = owner._modules.get(part) or owner._modules.setdefault(part, nn.Module()) or owner
         owner._parameters[leaf] = parameter
+
+
+def _allow_single_value(norm: _BatchNorm, inputs: tuple[Tensor, ...]) -> None:
+    """Evaluate one value per channel, which has no batch statistics, with the initial running ones.
+
+    FLOPs and latency are measured on one sample, and the last batch of a validation may have only one.
+    """
+    norm.running_mean = norm.running_var = None
+    if inputs and not norm.training and inputs[0].numel() == norm.num_features:
+        like = inputs[0].flatten() if norm.weight is None else norm.weight  # under autocast, their dtypes differ
+        norm.running_mean, norm.running_var = torch.zeros_like(like), torch.ones_like(like)
 
 
 def _make_unique(name: str, taken: Mapping[str, Tensor]) -> str:

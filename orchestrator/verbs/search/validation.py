@@ -48,6 +48,7 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
     yield from validate_sampling(spec)
     yield from _validate_names(space)
     yield from _validate_budgets(search)
+    yield from _validate_schedule(search, space)
     yield from validate_trial_trainer(spec, search)
     if search.autohas is not None:
         yield from validate_autohas(search, search.autohas)
@@ -83,6 +84,18 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
             why = f"is {dict(config.config)}, which is not in search.space. Give every parameter a value in its range."
             yield reject(("search", "known", number, "config"), why, ("search", "space"))
     yield from _validate_objectives(search)
+
+
+def _validate_schedule(search: Search, space: Space) -> Iterator[Violation]:
+    """Reject a search for values that a cyclic scheduler overwrites."""
+    schedule = search.learning_rate_schedule
+    if schedule is None or schedule.name.lower() not in ("onecyclelr", "cycliclr"):
+        return
+    momentum = ("optimizer.momentum",) if schedule.options.get("cycle_momentum", True) else ()
+    for keys, parameter in walk_parameters(space):
+        if parameter.name in ("optimizer.lr", *momentum):
+            why = f"has no effect, because {schedule.name} sets it. Remove it, or use CosineAnnealingLR instead."
+            yield reject((*SPACE, *keys), why, ("search", "learning_rate_schedule"))
 
 
 def _validate_folds(search: Search) -> Iterator[Violation]:

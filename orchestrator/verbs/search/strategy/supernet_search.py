@@ -244,7 +244,7 @@ class SupernetSearch(PolicySearch):
         if gradients < settings.candidates * (updates + 2):
             raise RunFailed(
                 f"the budget of {budget:,.0f} steps leaves too few for the search, since training its result takes "
-                f"{whole:,.0f}. Raise the budget, for example to search.method.autohas.trainings: 2"
+                f"{whole:,.0f}. Raise the budget (search.method.autohas.trainings), or set search.method to asha"
             )
         return Plan(gradients, updates, horizon, top, runs // top)
 
