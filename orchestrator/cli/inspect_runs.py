@@ -332,7 +332,7 @@ def ui(
     serve(
         parse_address(listen),
         state,
-        lambda folder: render_text(render_run(read_status(folder, whole=False))),
+        lambda folder: render_text(render_run(read_status(folder, verify_models=False))),
         certificate,
         lambda url: print(f"serving the runs in {state} at {url}", flush=True),
     )

@@ -30,7 +30,7 @@ def range_test(
     add_import_paths(Path.cwd(), spec.absolute().parent)
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.lr_range_test import range_test
-    from ripieno.orchestrator.lr_range_test.plot import draw
+    from ripieno.orchestrator.lr_range_test.plot import save_plot
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
     from ripieno.orchestrator.running.launch import launch_run
@@ -42,7 +42,7 @@ def range_test(
         checked_spec = check(spec, overrides or (), make_capacity_check(prestart), prestart.begin, prestart)
         with Interrupts() as stop, Progress(*columns, console=Console(stderr=True), transient=True) as progress:
             task = progress.add_task("training", total=1.0)
-            found = range_test(
+            result = range_test(
                 checked_spec,
                 lambda tested, observer: launch_run(
                     tested, prestart, watch=lambda _, runner: runner([observer], observer)
@@ -50,29 +50,29 @@ def range_test(
                 stop,
                 lambda share: progress.update(task, completed=share),
             )
-    if found is None:
+    if result is None:
         raise typer.Exit(INTERRUPTED)
-    draw(found, to)
-    _print_result(found, None if checked_spec.search else spec, to, json)
+    save_plot(result, to)
+    _print_result(result, None if checked_spec.search else spec, to, json)
 
 
-def _print_result(found: RangeTestResult, training: Path | None, plot_file: Path, json: bool) -> None:
+def _print_result(result: RangeTestResult, training: Path | None, plot_file: Path, json: bool) -> None:
     """Print the suggested learning rate. `training` is the spec file, or None if the spec is a search."""
     from ripieno.orchestrator.cli.output import print_blocks
     from ripieno.orchestrator.cli.render_runs import render_commands, render_pairs
     from ripieno.orchestrator.lr_range_test.plot import render_curve
 
-    low, best, high = (f"{value:.2g}" for value in (found.least, found.best, found.most))
+    low, best, high = (f"{value:.2g}" for value in (result.least, result.best, result.most))
     if json:
-        curve = [point._asdict() for point in found.points]
-        print(json_.dumps({"least": found.least, "best": found.best, "most": found.most, "curve": curve}))
+        curve = [point._asdict() for point in result.points]
+        print(json_.dumps({"least": result.least, "best": result.best, "most": result.most, "curve": curve}))
         return
     rows = [
         ("learning rate", f"{best} (usable from {low} to {high}; at higher learning rates the loss rises)"),
         ("plot", str(plot_file)),
     ]
-    lines = [(f"optimizer.lr: {{log: [{found.search_low:.2g}, {high}]}}", "search.space")]
+    lines = [(f"optimizer.lr: {{log: [{result.search_low:.2g}, {high}]}}", "search.space")]
     if training is not None:
         command = f"ripieno run {shlex.quote(str(training))} --set train.optimizer.lr={best}"
         lines = [(f"lr: {best}", "optimizer"), *lines, (command, "try it")]
-    print_blocks(render_curve(found), "", render_pairs(rows), "", render_commands(lines))
+    print_blocks(render_curve(result), "", render_pairs(rows), "", render_commands(lines))

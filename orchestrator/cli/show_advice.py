@@ -31,22 +31,22 @@ LABELS = {
 }
 
 
-def render_advice(advised: RunAdvice) -> RenderableType:
+def render_advice(analysis: RunAdvice) -> RenderableType:
     """Render the time breakdown, largest part first. Parts below 0.5% are omitted."""
-    whole_s = sum(advised.uses_s.values()) or 1.0
+    total_s = sum(analysis.uses_s.values()) or 1.0
     table = Table.grid(padding=(0, 3))
     table.add_column()
     table.add_column(justify="right", style="dim")
     table.add_column(justify="right")
-    for use, use_s in sorted(advised.uses_s.items(), key=lambda item: -item[1]):
-        if use_s >= 0.005 * whole_s:
-            table.add_row(LABELS[use], format_duration(use_s), f"{use_s / whole_s:.0%}")
-    sentences = [f"- {sentence}" for sentence in advised.advice] or [
+    for use, use_s in sorted(analysis.uses_s.items(), key=lambda item: -item[1]):
+        if use_s >= 0.005 * total_s:
+            table.add_row(LABELS[use], format_duration(use_s), f"{use_s / total_s:.0%}")
+    sentences = [f"- {sentence}" for sentence in analysis.advice] or [
         "no suggestions: no overhead is large enough to be worth tuning"
     ]
-    saving_s = advised.uses_s.get(TimeCategory.RECORD, 0.0)
-    elapsed = format_duration(whole_s - saving_s) + (f", then {format_duration(saving_s)} saving" if saving_s else "")
-    return Group(Text.assemble((advised.run, "bold"), f"  {elapsed}"), "", table, "", *map(Text, sentences))
+    saving_s = analysis.uses_s.get(TimeCategory.RECORD, 0.0)
+    elapsed = format_duration(total_s - saving_s) + (f", then {format_duration(saving_s)} saving" if saving_s else "")
+    return Group(Text.assemble((analysis.run, "bold"), f"  {elapsed}"), "", table, "", *map(Text, sentences))
 
 
 class RunAdvice(NamedTuple):
@@ -59,19 +59,19 @@ class RunAdvice(NamedTuple):
 
 def analyze_run(folder: Path) -> RunAdvice:
     """Analyze a finished or running run. Cost: One replay of its journal."""
-    run, spent, summary = read_replayable(folder), TimeBreakdown(), Summary()
+    run, breakdown, summary = read_replayable(folder), TimeBreakdown(), Summary()
     try:
         for batch, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
-            spent.observe(batch, actions)
+            breakdown.observe(batch, actions)
             summary.observe(batch, actions)
     except RunFailed:
         pass
-    uses_s = {**spent.seconds(), TimeCategory.RECORD: _measure_artifacts_s(run.files)}
-    return RunAdvice(run.files.run, uses_s, tuple(suggest_speedups(run.spec, spent, uses_s, summary.workers)))
+    uses_s = {**breakdown.seconds(), TimeCategory.RECORD: _measure_artifacts_s(run.files)}
+    return RunAdvice(run.files.run, uses_s, tuple(suggest_speedups(run.spec, breakdown, uses_s, summary.workers)))
 
 
 def _measure_artifacts_s(files: RunFolder) -> float:
-    """Return the time spent on artifacts: from writing the model (first) to writing the outcome (last)."""
+    """Return the time breakdown on artifacts: from writing the model (first) to writing the outcome (last)."""
     try:
         return max(0.0, files.outcome.stat().st_mtime - files.model.stat().st_mtime)
     except FileNotFoundError:

@@ -64,7 +64,7 @@ def status(run: RunName = "last", state: State = RUNS, json: Json = False) -> No
     from ripieno.orchestrator.replay.run_status import read_status
     from ripieno.orchestrator.replay.site_status import read_site_statuses
 
-    sites = read_site_statuses(read_status(find_run_or_bundle(run, state), whole=False))
+    sites = read_site_statuses(read_status(find_run_or_bundle(run, state), verify_models=False))
     if not sites:
         raise BadInput(f"run {run} has no sites: its spec does not set `federate: {{clients: sites}}`.")
     print_text_or_json(sites, render_sites(sites), json)

@@ -33,7 +33,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
 
     Raises JournalDamaged, DecisionMismatch or OSError. Cost: that of `explain.decisions`, and 5 MB.
     """
-    runs = {folder: read_status(folder, whole=False) for folder in summaries}
+    runs = {folder: read_status(folder, verify_models=False) for folder in summaries}
     followed = {folder: read_history(folder) for folder in summaries}
     histories = {folder: follower.observer for folder, follower in followed.items()}
     parts = []

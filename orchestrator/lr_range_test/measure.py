@@ -60,8 +60,8 @@ class CurveRecorder:
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         for row in actions.rows:
             if "loss" in row.metrics and not self._complete:
-                works = self.curve.add(LOW * FACTOR ** (row.step - 1), row.metrics["loss"])
-                self._complete = not works or row.step == STEPS
+                can_continue = self.curve.add(LOW * FACTOR ** (row.step - 1), row.metrics["loss"])
+                self._complete = not can_continue or row.step == STEPS
                 self._on_progress(row.step / STEPS)
 
 
@@ -69,13 +69,13 @@ RunFunction: TypeAlias = Callable[[Spec, CurveRecorder], Outcome]
 
 
 def range_test(
-    spec: Spec, do: RunFunction, stop: Stop, on_progress: Callable[[float], None] = lambda share: None
+    spec: Spec, run_spec: RunFunction, stop: Stop, on_progress: Callable[[float], None] = lambda share: None
 ) -> RangeTestResult | None:
     """Train for at most 100 steps in a temporary run. For a search, train one trial; see `_build_trial_spec`.
 
     Args:
         spec: A validated spec.
-        do: Function that executes a spec, using its second argument as both observer and stop signal.
+        run_spec: Function that executes a spec, using its second argument as both observer and stop signal.
         on_progress: Callback that receives the completed fraction.
 
     Returns:
@@ -96,7 +96,7 @@ def range_test(
         )
     with TemporaryDirectory(prefix="range-test-") as folder:
         measured = CurveRecorder(stop, on_progress)
-        outcome = do(_build_test_spec(spec, folder), measured)
+        outcome = run_spec(_build_test_spec(spec, folder), measured)
     curve = measured.curve
     if stop():
         return None

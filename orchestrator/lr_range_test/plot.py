@@ -13,7 +13,7 @@ ROWS = 8  # the plot's height in characters
 BARS = " ▁▂▃▄▅▆▇█"
 
 
-def draw(found: RangeTestResult, file: Path) -> None:
+def save_plot(result: RangeTestResult, file: Path) -> None:
     """Save the plot as PNG or SVG, depending on the file's suffix."""
     from matplotlib.figure import Figure
 
@@ -21,21 +21,21 @@ def draw(found: RangeTestResult, file: Path) -> None:
 
     figure = Figure(figsize=(8, 4.2), dpi=120, layout="constrained")
     axes = figure.subplots()
-    axes.plot([point.learning_rate for point in found.points], [point.loss for point in found.points], color=DARK)
-    axes.axvspan(found.least, found.most, color=GREEN, alpha=0.15, label=f"{found.least:.2g} to {found.most:.2g}")
-    axes.axvline(found.best, color=RED, linestyle="--", label=f"{found.best:.2g}")
+    axes.plot([point.learning_rate for point in result.points], [point.loss for point in result.points], color=DARK)
+    axes.axvspan(result.least, result.most, color=GREEN, alpha=0.15, label=f"{result.least:.2g} to {result.most:.2g}")
+    axes.axvline(result.best, color=RED, linestyle="--", label=f"{result.best:.2g}")
     axes.set(xscale="log", xlabel="learning rate", ylabel="training loss (smoothed)")
     axes.grid(alpha=0.25)
     axes.legend()
     figure.savefig(file)
 
 
-def render_curve(found: RangeTestResult) -> RenderableType:
+def render_curve(result: RangeTestResult) -> RenderableType:
     """Render the curve as text, one column per step, green inside the suggested range."""
-    losses = [point.loss for point in found.points]
+    losses = [point.loss for point in result.points]
     low, high = min(losses), max(losses)
     heights = [1 + round((loss - low) / (high - low or 1) * (ROWS * (len(BARS) - 1) - 1)) for loss in losses]
-    styles = ["green" if found.is_in_range(point.learning_rate) else "dim" for point in found.points]
+    styles = ["green" if result.is_in_range(point.learning_rate) else "dim" for point in result.points]
     lines = []
     for row in reversed(range(ROWS)):
         label = f"{high:>8.3g} " if row == ROWS - 1 else f"{low:>8.3g} " if not row else " " * 9
@@ -43,6 +43,6 @@ def render_curve(found: RangeTestResult) -> RenderableType:
         for height, style in zip(heights, styles, strict=True):
             line.append(BARS[min(max(height - row * (len(BARS) - 1), 0), len(BARS) - 1)], style)
         lines.append(line)
-    first, last = (f"{found.points[end].learning_rate:.0e}" for end in (0, -1))
+    first, last = (f"{result.points[end].learning_rate:.0e}" for end in (0, -1))
     ends = Text(f"{'':9}{first}{last:>{max(len(losses) - len(first), 0)}}", style="dim")
     return Group(*lines, ends)

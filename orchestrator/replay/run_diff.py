@@ -31,7 +31,7 @@ def diff_json(first: Json, other: Json, key: str = "") -> Iterator[Difference]:
 
 def diff_runs(one: Path, other: Path) -> Iterator[Difference]:
     """Yield the differences between the runs in two folders. Raises JournalDamaged."""
-    first, second = (read_status(folder, whole=False) for folder in (one, other))
+    first, second = (read_status(folder, verify_models=False) for folder in (one, other))
     yield from diff_json(dict(first.spec), dict(second.spec))
     yield from diff_json(_describe_environment(read_run(one).started), _describe_environment(read_run(other).started))
     yield from diff_json({"status": first.status, **first.metrics}, {"status": second.status, **second.metrics})

@@ -64,8 +64,8 @@ class Run:
         return self.outcome.metrics if self.outcome else {}
 
 
-def read_status(folder: Path, *, whole: bool = True) -> Run:
-    """Read a run's status. With `whole`, also verify its model files (0.5 s per GB). Raises JournalDamaged."""
+def read_status(folder: Path, *, verify_models: bool = True) -> Run:
+    """Read a run's status. Verifying its model files takes 0.5 s per GB. Raises JournalDamaged."""
     files = RunFolder(folder)
     ended, engine = read_end_record(files), find_engine(files)
     outcome = load_outcome_at(folder, ended)
@@ -74,7 +74,7 @@ def read_status(folder: Path, *, whole: bool = True) -> Run:
     problems = []
     if ended is not None and outcome is None and engine is None:  # a live engine is about to write the outcome
         problems.append(f"{files.outcome.name} is missing or was modified after the run")
-    if whole and ended is not None and not are_models_unchanged(files, ended):
+    if verify_models and ended is not None and not are_models_unchanged(files, ended):
         problems.append("the model file is missing or was modified after the run")
     spec: Any = redact_spec(started.spec) if started else {}
     status, failure = "running" if engine else result, redact_credentials(ended.reason) if ended else ""
@@ -84,7 +84,7 @@ def read_status(folder: Path, *, whole: bool = True) -> Run:
 def read_status_or_damage(folder: Path) -> Run:
     """Read a run's status without verifying model files. Report damage as a status instead of raising."""
     try:
-        return read_status(folder, whole=False)
+        return read_status(folder, verify_models=False)
     except JournalDamaged as damaged:
         return Run(folder, {}, get_start_time_s(folder), "damaged", None, (str(damaged),))
 

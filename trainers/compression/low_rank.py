@@ -75,10 +75,10 @@ class Subspace(Codec, frozen=True):
             return factors
         generator = torch.Generator().manual_seed(0)
         for matrix, left, right in self._iter_factors(factors, len(row)):
-            whole = matrix.read(row) / largest
+            dense = matrix.read(row) / largest
             drawn = torch.randn(matrix.height, matrix.directions, generator=generator)
-            left.copy_(torch.linalg.qr(whole @ (whole.T @ drawn)).Q)
-            right.copy_((left.float().T @ whole).mul_(largest))
+            left.copy_(torch.linalg.qr(dense @ (dense.T @ drawn)).Q)
+            right.copy_((left.float().T @ dense).mul_(largest))
         return factors
 
     def _iter_factors(self, factors: Tensor, width: int) -> Iterator[tuple[Matrix, Tensor, Tensor]]:
@@ -107,10 +107,10 @@ class Matrix(NamedTuple):
         missing = self.height * self.width - len(part)
         return (pad(part, (0, missing)) if missing else part).view(self.height, self.width)
 
-    def write(self, whole: Tensor, vector: Tensor) -> None:
+    def write(self, dense: Tensor, vector: Tensor) -> None:
         """Write a matrix back into the vector, dropping the padding."""
-        part = vector[self.start : self.start + whole.numel()]
-        part.copy_(whole.view(-1)[: len(part)])
+        part = vector[self.start : self.start + dense.numel()]
+        part.copy_(dense.view(-1)[: len(part)])
 
 
 def count_encoded_elements(size: int, fraction: float) -> int:

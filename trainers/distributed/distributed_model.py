@@ -53,7 +53,7 @@ class GangModel:
     Attributes:
         layout: Layout of the unsharded model, as on a single-process worker but without frozen values.
         module: The module that the task built.
-        whole: The wrapper for evaluation passes, which run in the module's own precision.
+        loss_module: The wrapper for evaluation passes, which run in the module's own precision.
     Raises:
         ModelUnsupported: See `Layout.from_module`.
         OptimizerInvalid: The optimizer cannot be built.
@@ -84,9 +84,9 @@ class GangModel:
         self.layout = replace(layout, known_hash=known_hash)
         move_quantized(module, ranks.device)
         unregister_quantized(module)  # no backend can shard them, so every rank keeps them whole
-        self.whole = LossModule(module, self.layout, loader.load)
-        self.engine = BACKENDS[training.engine](self.whole, self.layout, training, ranks)
-        self._lockstep = Lockstep(self.whole, training)
+        self.loss_module = LossModule(module, self.layout, loader.load)
+        self.engine = BACKENDS[training.engine](self.loss_module, self.layout, training, ranks)
+        self._lockstep = Lockstep(self.loss_module, training)
 
     def load(self, weights: Tensors) -> None:
         """Copy trainable parameters and buffers into the model, and switch to training mode.

@@ -104,11 +104,11 @@ def collect_across_ranks(model: GangModel, split: Split, samples: range, context
     """Run `collect_metrics` with the samples split among the ranks. Every rank gets the combined result."""
     own, size = ranks.select_samples(torch.tensor(samples)).tolist(), context.evaluation_batch
     collected = collect_metrics(
-        model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.whole
+        model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.loss_module
     )
     # dummy passes for the other ranks' collectives
     for _ in range(-(-len(own) // size), -(-ranks.count_largest_share(len(samples)) // size)):
-        collect_metrics(model, split, samples[:1], context, within=model.whole)
+        collect_metrics(model, split, samples[:1], context, within=model.loss_module)
     model.engine.shards.publish()  # reshard, so that `train()` modifies the shards
     model.require_lockstep()
     whole = MetricState.from_parts([part.value() for part in ranks.all_gather_objects(collected)])

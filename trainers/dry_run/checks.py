@@ -173,8 +173,8 @@ def check_task_metrics(context: Context, model: FlatModel, split: Split, indices
     except MetricsInvalid as error:
         raise CheckFailed(str(error).replace("Task.", f"{task}.", 1)) from error
     except USER_ERRORS as error:
-        whole = len(indices) == context.samples(split)
-        raise (CheckFailed if whole else TooFewSamples)(
+        saw_all = len(indices) == context.samples(split)
+        raise (CheckFailed if saw_all else TooFewSamples)(
             f"{task}.summary() raises {describe_user_error(error)}", raised=True
         ) from error
 

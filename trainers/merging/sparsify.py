@@ -41,12 +41,12 @@ WINDOW_SIGMAS = 4
 def keep_largest(base: Tensor, sources: Sequence[Tensor], densities: Sequence[float]) -> ChunkFactory:
     """Keep the given fraction of each model's largest deltas. At least one is kept, and so are ties."""
     ranks = [max(1, round(density * base.numel())) for density in densities]
-    least = [
+    cutoffs = [
         size
         for source, rank in zip(sources, ranks, strict=True)
         for size in find_magnitudes_at_ranks(base, source, rank)
     ]
-    return partial(_iter_trimmed, base, sources, [float(np.nextafter(size, 0)) for size in least])
+    return partial(_iter_trimmed, base, sources, [float(np.nextafter(size, 0)) for size in cutoffs])
 
 
 def keep_at_random(base: Tensor, sources: Sequence[Tensor], densities: Sequence[float], seed: int) -> ChunkFactory:

@@ -126,10 +126,10 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
     )
     space, faults = read_space(search.space)
     categories = discretize(space, 2) if not faults else ()
-    whole = apply_constraints(spec, space)
+    constrained = apply_constraints(spec, space)
     seen, extra_plans = {_make_config_key(first)}, {}
     for number, config in cover_options(categories):
-        if not (all(is_valid_value(name, value) for name, value in config.items()) and whole.allows(config)):
+        if not (all(is_valid_value(name, value) for name, value in config.items()) and constrained.allows(config)):
             continue  # already reported, or excluded by a constraint
         params: Mapping[str, Any] = get_trial_defaults(search).build_params(config)
         optimizers = {"optimizer": params["optimizer"]}

@@ -56,24 +56,24 @@ class ShardWriter:
 
     Args:
         folder: An existing folder.
-        ledger: The folder's log. Shards in it are not requested again.
+        shard_log: The folder's log. Shards in it are not requested again.
         shard_bytes: Maximum shard size, exceeded only by a single larger tensor.
     Attributes:
-        whole: Completed shards, by file name.
+        completed: Completed shards, by file name.
     """
 
     def __init__(
-        self, folder: Path, ledger: ShardLog, shard_bytes: int, seen: ProgressCallback, metadata: Mapping[str, str]
+        self, folder: Path, shard_log: ShardLog, shard_bytes: int, seen: ProgressCallback, metadata: Mapping[str, str]
     ) -> None:
         self._metadata = {"format": "pt", **metadata}
-        self._folder, self._ledger, self._limit, self._seen = folder, ledger, shard_bytes, seen
+        self._folder, self._shard_log, self._limit, self._seen = folder, shard_log, shard_bytes, seen
         self._bytes = self._largest = self._written_bytes = 0
         self._starts: dict[str, tuple[str, bytes]] = {}  # first tensor of a shard -> its file and header
         self._ends: set[str] = set()
         self._index: dict[str, str] = {}
         self._file: HashingFile | None = None
         self._origins: dict[str, TensorOrigin] = {}  # origins of the tensors in the open shard
-        self.whole: dict[str, CompletedShard] = {}
+        self.completed: dict[str, CompletedShard] = {}
 
     def order(self, result: Mapping[str, Header]) -> list[str]:
         """Assign tensors to shards in their given order, and sort each shard as safetensors requires."""
@@ -85,9 +85,9 @@ class ShardWriter:
             file = SINGLE if len(groups) == 1 else f"model-{number:05}-of-{len(groups):05}.safetensors"
             start, names = make_safetensors_header({name: result[name].like() for name in group}, self._metadata)
             self._index.update(dict.fromkeys(names, file))
-            finished = self._ledger.whole.get(file)
+            finished = self._shard_log.completed.get(file)
             if finished is not None and finished.tensors.keys() == set(names):
-                self.whole[file] = finished
+                self.completed[file] = finished
                 self._written_bytes += sum(result[name].like().nbytes for name in names)
                 continue
             self._starts[names[0]] = file, start
@@ -109,14 +109,14 @@ class ShardWriter:
         self._origins[name] = origin
         if name in self._ends:
             file = self._index[name]
-            self.whole[file] = CompletedShard(self._file.finish(), self._origins)
-            self._ledger.add(file, self.whole[file])
+            self.completed[file] = CompletedShard(self._file.finish(), self._origins)
+            self._shard_log.add(file, self.completed[file])
         self._written_bytes += tensor.nbytes
         self._seen(self._written_bytes / max(1, self._bytes))
 
     def write_index(self) -> None:
         """Write the index if there is more than one shard."""
-        if len(self.whole) > 1:
+        if len(self.completed) > 1:
             index = {"metadata": {"total_size": self._bytes}, "weight_map": self._index}
             _write_json(self._folder / INDEX, index)
 
@@ -177,14 +177,14 @@ def merge_to_folder(
     """
     existed, staging = folder.exists(), folder / UNFINISHED
     try:
-        ledger = ShardLog(staging, plan)
-        needed = plan.result_bytes - sum((staging / file).stat().st_size for file in ledger.whole)
+        shard_log = ShardLog(staging, plan)
+        needed = plan.result_bytes - sum((staging / file).stat().st_size for file in shard_log.completed)
         if (free := shutil.disk_usage(staging).free) < needed:
             raise DiskTooSmall(str(folder), needed, free)
         records = (read_privacy_record(one.files) or PrivacyRecord.unknown(one.name) for one in plan.models)
-        writer = ShardWriter(staging, ledger, shard_bytes, seen, PrivacyRecord.combine(records).to_metadata())
+        writer = ShardWriter(staging, shard_log, shard_bytes, seen, PrivacyRecord.combine(records).to_metadata())
         manifest = _write_staged(staging, writer, plan, folder)
-        ledger.close()
+        shard_log.close()
         (folder / MANIFEST).unlink(missing_ok=True)
         for path in sorted(staging.iterdir(), key=lambda path: path.name == MANIFEST):  # the manifest goes last
             path.replace(folder / path.name)
@@ -206,10 +206,10 @@ def _write_staged(staging: Path, sink: ShardWriter, plan: Plan, folder: Path) ->
     watched = replace(plan, sources=sources, base=base)
     merge(watched, sink)
     sink.write_index()
-    origins = {name: origin for shard in sink.whole.values() for name, origin in shard.tensors.items()}
+    origins = {name: origin for shard in sink.completed.values() for name, origin in shard.tensors.items()}
     files = [
         {"path": str(folder / name), "bytes": (staging / name).stat().st_size, "sha256": digest}
-        for name, (digest, _) in sorted(sink.whole.items())
+        for name, (digest, _) in sorted(sink.completed.items())
     ]
     write_configs = plan.write_configs or partial(copy_config_files, [*plan.sources, *plan.models])
     manifest = {
@@ -221,12 +221,12 @@ def _write_staged(staging: Path, sink: ShardWriter, plan: Plan, folder: Path) ->
     return manifest
 
 
-def describe(plan: Plan, made: Mapping[str, TensorOrigin]) -> dict[str, Any]:
+def describe(plan: Plan, origins: Mapping[str, TensorOrigin]) -> dict[str, Any]:
     """Describe a merge as its manifest does.
 
     Args:
         plan: The merge's method, options and sources.
-        made: The origin of each tensor.
+        origins: The origin of each tensor.
     Returns:
         Plain data, with the size and SHA-256 of each source's files.
     Raises:
@@ -238,7 +238,7 @@ def describe(plan: Plan, made: Mapping[str, TensorOrigin]) -> dict[str, Any]:
         "options": dict(plan.options),
         "base": None if plan.base is None else _describe_source(plan.base),
         "sources": [_describe_source(source) for source in plan.sources],
-        "tensors": {name: str(origin) for name, origin in made.items()},
+        "tensors": {name: str(origin) for name, origin in origins.items()},
     }
 
 
@@ -314,13 +314,13 @@ class ShardLog:
     The folder is emptied unless it holds completed shards of the same merge.
 
     Attributes:
-        whole: The shards completed by an earlier attempt, by file name.
+        completed: The shards completed by an earlier attempt, by file name.
     """
 
     def __init__(self, folder: Path, plan: Plan) -> None:
         self._file, merge = folder / FILE, _hash_plan(plan)
-        self.whole = _read_completed(self._file, merge)
-        if not self.whole:
+        self.completed = _read_completed(self._file, merge)
+        if not self.completed:
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
             self._file.write_text(f"{merge}\n")
