@@ -1,7 +1,11 @@
-"""The Ray actor that runs members as its child processes."""
+"""The Ray actor that runs members as its child processes.
+
+It also checks that its node can connect to the engine: Ray's own ports may be open while the engine's is not.
+"""
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -13,11 +17,17 @@ import ray
 from ripieno.cluster.child_entry_points import prepend_sys_path
 from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.launchers.code_shipping import unpack_code
-from ripieno.cluster.launchers.engine_connectivity import require_engine_reachable
+from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.launchers.launcher_interface import Member
 from ripieno.cluster.launchers.node_liveness import Node, get_current_node
 from ripieno.cluster.launchers.process_forking import fork_member, fork_peer_host
 from ripieno.cluster.run_environment import RunEnvironment
+
+CONNECT_S = 8.0
+"""A node that opens no TCP connection within this time cannot reach the engine. It covers three lost packets."""
+
+CHECKS_S = 30.0
+"""Longest wait for the checks of a run's first members, which includes starting their actors."""
 
 
 class Host:
@@ -92,3 +102,26 @@ class Host:
 
 
 ACTOR = ray.remote(Host)  # created once, because Ray exports the code for each remote class
+
+
+def require_engine_reachable(address: str) -> None:
+    """Open and close a TCP connection to host:port. Raises EngineUnreachable."""
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host, int(port)), CONNECT_S).close()
+    except OSError as error:
+        raise EngineUnreachable(socket.gethostname(), address, error.strerror or str(error)) from None
+
+
+def wait_for_checks(checks: Sequence[Any]) -> None:
+    """Wait for Ray calls of `require_engine_reachable`, ignoring those whose actor is slow or lost.
+
+    Raises:
+        EngineUnreachable: For the first node that cannot connect.
+    """
+    for check in ray.wait(list(checks), num_returns=len(checks), timeout=CHECKS_S)[0] if checks else ():
+        try:
+            ray.get(check)
+        except ray.exceptions.RayError as error:
+            if isinstance(cause := getattr(error, "cause", None), EngineUnreachable):
+                raise cause from None

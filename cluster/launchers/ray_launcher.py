@@ -18,12 +18,11 @@ import ray
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers.engine_connectivity import wait_for_checks
 from ripieno.cluster.launchers.errors import ClusterBusy
 from ripieno.cluster.launchers.launcher_interface import Member, ResourceRequest, RestartPolicy, Watcher, describe_exit
 from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
-from ripieno.cluster.launchers.ray_actor import ACTOR
+from ripieno.cluster.launchers.ray_actor import ACTOR, wait_for_checks
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
 from ripieno.cluster.launchers.ray_member_state import Allocation, Launch, Placement, Reservation, Unreserved
 from ripieno.cluster.launchers.ray_private_api import list_draining_nodes

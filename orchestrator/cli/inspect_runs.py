@@ -13,8 +13,7 @@ import typer
 from ripieno.orchestrator.cli import queue_commands
 from ripieno.orchestrator.cli.json_output import encode_json, print_text_or_json
 from ripieno.orchestrator.cli.remote_commands import forward, forward_if_remote, should_ask_controller
-from ripieno.orchestrator.cli.run_lookup import find_run_or_bundle
-from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, parse_address
+from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, find_run_or_bundle, parse_address
 from ripieno.orchestrator.client.access_file import is_remote
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.user_code.import_path import add_import_paths

@@ -29,8 +29,7 @@ def range_test(
     """Suggest a learning rate, or a search range, by raising it until the loss diverges."""
     add_import_paths(Path.cwd(), spec.absolute().parent)
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.lr_range_test import range_test
-    from ripieno.orchestrator.lr_range_test.plot import save_plot
+    from ripieno.orchestrator.lr_range_test import range_test, save_plot
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
     from ripieno.orchestrator.running.launch import launch_run
@@ -60,7 +59,7 @@ def _print_result(result: RangeTestResult, training: Path | None, plot_file: Pat
     """Print the suggested learning rate. `training` is the spec file, or None if the spec is a search."""
     from ripieno.orchestrator.cli.output import print_blocks
     from ripieno.orchestrator.cli.render_runs import render_commands, render_pairs
-    from ripieno.orchestrator.lr_range_test.plot import render_curve
+    from ripieno.orchestrator.lr_range_test import render_curve
 
     low, best, high = (f"{value:.2g}" for value in (result.least, result.best, result.most))
     if json:

@@ -71,7 +71,7 @@ def analyze_run(folder: Path) -> RunAdvice:
 
 
 def _measure_artifacts_s(files: RunFolder) -> float:
-    """Return the time breakdown on artifacts: from writing the model (first) to writing the outcome (last)."""
+    """Return the time spent on artifacts: from writing the model (first) to writing the outcome (last)."""
     try:
         return max(0.0, files.outcome.stat().st_mtime - files.model.stat().st_mtime)
     except FileNotFoundError:

@@ -10,8 +10,7 @@ import typer
 
 from ripieno.orchestrator.cli.interrupts import end_command
 from ripieno.orchestrator.cli.json_output import print_text_or_json
-from ripieno.orchestrator.cli.run_lookup import find_run_or_bundle
-from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State
+from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, find_run_or_bundle
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from math import isnan
 from typing import Any
 
-from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Parallel, Series
-from ripieno.orchestrator.result_files.hyperparameter_axes import build_axis
+from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Parallel, Series, build_axis
 
 
 def convert_chart(chart: Chart) -> dict[str, Any]:

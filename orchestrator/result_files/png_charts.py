@@ -7,8 +7,7 @@ from math import ceil
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ripieno.orchestrator.result_files.chart_types import BY_NAME, Chart, Heatmap, Parallel, Series
-from ripieno.orchestrator.result_files.hyperparameter_axes import build_axis
+from ripieno.orchestrator.result_files.chart_types import BY_NAME, Chart, Heatmap, Parallel, Series, build_axis
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

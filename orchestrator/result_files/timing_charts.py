@@ -10,8 +10,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
-from ripieno.orchestrator.result_files.chart_types import TIME, Chart, Series, build_band
-from ripieno.orchestrator.result_files.hyperparameter_axes import classify_values
+from ripieno.orchestrator.result_files.chart_types import TIME, Chart, Series, build_band, classify_values
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.summary.outcome import WorkerStats
 from ripieno.orchestrator.summary.run_statistics import Summary

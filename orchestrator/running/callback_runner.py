@@ -9,8 +9,8 @@ from functools import partial
 
 from ripieno.cluster.sanitize_text import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.core.records import Actions, EventBatch
-from ripieno.orchestrator.running.final_status import RunEnd
 from ripieno.orchestrator.running.open_run_storage import OpenRun
+from ripieno.orchestrator.running.outcome_reporting import RunEnd
 from ripieno.orchestrator.storage.user_log import UserLog
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle

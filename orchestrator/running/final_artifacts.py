@@ -14,9 +14,9 @@ from ripieno.orchestrator.journal.snapshots import RUN_START
 from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.replay.journal_replay import register_checksums, replay_metric_rows
 from ripieno.orchestrator.result_files.timing_charts import write_timing
-from ripieno.orchestrator.running.final_status import RunEnd
 from ripieno.orchestrator.running.model_writer import ModelWriter, iter_tensor_pieces
 from ripieno.orchestrator.running.open_run_storage import OpenRun
+from ripieno.orchestrator.running.outcome_reporting import RunEnd
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.privacy_report import record_privacy
 from ripieno.orchestrator.verbs.predict.strategy import Prediction

@@ -35,12 +35,11 @@ from ripieno.orchestrator.running.final_artifacts import (
     write_table,
     write_timing_results,
 )
-from ripieno.orchestrator.running.final_status import RunEnd
 from ripieno.orchestrator.running.journal_retention import JournalRetention
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
 from ripieno.orchestrator.running.model_writer import ModelWriter
 from ripieno.orchestrator.running.open_run_storage import OpenRun, open_run
-from ripieno.orchestrator.running.outcome_reporting import report_outcome
+from ripieno.orchestrator.running.outcome_reporting import RunEnd, report_outcome
 from ripieno.orchestrator.running.output_collection import RunOutput
 from ripieno.orchestrator.running.restore_from_journal import (
     log_device_change,

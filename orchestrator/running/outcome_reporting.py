@@ -1,23 +1,25 @@
-"""Reporting of a run's outcome to MLflow and to the caller."""
+"""The final status and outputs of a run, collected as they are produced, and reported to MLflow and to the caller."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from resource import RUSAGE_SELF, getrusage
+from traceback import format_exc
+from typing import Literal
 
 import structlog
 
-from ripieno.orchestrator.running.final_status import RunEnd
 from ripieno.orchestrator.running.open_run_storage import OpenRun
 from ripieno.orchestrator.running.run_folder_creation import get_model_files
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.outcome import MAX_WORKERS_SHOWN, Outcome
 from ripieno.orchestrator.summary.outcome_file import save_outcome
 from ripieno.orchestrator.summary.result_classifier import compute_quantiles
-from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.summary.run_statistics import Summary, select_latest_metrics
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
-from ripieno.orchestrator.verbs.registry import list_used_splits
+from ripieno.orchestrator.verbs.registry import Results, list_used_splits
 
 TRACKER_TIMEOUT_S = 60.0  # time allowed for logging the model and final metrics
 
@@ -141,3 +143,39 @@ def compute_run_metrics(summary: Summary, peak_memory_bytes: int) -> dict[str, f
             for name in ("p50_s", "p90_s", "p99_s"):
                 metrics[f"run/round_trip_{name}/{worker.worker}"] = getattr(worker, name)
     return metrics
+
+
+@dataclass(slots=True)
+class RunEnd:
+    """The final status and outputs of a run.
+
+    Attributes:
+        weights_sha256: Hash of the model, once it is saved.
+        final_metrics: Metrics of the saved model.
+        missing: Summary rows (label, reason) for outputs that could not be produced.
+    """
+
+    outcome: Literal["done", "failed", "interrupted"]
+    reason: str = ""
+    weights_sha256: str = ""
+    final_metrics: Mapping[str, float] | None = None
+    results: Results = field(default_factory=Results)
+    missing: list[tuple[str, str]] = field(default_factory=list)
+
+    def metrics(self, summary: Summary) -> Mapping[str, float]:
+        """Return the saved model's metrics, or the latest value of each metric if there is no model."""
+        return select_latest_metrics(summary.metrics) if self.final_metrics is None else self.final_metrics
+
+    def training_loss(self, summary: Summary) -> Mapping[str, float]:
+        """Return the last round's loss, which belongs to earlier weights. Empty if `metrics` already includes it."""
+        return {} if self.final_metrics is None else {n: v for n, v in summary.metrics.items() if n == "loss"}
+
+    @contextmanager
+    def tolerate_failure(self, artifact: str) -> Iterator[None]:
+        """Record an exception from an optional step in `missing` instead of failing the run."""
+        try:
+            yield
+        except Exception as error:
+            # `exc_info` would log locals, including passwords
+            _log.warning("not_written", what=artifact, exception=format_exc())
+            self.missing.append(("not written", f"{artifact}: {type(error).__name__}: {error}"))

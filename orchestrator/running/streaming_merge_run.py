@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from ripieno.orchestrator.core.interfaces import Observer
 from ripieno.orchestrator.core.records import Actions, EventBatch, Row
 from ripieno.orchestrator.models.streaming_merge import build_merge_plan, compute_merge_digest, get_file_digests
-from ripieno.orchestrator.running.final_status import RunEnd
 from ripieno.orchestrator.running.open_run_storage import OpenRun
+from ripieno.orchestrator.running.outcome_reporting import RunEnd
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.strategies.progress_target import Goal

@@ -19,7 +19,7 @@ VALUE_LENGTH = 5000  # characters; MLflow's own limits are 6,000 (parameters) an
 NO_COMMIT = "none"
 _COMMIT = re.compile(r"\b[0-9a-f]{40}\b")
 
-VARIABLE = "RIPIENO_QUEUED"
+QUEUE_TAGS_ENV = "RIPIENO_QUEUED"
 
 
 def make_params(spec: Json) -> dict[str, str]:
@@ -91,10 +91,10 @@ def encode_queue_tags(user: str, waited_s: float, evictions: int, part: str) -> 
         "ripieno.evictions": str(evictions),
         "ripieno.placed_on": part,
     }
-    return {VARIABLE: json.dumps(tags)}
+    return {QUEUE_TAGS_ENV: json.dumps(tags)}
 
 
 def read_queue_tags() -> Mapping[str, str]:
     """Return the queue tags of this process; empty if no controller started it."""
-    tags: dict[str, str] = json.loads(os.environ.get(VARIABLE, "{}"))
+    tags: dict[str, str] = json.loads(os.environ.get(QUEUE_TAGS_ENV, "{}"))
     return tags

@@ -12,7 +12,7 @@ from mlflow import MlflowClient
 
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
-from ripieno.orchestrator.tracking.params_and_tags import VARIABLE, encode_queue_tags, get_start_ms
+from ripieno.orchestrator.tracking.params_and_tags import QUEUE_TAGS_ENV, encode_queue_tags, get_start_ms
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command
@@ -58,7 +58,8 @@ def test_a_run_is_tracked_completely_across_a_resume(
     client = MlflowClient(destination.uri)
     assert client.get_run(first.mlflow_run_id).info.status == "KILLED"
 
-    monkeypatch.setenv(VARIABLE, encode_queue_tags("ann", waited_s=2.5, evictions=1, part="GPU H100")[VARIABLE])
+    queue_tags = encode_queue_tags("ann", waited_s=2.5, evictions=1, part="GPU H100")
+    monkeypatch.setenv(QUEUE_TAGS_ENV, queue_tags[QUEUE_TAGS_ENV])
     monkeypatch.setenv(COMMIT_ENV, "f" * 40)
     tracker = Tracker.start(started(), folder, destination)
     track(tracker, history[half - 20 :])  # events after the last snapshot are observed again

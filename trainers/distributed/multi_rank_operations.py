@@ -287,9 +287,9 @@ def add_compression(kind: GangOperation) -> GangOperation:
             codec = make_codec(params[COMPRESSION]).fitted(lambda: model().layout.shapes)
             outputs, metrics = compress_output((outputs, metrics), "gradient", inputs, codec, allocate_private)
         if "resident" in params and not gang.ranks.local:  # a replay needs the shard boundaries
-            model = gang.model(params["model"], parse_training(params), context, inputs["weights"])
-            if can_shard(model, params["resident"]["optimizer"], gang.ranks):
-                outputs = {**outputs, "gradient": {**outputs["gradient"], CUTS: list_cuts(model, gang.ranks)}}
+            built = gang.model(params["model"], parse_training(params), context, inputs["weights"])
+            if can_shard(built, params["resident"]["optimizer"], gang.ranks):
+                outputs = {**outputs, "gradient": {**outputs["gradient"], CUTS: list_cuts(built, gang.ranks)}}
         return outputs, {**metrics, **missing}
 
     return run

@@ -11,8 +11,7 @@ import pytest
 
 from ripieno.orchestrator.core.records import Actions, EventBatch
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.lr_range_test import RangeTestUnsupported, range_test
-from ripieno.orchestrator.lr_range_test.measure import FACTOR, LOW, CurveRecorder
+from ripieno.orchestrator.lr_range_test import FACTOR, LOW, CurveRecorder, RangeTestUnsupported, range_test
 from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.stop_signal import NeverStop
 from ripieno.orchestrator.spec import Spec

@@ -26,8 +26,7 @@ from ripieno.orchestrator.summary.outcome import Outcome
 from ripieno.orchestrator.workers.pool_interface import OpenPool
 from ripieno.trainers import encode
 from ripieno.trainers.merging import Plan, merge_to_folder, method_of, open_source
-from ripieno.trainers.merging.io.shard_writer import FILE as LEDGER
-from ripieno.trainers.merging.io.shard_writer import MANIFEST, UNFINISHED
+from ripieno.trainers.merging.io.shard_writer import MANIFEST, SHARD_LOG, UNFINISHED
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header
 
 
@@ -131,8 +130,8 @@ def test_twenty_kills_change_no_bit_and_no_part_passes_for_the_whole(tmp_path: P
                 whole = max((out / UNFINISHED).glob("*.safetensors"))
                 os.truncate(whole, whole.stat().st_size // 2)
             if random.random() < 0.2:
-                log = (out / UNFINISHED / LEDGER).read_bytes()
-                (out / UNFINISHED / LEDGER).write_bytes(log[: len(log) // 2] + bytes(len(log) // 2) + b"\n")
+                log = (out / UNFINISHED / SHARD_LOG).read_bytes()
+                (out / UNFINISHED / SHARD_LOG).write_bytes(log[: len(log) // 2] + bytes(len(log) // 2) + b"\n")
             continue
         assert digests(out) == digests(tmp_path / "whole")
         assert (out / MANIFEST).read_text() == (tmp_path / "whole" / MANIFEST).read_text().replace("/whole/", "/out/")

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.html_report.run_content import load_tables
-from ripieno.orchestrator.result_files.chart_types import Series
-from ripieno.orchestrator.result_files.hyperparameter_axes import build_axis
+from ripieno.orchestrator.result_files.chart_types import Series, build_axis
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts
 from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_trial_files
 from ripieno.orchestrator.verbs.search.results.trial_rows import TrialRow, build_trial_table

@@ -42,7 +42,7 @@ SHARD_BYTES = 5_000_000_000
 ProgressCallback: TypeAlias = Callable[[float], None]
 """Progress callback, called after each tensor with the completed fraction. An exception stops the merge."""
 
-FILE = "whole.jsonl"
+SHARD_LOG = "whole.jsonl"
 
 
 class Interrupted(Exception):
@@ -221,12 +221,12 @@ def _write_staged(staging: Path, sink: ShardWriter, plan: Plan, folder: Path) ->
     return manifest
 
 
-def describe(plan: Plan, origins: Mapping[str, TensorOrigin]) -> dict[str, Any]:
+def describe(plan: Plan, made: Mapping[str, TensorOrigin]) -> dict[str, Any]:
     """Describe a merge as its manifest does.
 
     Args:
         plan: The merge's method, options and sources.
-        origins: The origin of each tensor.
+        made: The origin of each tensor.
     Returns:
         Plain data, with the size and SHA-256 of each source's files.
     Raises:
@@ -238,7 +238,7 @@ def describe(plan: Plan, origins: Mapping[str, TensorOrigin]) -> dict[str, Any]:
         "options": dict(plan.options),
         "base": None if plan.base is None else _describe_source(plan.base),
         "sources": [_describe_source(source) for source in plan.sources],
-        "tensors": {name: str(origin) for name, origin in origins.items()},
+        "tensors": {name: str(origin) for name, origin in made.items()},
     }
 
 
@@ -318,7 +318,7 @@ class ShardLog:
     """
 
     def __init__(self, folder: Path, plan: Plan) -> None:
-        self._file, merge = folder / FILE, _hash_plan(plan)
+        self._file, merge = folder / SHARD_LOG, _hash_plan(plan)
         self.completed = _read_completed(self._file, merge)
         if not self.completed:
             shutil.rmtree(folder, ignore_errors=True)

@@ -9,8 +9,15 @@ from math import nan
 from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.result_files.arrow_tables import read_metadata
-from ripieno.orchestrator.result_files.chart_types import PALETTE, TIME, Chart, Parallel, Series, build_band
-from ripieno.orchestrator.result_files.hyperparameter_axes import classify_values
+from ripieno.orchestrator.result_files.chart_types import (
+    PALETTE,
+    TIME,
+    Chart,
+    Parallel,
+    Series,
+    build_band,
+    classify_values,
+)
 from ripieno.orchestrator.verbs.search.results.trial_rows import format_config_value
 
 if TYPE_CHECKING:
