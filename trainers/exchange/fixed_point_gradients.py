@@ -32,7 +32,8 @@ class Format(NamedTuple):
 
     def find_exponents(self, blocks: Tensor) -> Tensor:
         """Return the biased exponent of the largest magnitude in each block: [blocks, BLOCK] -> [blocks]."""
-        return (blocks.abs().amax(1).view(self.integer) >> self.mantissa_bits).to(self.exponent)
+        largest = torch.maximum(blocks.amax(1), blocks.amin(1).neg_()).abs_()  # `blocks.abs()` would write a copy
+        return (largest.view(self.integer) >> self.mantissa_bits).to(self.exponent)
 
     def make_scales(self, exponents: Tensor) -> Tensor:
         """Return 2^(30 - e) for each block, [blocks, 1]. Built from bits, because `pow` need not be exact."""
@@ -40,9 +41,13 @@ class Format(NamedTuple):
         biased = 2 * self.bias - 1 + magnitude_bits - exponents.to(self.integer).clamp(min=magnitude_bits)
         return (biased << self.mantissa_bits).view(self.floating)[:, None]
 
-    def quantize(self, blocks: Tensor, scales: Tensor, share: float) -> Tensor:
-        """Return one gradient's term of the sum. Overwrites `blocks`."""
-        return blocks.mul_(scales * share).round_().to(self.integer)
+    def quantize(self, blocks: Tensor, share: float, scales: Tensor, out: Tensor) -> Tensor:
+        """Return one gradient's term of the sum, in the memory of the floating-point tensor `out`."""
+        return out.view(self.integer).copy_(torch.mul(blocks, scales * share, out=out).round_())
+
+    def dequantize(self, total: Tensor, scales: Tensor) -> Tensor:
+        """Return the mean, in the memory of the sum `total`."""
+        return total.view(self.floating).copy_(total).div_(scales)
 
 
 def choose_format(dtype: torch.dtype) -> Format:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import pairwise
 from typing import NamedTuple
 
 import torch
@@ -14,7 +15,7 @@ from ripieno.trainers.exchange.fixed_point_gradients import BLOCK
 SMALLEST, LARGEST = 1 << 18, 1 << 23
 """Elements of a full bucket."""
 
-BUCKETS = 16
+BUCKETS = 8
 """Target number of buckets per model, within those size limits."""
 
 
@@ -29,43 +30,59 @@ class Segment(NamedTuple):
 
 
 class Bucket(NamedTuple):
-    """Segments, each padded with zeros to whole blocks."""
+    """Segments, each padded with zeros to whole blocks. One segment of whole blocks is exchanged without copies."""
 
     segments: Sequence[Segment]
     blocks: int
 
     def pack(self, gradients: Sequence[Tensor | None], dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Copy this bucket's segments of the flat gradients into a new tensor [blocks, BLOCK]. None counts as zeros."""
-        zero, parts = torch.zeros(1, dtype=dtype, device=device), list[Tensor]()
+        """Return this bucket's part of the flat gradients, [blocks, BLOCK], maybe as a view. None counts as zeros."""
+        zeros, parts = torch.zeros(BLOCK, dtype=dtype, device=device), list[Tensor]()
         for parameter, size, in_parameter, _, _ in self.segments:
             gradient = gradients[parameter]
-            own = zero.expand(size) if gradient is None else gradient[in_parameter : in_parameter + size]
-            parts += [own.to(device, dtype), zero.expand(-size % BLOCK)]
-        return torch.cat(parts).view(-1, BLOCK)
+            own = zeros[:1].expand(size) if gradient is None else gradient[in_parameter : in_parameter + size]
+            parts.append(own.to(device, dtype))
+            if size % BLOCK:
+                parts.append(zeros[size % BLOCK :])
+        return (torch.cat(parts) if len(parts) > 1 else parts[0]).view(-1, BLOCK)
+
+    def allocate(self, flat: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return memory for this bucket's result, [blocks, BLOCK]: its place in the flat vector if it fits there."""
+        first = self.segments[0]
+        if first.size == self.blocks * BLOCK and flat.dtype is dtype:
+            return flat[first.in_flat : first.in_flat + first.size].view(-1, BLOCK)
+        return flat.new_empty(self.blocks, BLOCK, dtype=dtype)
 
     def unpack(self, packed: Tensor, flat: Tensor) -> None:
-        """Copy a packed tensor to its places in the flat vector."""
+        """Copy a packed tensor to its places in the flat vector, unless it is there already."""
         targets = [flat[one.in_flat : one.in_flat + one.size] for one in self.segments]
-        sources = [packed.view(-1)[one.in_bucket : one.in_bucket + one.size] for one in self.segments]
-        torch._foreach_copy_(targets, sources)
+        if packed.data_ptr() != targets[0].data_ptr():
+            sources = [packed.view(-1)[one.in_bucket : one.in_bucket + one.size] for one in self.segments]
+            torch._foreach_copy_(targets, sources)
 
 
 @lru_cache(maxsize=1)
 def plan_buckets(sizes: tuple[int, ...]) -> Sequence[Bucket]:
-    """Divide parameters of these sizes into buckets, the last parameter first."""
+    """Divide parameters of these sizes into buckets, the last parameter first.
+
+    The whole blocks of a large parameter get buckets of their own. Everything else shares buckets.
+    """
     start = sum(sizes)
-    capacity = min(max(start // BUCKETS, SMALLEST), LARGEST) // BLOCK * BLOCK
+    capacity = min(max(start // BUCKETS, SMALLEST), LARGEST)
     buckets: list[Bucket] = []
-    segments: list[Segment] = []
+    shared: list[Segment] = []
     filled = 0
     for parameter, size in reversed(list(enumerate(sizes))):
         start -= size
-        pieces = -(-size // capacity)
-        length = -(-size // max(pieces, 1) // BLOCK) * BLOCK or BLOCK
-        for offset in range(0, size, length):
-            segments.append(Segment(parameter, min(length, size - offset), offset, start + offset, filled))
-            filled += -(-segments[-1].size // BLOCK) * BLOCK
-            if 2 * filled >= capacity:
-                buckets.append(Bucket(segments, filled // BLOCK))
-                segments, filled = [], 0
-    return [*buckets, Bucket(segments, filled // BLOCK)] if segments else buckets
+        blocks = size // BLOCK if 4 * size >= capacity else 0
+        pieces = -(-blocks * BLOCK // capacity)
+        for first, last in pairwise(blocks * piece // max(pieces, 1) for piece in range(pieces + 1)):
+            segment = Segment(parameter, (last - first) * BLOCK, first * BLOCK, start + first * BLOCK, 0)
+            buckets.append(Bucket([segment], last - first))
+        if rest := size - blocks * BLOCK:
+            shared.append(Segment(parameter, rest, size - rest, start + size - rest, filled))
+            filled += -(-rest // BLOCK) * BLOCK
+        if 2 * filled >= capacity:
+            buckets.append(Bucket(shared, filled // BLOCK))
+            shared, filled = [], 0
+    return [*buckets, Bucket(shared, filled // BLOCK)] if shared else buckets

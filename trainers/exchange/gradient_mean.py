@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
 from typing import Literal, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
 from ripieno.trainers.exchange.buffer_mean import BufferMean
-from ripieno.trainers.exchange.fixed_point_gradients import BLOCK, choose_format
+from ripieno.trainers.exchange.fixed_point_gradients import choose_format
 from ripieno.trainers.exchange.gradient_buckets import Bucket, plan_buckets
 from ripieno.trainers.exchange.process_group import Group
 from ripieno.trainers.exchange.streaming_gradient import LocalGradient
@@ -90,8 +91,7 @@ def average(
         for position, gradient in own.items():
             gradient.wait(segment.parameter for segment in bucket.segments)
             terms.append((bucket.pack(gradient.tensors, dtype, mean.device), shares[position]))
-        terms = terms or [(torch.zeros(bucket.blocks, BLOCK, dtype=dtype, device=mean.device), 0.0)]
-        in_flight.append((bucket, start(terms, group)))
+        in_flight.append((bucket, start(terms, bucket.allocate(mean, dtype), group)))
         if len(in_flight) > IN_FLIGHT:
             finish_oldest()
     for gradient in own.values():
@@ -139,29 +139,31 @@ def _take_whole(
 
 
 Terms: TypeAlias = Sequence[tuple[Tensor, float]]
-"""A member's packed gradients of one bucket, each with its share."""
+"""A member's packed gradients of one bucket, each with its share. They are only read."""
 
 
-def _sum_integers(terms: Terms, group: Group) -> Callable[[], Tensor]:
-    """Start a bucket's all-reduce. Returns a function that waits for the result."""
-    first, first_share = terms[0]
-    format_ = choose_format(first.dtype)
-    exponents = torch.stack([format_.find_exponents(blocks) for blocks, _ in terms]).amax(0)
+def _sum_integers(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
+    """Start a bucket's all-reduce, which may use the memory of `out`. Returns a function that waits for the result."""
+    format_ = choose_format(out.dtype)
+    found = [format_.find_exponents(blocks) for blocks, _ in terms]
+    exponents = reduce(torch.maximum, found) if found else out.new_zeros(len(out), dtype=format_.exponent)
     scales = format_.make_scales(group.maximum(exponents))
-    total = format_.quantize(first, scales, first_share)
+    total = format_.quantize(*terms[0], scales, out) if terms else out.view(format_.integer).zero_()
     for blocks, share in terms[1:]:
-        total += format_.quantize(blocks, scales, share)
+        total += format_.quantize(blocks, share, scales, torch.empty_like(out))
     wait = group.start_sum(total)
-    return lambda: wait().to(format_.floating).div_(scales)
+    return lambda: format_.dequantize(wait(), scales)
 
 
-def _copy_bits(terms: Terms, group: Group) -> Callable[[], Tensor]:
+def _copy_bits(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
     """Start a broadcast of a single gradient, by adding its bit patterns to the other members' zeros."""
-    blocks, _ = terms[0]
-    wait = group.start_sum(blocks.view(choose_format(blocks.dtype).integer))
-    return lambda: wait().view(blocks.dtype)
+    own = out.copy_(terms[0][0]) if terms else out.zero_()
+    wait = group.start_sum(own.view(choose_format(out.dtype).integer))
+    return lambda: wait().view(out.dtype)
 
 
-def _sum_floats(terms: Terms, group: Group) -> Callable[[], Tensor]:
-    total = torch.stack([blocks.mul_(share) for blocks, share in terms]).sum(0)
-    return group.start_sum(total.bfloat16())
+def _sum_floats(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
+    out.zero_()
+    for blocks, share in terms:
+        out.add_(blocks, alpha=share)
+    return group.start_sum(out.bfloat16())

@@ -23,7 +23,7 @@ from ripieno.trainers.operations.operation_type import Json, Outputs
 from ripieno.trainers.operations.optimizer_step import AggregateParams, average_weights, get_step_options
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.tensors.checksums import sum_bits
-from ripieno.trainers.tensors.deterministic_sums import CHUNK, DEVICE_CHUNK
+from ripieno.trainers.tensors.deterministic_sums import CHUNK, DEVICE_CHUNK, squared_norm
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_host, pin_for, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
@@ -195,7 +195,7 @@ class Replica:
         if request.keep_mean or request.measure_rate:
             gradient = self._previous.get("mean", mean.gradient[shard])
             rate = stepper.effective_learning_rate(gradient, state, shard.start)
-            rates = {"slice_norm2": _start_dot(gradient, gradient), "effective_learning_rate": rate}
+            rates = {"slice_norm2": _start_norm2(gradient), "effective_learning_rate": rate}
         if mean.measured:
             metrics |= {**self._postpone(rates, mean.measured, float(options["lr"])), "unverified": 1.0}
         else:
@@ -210,12 +210,12 @@ class Replica:
         return {"effective_learning_rate": measured["lr_ratio"] * lr} if "lr_ratio" in measured else {}
 
     def _measure_gradient(self, gradient: Tensor) -> dict[str, Scalar]:
-        metrics: dict[str, Scalar] = {"norm2": _start_dot(gradient, gradient)}
+        metrics: dict[str, Scalar] = {"norm2": _start_norm2(gradient)}
         if self._previous:
             mean, update = gradient[self._previous_slice], self._previous["update"]
             change = self._previous["mean"] - mean
-            metrics["change_norm2"] = _start_dot(change, change)
-            metrics |= {"step_norm2": _start_dot(update, update), "step_dot_gradient": _start_dot(update, mean)}
+            metrics["change_norm2"] = _start_norm2(change)
+            metrics |= {"step_norm2": _start_norm2(update), "step_dot_gradient": _start_dot(update, mean)}
         return metrics
 
 
@@ -238,6 +238,10 @@ def _copy_to(device: torch.device, key: str, tensor: Tensor) -> Tensor:
 def dot(one: Tensor, other: Tensor) -> float:
     """Return the dot product, computed on the device with one synchronization. Partial sums are at least float32."""
     return float(_start_dot(one, other))
+
+
+def _start_norm2(flat: Tensor) -> Scalar:
+    return squared_norm(flat, rough=True) if flat.is_cpu else _start_dot(flat, flat)
 
 
 def _start_dot(one: Tensor, other: Tensor) -> Tensor:

@@ -18,16 +18,7 @@ def sum_bits(tensors: Iterable[Tensor]) -> Tensor:
 
     Cost: 0.1 ms per million float32 elements on the CPU, plus 5 µs per tensor.
     """
-    sums = []
-    for tensor in tensors:
-        data = _view_bytes(tensor)
-        if data.storage_offset() % 8:
-            data = data.clone()
-        whole = len(data) // 8 * 8
-        total = data[:whole].view(torch.int64).sum() if whole else data.new_zeros((), dtype=torch.int64)
-        if whole < len(data):
-            total += (data[whole:].long() << 8 * torch.arange(len(data) - whole, device=data.device)).sum()
-        sums.append(total)
+    sums = [_sum_words(tensor) for tensor in tensors]
     return torch.stack(sums) if sums else torch.empty(0, dtype=torch.int64)
 
 
@@ -46,6 +37,18 @@ def differ(one: Tensor, other: Tensor) -> Scalar:
     return (_view_bytes(one) != _view_bytes(other)).any()
 
 
+def _sum_words(tensor: Tensor) -> Tensor:
+    data = _view_bytes(tensor)
+    if data.storage_offset() % 8:
+        data = data.clone()
+    rest = data.numel() % 8
+    whole = data.numel() - rest
+    if whole and not rest:
+        return data.view(torch.int64).sum()
+    total = (data[whole:].long() << 8 * torch.arange(rest, device=data.device)).sum()
+    return total + data[:whole].view(torch.int64).sum() if whole else total
+
+
 def _view_bytes(tensor: Tensor) -> Tensor:
-    flat = tensor.detach().reshape(-1)
+    flat = tensor if tensor.dim() == 1 and not tensor.requires_grad else tensor.detach().reshape(-1)
     return (flat if flat.stride() == (1,) else flat.new_empty(len(flat)).copy_(flat)).view(torch.uint8)

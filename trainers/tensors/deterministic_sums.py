@@ -22,6 +22,7 @@ BLOCK = 16  # gradients per partial sum
 CHUNK = 1 << 17  # elements: 1 MiB of float64
 SUM_CHUNK = 1 << 15  # for elementwise sums, whose bits do not depend on it: 256 KiB of float64
 DEVICE_CHUNK = 1 << 24  # on an accelerator, where each chunk costs a kernel launch
+ROUGH_ROW = 1 << 13  # elements whose squares are summed in float32 at a time
 LEAST_ROUGH_NORM2 = 1e-20  # above it, squares that underflow in float32 do not matter
 
 
@@ -120,10 +121,8 @@ def squared_norm(flat: Tensor, *, rough: bool = False) -> float:
     """
     if not flat.is_cpu:
         return float(sum_squares([flat]))
-    if rough and flat.dtype is torch.float32:
-        chunks = flat.split(CHUNK) if len(flat) > CHUNK else [flat]
-        if LEAST_ROUGH_NORM2 < (norm2 := sum(_dot(chunk, chunk) for chunk in chunks)) < inf:
-            return norm2
+    if rough and flat.dtype is torch.float32 and LEAST_ROUGH_NORM2 < (norm2 := _sum_squares_roughly(flat)) < inf:
+        return norm2
     ranges = map_ranges(len(flat), CHUNK, lambda start, end: _compute_chunk_norms(flat[start:end]))
     return sum(square for squares in ranges for square in squares)
 
@@ -151,6 +150,14 @@ def step_statistics(mean: Tensor, now: Tensor, before: Tensor) -> tuple[float, f
         norm2 += _dot(step, step)
         dot += _dot(gradient, step)
     return norm2, dot
+
+
+def _sum_squares_roughly(flat: Tensor) -> float:
+    if (size := flat.numel()) <= CHUNK:
+        return _dot(flat, flat)
+    rows, rest = flat[: size - size % ROUGH_ROW].view(-1, ROUGH_ROW), flat[size - size % ROUGH_ROW :]
+    norms = torch.linalg.vector_norm(rows, dim=1)  # on AMD CPUs, almost twice as fast as MKL's dot product
+    return _dot(norms, norms) + _dot(rest, rest)
 
 
 def _compute_chunk_norms(flat: Tensor) -> list[float]:
