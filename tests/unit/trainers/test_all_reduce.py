@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import msgspec
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -107,6 +108,26 @@ def test_the_integer_mean_is_the_float64_mean_up_to_rounding(dtype, magnitude, e
     expected = sum(value["parameters"].double() / magnitude * (n + 1) / 15 for n, value in enumerate(values))
     found = alone(layout, weights, values).gradient.double() / magnitude
     assert (found - expected).norm() <= error * expected.norm()
+
+
+def test_the_mean_has_the_bits_of_the_formula_and_leaves_the_gradients_for_another_attempt():
+    layout, weights = make_layout()
+    values = draw_gradients(weights, 2)
+    values[1]["unused"] = torch.tensor([1])
+    before = [fingerprint(value) for value in values]
+    expected = []
+    for number, parts in enumerate(zip(*(value["parameters"].split(SIZES) for value in values), strict=True)):
+        padded = nn.functional.pad(torch.stack(parts), (0, -SIZES[number] % 256)).view(2, -1, 256).numpy()
+        padded[1] *= number != 1
+        scales = np.ldexp(np.float32(1), 30 - np.frexp(np.abs(padded).max((0, 2)))[1])[:, None]
+        total = sum(np.rint(blocks * (scales * np.float32(0.5))).astype(np.int32) for blocks in padded)
+        expected.append(torch.from_numpy(total.astype(np.float32) / scales).view(-1)[: SIZES[number]])
+    own = {position: LocalGradient(len(SIZES)) for position in range(2)}
+    for position, gradient in own.items():
+        gradient.finish_from(layout, values[position])
+    out = torch.full_like(weights["parameters"], torch.nan)
+    assert same_bits(average(layout, weights, own, [1, 1], [1, 1], Group(CPU), out=out).gradient, torch.cat(expected))
+    assert [fingerprint(value) for value in values] == before
 
 
 def test_a_small_parameter_keeps_its_precision_beside_a_huge_one():
