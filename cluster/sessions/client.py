@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
@@ -16,15 +15,7 @@ import grpc
 from ripieno.cluster.sessions.chunked_transfer import SMALL_BYTES, ChunkSize, split
 from ripieno.cluster.sessions.credentials import Refused, SessionCredentials
 from ripieno.cluster.sessions.downloads import Downloads, identify_host
-from ripieno.cluster.sessions.grpc_settings import (
-    FRAMES_FILE,
-    PROTOCOL,
-    REPLIES,
-    SERVER_NAME,
-    TOKEN_FILE,
-    make_connection_options,
-    make_host_token,
-)
+from ripieno.cluster.sessions.grpc_settings import FRAMES_FILE, PROTOCOL, REPLIES, open_channel, read_host_token
 from ripieno.cluster.sessions.outgoing_stream import Uplink
 from ripieno.cluster.sessions.outstanding_work import Ledger, ReceivedWork
 from ripieno.cluster.sessions.unix_socket_transport import ClientFrames
@@ -101,7 +92,7 @@ class WorkerSession:
         self._endpoint, self.worker, self._patience_s, self._report = endpoint, worker, patience_s, tell
         self._heartbeat_s = endpoint.heartbeat_s
         process = secrets.token_bytes(8)
-        token = _read_host_token(endpoint) if share else b""
+        token = read_host_token(endpoint) if share else b""
         self._shares = bool(token)
         own = Path(f"{endpoint.folder}-{worker}-{process.hex()}")
         reap(own.parent, f"{Path(endpoint.folder).name}-")
@@ -304,7 +295,7 @@ class WorkerSession:
     def _run_grpc_stream(self) -> str:
         outbox = Uplink()
         try:
-            channel = self._open_channel()
+            channel = open_channel(self._endpoint)
         except OSError as error:  # a site's certificate is being replaced
             return str(error)
         with self._changed:
@@ -325,21 +316,6 @@ class WorkerSession:
                     self._epoch = 0
                 outbox.put(None)
                 call.cancel()
-
-    def _open_channel(self) -> grpc.Channel:
-        """Open a channel to the engine's address, or to its Unix socket if it has none. Raises OSError."""
-        endpoint = self._endpoint
-        options: list[tuple[str, int | str]] = [*make_connection_options(endpoint.heartbeat_s)]
-        options.append(("grpc.use_local_subchannel_pool", 1))
-        if endpoint.own_files:  # a site: honors the HTTP proxy in its environment
-            credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in endpoint.own_files))
-            return grpc.secure_channel(endpoint.address, credentials, options)
-        options.append(("grpc.enable_http_proxy", 0))
-        if not endpoint.address:
-            return grpc.insecure_channel(f"unix:{endpoint.socket}", options)
-        credentials = grpc.ssl_channel_credentials(endpoint.certificate.encode())
-        options.append(("grpc.ssl_target_name_override", SERVER_NAME))
-        return grpc.secure_channel(endpoint.address, credentials, options)
 
     def _make_hello(self) -> pb.FromWorker:
         del self._hello.held[:], self._hello.values[:], self._hello.awaited[:]
@@ -497,13 +473,3 @@ class WorkerSession:
                 found = self._downloads.segments.find(value) if self._engine_segments else ()
                 known = [segment for segment in found if segment.digest in self._engine_segments]
                 yield from split(name, value, start, known, self._chunk_size)
-
-
-def _read_host_token(endpoint: SessionCredentials) -> bytes:
-    """Return the host token, or b"" if the engine's shared folder is inaccessible, stale or another user's."""
-    folder, token = Path(endpoint.folder), make_host_token(endpoint.secret)
-    try:
-        owned = folder.stat().st_uid == os.geteuid()
-        return token if owned and (folder / TOKEN_FILE).read_bytes() == token else b""
-    except OSError:
-        return b""

@@ -1,6 +1,12 @@
 """Settings of the gRPC connections, on both ends."""
 
+import os
 from hashlib import sha256
+from pathlib import Path
+
+import grpc
+
+from ripieno.cluster.sessions.credentials import SessionCredentials
 
 PROTOCOL = 2
 """Protocol version; both ends must match."""
@@ -32,6 +38,16 @@ def make_host_token(secret: str) -> bytes:
     return sha256(f"the host of {secret}".encode()).digest()
 
 
+def read_host_token(endpoint: SessionCredentials) -> bytes:
+    """Return the host token, or b"" if the engine's shared folder is inaccessible, stale or another user's."""
+    folder, token = Path(endpoint.folder), make_host_token(endpoint.secret)
+    try:
+        owned = folder.stat().st_uid == os.geteuid()
+        return token if owned and (folder / TOKEN_FILE).read_bytes() == token else b""
+    except OSError:
+        return b""
+
+
 def make_connection_options(heartbeat_s: float) -> list[tuple[str, int]]:
     """A peer that is stopped or cut off is noticed after 1 to 1.5 heartbeats.
 
@@ -54,3 +70,18 @@ def make_connection_options(heartbeat_s: float) -> list[tuple[str, int]]:
         ("grpc.max_receive_message_length", MESSAGE_BYTES),
         ("grpc.max_send_message_length", MESSAGE_BYTES),
     ]
+
+
+def open_channel(endpoint: SessionCredentials) -> grpc.Channel:
+    """Open a channel to the engine's address, or to its Unix socket if it has none. Raises OSError."""
+    options: list[tuple[str, int | str]] = [*make_connection_options(endpoint.heartbeat_s)]
+    options.append(("grpc.use_local_subchannel_pool", 1))
+    if endpoint.own_files:  # a site: honors the HTTP proxy in its environment
+        credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in endpoint.own_files))
+        return grpc.secure_channel(endpoint.address, credentials, options)
+    options.append(("grpc.enable_http_proxy", 0))
+    if not endpoint.address:
+        return grpc.insecure_channel(f"unix:{endpoint.socket}", options)
+    credentials = grpc.ssl_channel_credentials(endpoint.certificate.encode())
+    options.append(("grpc.ssl_target_name_override", SERVER_NAME))
+    return grpc.secure_channel(endpoint.address, credentials, options)

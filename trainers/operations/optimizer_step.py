@@ -92,35 +92,17 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
         clip_grad_norm_(…); optimizer.step()`.
     """
     request = msgspec.convert(params, AggregateParams)
-    layout = context.outline(request.model).layout
-    counted = sorted(zip(request.gradients, request.samples, request.loss_weights, strict=True))
-    values = {f"gradient.{work_id}": inputs[f"gradient.{work_id}"] for work_id, _, _ in counted}
-    weights = inputs["weights"]
-    for label, value in {"weights": weights, **values}.items():
-        layout.require_fits(label, value)
-    gradients, samples = list(values.values()), [count for _, count, _ in counted]
-    kept = {"mean": context.room({PARAMETERS: weights[PARAMETERS]})} if request.keep_mean else {}
-    mean = weighted_mean(
-        [value[PARAMETERS] for value in gradients],
-        [weight for _, _, weight in counted],
-        kept["mean"][PARAMETERS] if kept else None,
-    )
-    metrics = {"norm2": squared_norm(mean), **_compute_step_metrics(inputs, mean)}
-    names = [BUFFER + name for name in layout.buffers]
-    new = context.room({**weights, **{name: gradients[0][name] for name in names}})
-    copy_flat(weights[PARAMETERS], new[PARAMETERS])
-    for name, tensor in select_frozen(weights).items():
-        new[name].copy_(tensor)
-    for name in names:
-        average_buffer(name, [value[name] for value in gradients], samples, new[name])
+    mean, new, unused = _average_gradients(request, inputs, context)
+    kept = {"mean": mean} if request.keep_mean else {}
+    gradient = mean[PARAMETERS]
+    metrics = {"norm2": squared_norm(gradient), **_compute_step_metrics(inputs, gradient)}
     stepper = context.stepper(request.model, request.optimizer)
     if inputs["optimizer"] and not stepper.has_had_state:  # only the first state was in private memory
         stepper.has_had_state = True
         release_freed_memory()
     options = get_step_options(request, stepper, context)
-    stepped = mean.clone() if kept and request.changes_gradient else mean
+    stepped = gradient.clone() if kept and request.changes_gradient else gradient
     request.transform_gradient(stepped)
-    unused = frozenset.intersection(*(frozenset(one[UNUSED].tolist() if UNUSED in one else ()) for one in gradients))
     state, logged = step_with_hooks(
         FlatStep(request.model, request.optimizer, new, stepped, request.progress, float(options["lr"]), unused),
         lambda state, room: stepper.step(new[PARAMETERS], stepped, state, request.clip_norm, options, room, unused),
@@ -130,21 +112,46 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     )
     metrics |= {"learning_rate": float(options["lr"]), **logged}
     if request.keep_mean or request.measure_rate:
-        metrics["effective_learning_rate"] = float(stepper.effective_learning_rate(mean, state))
+        metrics["effective_learning_rate"] = float(stepper.effective_learning_rate(gradient, state))
     if request.coast:
         kept["coasted"] = {**new, PARAMETERS: new[PARAMETERS].clone()}
-        stepper.step(kept["coasted"][PARAMETERS], torch.zeros_like(mean), state, None, options)
+        stepper.step(kept["coasted"][PARAMETERS], torch.zeros_like(gradient), state, None, options)
     return {"weights": new, **average_weights(request, inputs, new, state, context), **kept}, metrics
 
 
-def get_step_options(asked: AggregateParams, stepper: Stepper, context: Context) -> Mapping[str, Any]:
+def _average_gradients(
+    request: AggregateParams, inputs: Mapping[str, Tensors], context: Context
+) -> tuple[Tensors, Tensors, frozenset[int]]:
+    """Return the mean gradient, a copy of the weights with averaged buffers, and the parameters without a gradient."""
+    layout, weights = context.outline(request.model).layout, inputs["weights"]
+    work_ids, samples, loss_weights = zip(
+        *sorted(zip(request.gradients, request.samples, request.loss_weights, strict=True)), strict=True
+    )
+    values = {f"gradient.{work_id}": inputs[f"gradient.{work_id}"] for work_id in work_ids}
+    for label, value in {"weights": weights, **values}.items():
+        layout.require_fits(label, value)
+    gradients = list(values.values())
+    output = context.room({PARAMETERS: weights[PARAMETERS]}) if request.keep_mean else {}
+    mean = weighted_mean([value[PARAMETERS] for value in gradients], loss_weights, output.get(PARAMETERS))
+    names = [BUFFER + name for name in layout.buffers]
+    new = context.room({**weights, **{name: gradients[0][name] for name in names}})
+    copy_flat(weights[PARAMETERS], new[PARAMETERS])
+    for name, tensor in select_frozen(weights).items():
+        new[name].copy_(tensor)
+    for name in names:
+        average_buffer(name, [value[name] for value in gradients], samples, new[name])
+    unused = frozenset.intersection(*(frozenset(one[UNUSED].tolist() if UNUSED in one else ()) for one in gradients))
+    return output or {PARAMETERS: mean}, new, unused
+
+
+def get_step_options(request: AggregateParams, stepper: Stepper, context: Context) -> Mapping[str, Any]:
     """Return the optimizer's options for this step, after the schedule and `lr_factor`."""
-    changed = dict(stepper.options)
-    if asked.scheduled is not None:
-        changed.update(context.scheduled(asked.scheduled, asked.optimizer))
-    if asked.lr_factor != 1:
-        changed["lr"] *= asked.lr_factor
-    return changed
+    options = dict(stepper.options)
+    if request.scheduled is not None:
+        options.update(context.scheduled(request.scheduled, request.optimizer))
+    if request.lr_factor != 1:
+        options["lr"] *= request.lr_factor
+    return options
 
 
 def average_weights(
