@@ -45,11 +45,9 @@ def choose_victim(hosts: Hosts) -> Host:
     return min(names, key=lambda host: ("worker-0" in names[host], "aggregator-0" in names[host]))
 
 
+@pytest.mark.usefixtures("hub")
 def test_distilgpt2_is_fine_tuned_with_a_slow_worker_and_a_lost_host(tmp_path: Path) -> None:
-    try:
-        snapshot_download(BASE, allow_patterns=["*.json", "merges.txt", "model.safetensors"], ignore_patterns="*/*")
-    except OSError as error:
-        pytest.skip(f"{BASE} cannot be downloaded: {error}")
+    snapshot_download(BASE, allow_patterns=["*.json", "merges.txt", "model.safetensors"], ignore_patterns="*/*")
     state, log = tmp_path / "runs", tmp_path / "job.log"
     with Hosts(4, 10e9) as hosts:
         for host in hosts:
