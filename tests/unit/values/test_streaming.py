@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import pytest
 import torch
 
 from ripieno.cluster.mmap_cache import PIECE_BYTES, drop_pages
@@ -34,6 +35,7 @@ def limit_memory(limit_bytes: int) -> Iterator[None]:
     assert read_status_bytes("VmHWM") - before < limit_bytes
 
 
+@pytest.mark.slow
 def test_a_value_is_transferred_persisted_loaded_and_hashed_without_being_resident(tmp_path: Path) -> None:
     value = {"parameters": torch.arange(SIZE_BYTES // 4, dtype=torch.int32)}
     with closing(SharedFolder(tmp_path / "shared", create=True)) as folder:

@@ -58,6 +58,7 @@ class Net(nn.Module):
         {"target_modules": ["body", "words"], "rank_pattern": {"body": 2}, "alpha_pattern": {"body": 5}},
     ],
 )
+@pytest.mark.slow
 def test_an_adapter_is_the_model_that_peft_makes_of_it(tmp_path: Path, settings: dict[str, Any]) -> None:
     from peft import LoraConfig, get_peft_model
 

@@ -108,6 +108,7 @@ def test_a_new_module_weights_all_members_equally() -> None:
 
 
 @pytest.mark.parametrize("kind", [partial(Stacked, outputs=3), partial(Quantiles, levels=(0.1, 0.5, 0.9))])
+@pytest.mark.slow
 def test_the_module_exports_for_any_batch_size(kind: Callable[..., nn.Module]) -> None:
     """The module is exported as the tracker does for MLflow."""
     module = kind([nn.Linear(4, 3), nn.Linear(4, 3)]).eval()
