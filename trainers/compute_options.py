@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 Precision: TypeAlias = Literal["float32", "bfloat16", "float16"]
 
-_PATTERNS = "as name patterns such as `*.weight`. Default: all trainable ones with 2 or more dimensions"
+_PATTERNS = "as name patterns such as `*.weight`. Default: all trainable parameters with 2 or more dimensions"
 
 
 class LoaderOptions(Struct, frozen=True, kw_only=True):
@@ -19,8 +19,8 @@ class LoaderOptions(Struct, frozen=True, kw_only=True):
         Meta(
             ge=0,
             le=256,
-            description="loader processes per worker process, as in a DataLoader. With 0, batches are loaded between "
-            "steps",
+            description="data-loading processes per worker process, like a DataLoader's num_workers. With 0, "
+            "batches are loaded between steps",
         ),
     ] = 0
     prefetch_factor: Annotated[int, Meta(ge=1, le=64, description="batches loaded ahead per loader process")] = 2
@@ -46,7 +46,11 @@ class CompileOptions(Struct, frozen=True, kw_only=True):
     ) = None
     dynamic: (
         Annotated[
-            bool, Meta(description="compile for variable shapes. Default: recompile for them when a shape changes")
+            bool,
+            Meta(
+                description="compile for variable input shapes. Default: compile for fixed shapes first, and for "
+                "variable ones once a shape changes"
+            ),
         ]
         | None
     ) = None
@@ -64,13 +68,19 @@ class ProfileOptions(Struct, frozen=True, kw_only=True):
 class SparseOptions(Struct, frozen=True, kw_only=True):
     """Dynamic sparse training: most weights are zero, and the set of active ones changes."""
 
-    density: Annotated[float, Meta(gt=0, lt=1, description="fraction of the selected weights that is active")] = 0.1
+    density: Annotated[
+        float,
+        Meta(
+            gt=0, lt=1, description="fraction of the weights in `sparse.parameters` that is active (not masked to zero)"
+        ),
+    ] = 0.1
     grow: Annotated[
         Literal["gradient", "random", "momentum", "exploration"],
         Meta(
-            description="which inactive weights replace the dropped ones: those with the largest gradient (RigL), "
-            "random ones (SET), those with the largest momentum, also across layers (sparse momentum), or the "
-            "gradient plus a bonus for rarely active weights (DST-EE)"
+            description="how a mask update chooses the weights to activate. `gradient` takes the largest "
+            "gradients (RigL), and `random` chooses at random (SET). `momentum` takes the largest "
+            "momentum, also across layers (sparse momentum). `exploration` adds a bonus for rarely "
+            "active weights to the gradient (DST-EE)"
         ),
     ] = "gradient"
     distribution: Annotated[
@@ -83,7 +93,9 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
             Meta(
                 ge=1,
                 le=1_000_000_000,
-                description="rounds between mask updates. Default: 100, or 5 with local steps and in `federate`",
+                description="optimizer steps between updates of the sparsity masks (default: 100). With "
+                "train.local_steps above 1 and in `federate`, it counts rounds of weight averaging "
+                "instead (default: 5)",
             ),
         ]
         | None
@@ -93,15 +105,20 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
         Meta(
             ge=0,
             lt=1,
-            description="fraction of the active weights that an update replaces. It decays to 0 along a cosine. With "
-            "0 the masks are fixed",
+            description="fraction of the active weights that each mask update replaces. The fraction decays to 0 "
+            "on a cosine schedule. With 0, the masks never change",
         ),
     ] = 0.3
-    until: Annotated[float, Meta(gt=0, le=1, description="fraction of the training after which the masks stay")] = 0.75
+    until: Annotated[
+        float, Meta(gt=0, le=1, description="fraction of the training after which the sparsity masks stop changing")
+    ] = 0.75
     exploration: Annotated[
         float,
         Meta(
-            ge=0, le=1e6, description="with `grow: exploration`, the c in abs(gradient) + c·ln(step)/(times active + 1)"
+            ge=0,
+            le=1e6,
+            description="with `grow: exploration`, the size c of the bonus for rarely active weights. A weight's "
+            "score is abs(gradient) + c·ln(step)/(times active + 1)",
         ),
     ] = 0.001
     parameters: Annotated[list[str], Meta(description=f"parameters to make sparse, {_PATTERNS}")] = []
@@ -112,12 +129,22 @@ class WatchOptions(Struct, frozen=True, kw_only=True):
 
     every: (
         Annotated[
-            int, Meta(ge=1, le=1_000_000_000, description="rounds between measurements. Default: 2% of the training")
+            int,
+            Meta(
+                ge=1,
+                le=1_000_000_000,
+                description="optimizer steps between measurements of the layers. With train.local_steps above 1 "
+                "and in `federate`, it counts rounds of weight averaging instead. Default: 2% of the "
+                "training",
+            ),
         ]
         | None
     ) = None
     rank: Annotated[
-        bool, Meta(description="also measure effective ranks, which keeps a copy of the initial weights")
+        bool,
+        Meta(
+            description="also measure each layer's effective rank. This keeps a copy of the initial weights in memory"
+        ),
     ] = True
     parameters: Annotated[list[str], Meta(description=f"parameters to measure, {_PATTERNS}")] = []
 

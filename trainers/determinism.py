@@ -99,7 +99,7 @@ def explain_nondeterminism(error: BaseException) -> str:
         return ""
     return (
         f"{name} has no deterministic implementation on this device. Set `deterministic: warn` in the spec to allow "
-        "it; a replay then reproduces the run's decisions, but not bit-identical weights"
+        "it; `ripieno replay` then repeats the same steps, but may not give bit-identical weights"
     )
 
 

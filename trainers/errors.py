@@ -250,7 +250,10 @@ class AccountantMissing(TrainersError):
     """The privacy accountant (dp-accounting) is not installed."""
 
     def __str__(self) -> str:
-        return "computing epsilon requires dp-accounting, which is not installed: pip install dp-accounting"
+        return (
+            "computing the differential privacy loss (epsilon) requires dp-accounting, which is not installed: pip "
+            "install dp-accounting"
+        )
 
 
 class SecureSumRefused(TrainersError):
@@ -350,7 +353,7 @@ class Interrupted(TrainersError):
         self.done, self.total = done, total
 
     def __str__(self) -> str:
-        return f"stopped after {self.done} of {self.total} micro-batches"
+        return f"the gradient computation was stopped after {self.done} of {self.total} micro-batches"
 
 
 class NonFinite(TrainersError):

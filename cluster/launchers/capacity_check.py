@@ -62,10 +62,11 @@ def require_capacity(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceR
                     "share a GPU, because a fraction cannot span GPUs",
                 )
             if len(needs) == 1:
-                raise CannotFit(f"{need} on one node", f"no node of {where} has that many")
+                raise CannotFit(f"{need} on one node", f"no node of {where} has that many resources")
             raise CannotFit(
                 f"{len(needs)} processes of up to {need} each",
-                f"the nodes of {where} do not have enough room for them, because a process cannot span nodes",
+                f"the nodes of {where} do not have enough resources for these processes, because a process cannot "
+                "span nodes",
             )
 
 

@@ -375,7 +375,11 @@ class RayLauncher:
                 )
                 self._stack.callback(allocation.next_reservation.close)
             elif not allocation.next_reservation.is_pending():
-                log.warning("member_moved", member=allocation.member.name, because="its placement group does not fit")
+                log.warning(
+                    "member_moved",
+                    member=allocation.member.name,
+                    because="the process's Ray placement group does not fit on the current nodes",
+                )
                 del self._running[call_ref]
                 self._awaited = [other for other in self._awaited if other is not launch]
                 launch.kill()
@@ -406,7 +410,9 @@ class RayLauncher:
         ]
         if others and now_s - self._starved_since_s >= PREEMPT_AFTER_S:
             self._starved_since_s = now_s
-            self._relocate(others[-1], "was preempted for a required process", watcher)
+            self._relocate(
+                others[-1], "was preempted to free resources for a process that the run cannot do without", watcher
+            )
 
     def _is_preemptible(self, launch: Launch) -> bool:
         nodes = launch.get_nodes()

@@ -149,14 +149,16 @@ class ChunkAssembler:
                 )
         data: bytes | memoryview = chunk.data
         if crc32(data) != chunk.crc32:
-            raise TransferFailed(chunk.name, f"checksum mismatch in the chunk at offset {chunk.offset}")
+            raise TransferFailed(
+                chunk.name, f"checksum mismatch in the chunk at offset {chunk.offset} of a data transfer"
+            )
         if chunk.HasField("copy"):
             data = self._segments.get(chunk.copy.segment, b"")[chunk.copy.offset :][: chunk.copy.size_bytes]
             if len(data) != chunk.copy.size_bytes:
                 raise TransferFailed(
                     chunk.name,
-                    f"the received chunk at offset {chunk.offset} refers to earlier data that the receiver does not "
-                    "have",
+                    f"the chunk at offset {chunk.offset} of a data transfer refers to earlier data that the receiver "
+                    "does not have",
                 )
         if chunk.offset + len(data) > chunk.size_bytes:
             raise TransferFailed(

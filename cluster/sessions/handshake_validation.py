@@ -19,13 +19,13 @@ MAX_HELD = 1 << 16
 def check_hello(hello: pb.Hello) -> str:
     """Return why a Hello is malformed, or "" if it is well-formed."""
     if not hello.worker:
-        return "no Hello message was received"
+        return "the connecting worker sent no Hello message, which must open a connection"
     if not (is_valid_name(hello.worker) and hello.worker.isprintable()):
         return "the worker name must be 1 to 255 printable bytes, without '/' or a leading '.'"
     if not (len(hello.role) <= ROLE_CHARACTERS and hello.role.isprintable()):
         return f"the worker's role name must be at most {ROLE_CHARACTERS} printable characters"
     if len(hello.process) > PROCESS_BYTES:
-        return f"the process id exceeds {PROCESS_BYTES} bytes"
+        return f"the connecting worker's process id exceeds {PROCESS_BYTES} bytes"
     if hello.slots > MAX_SLOTS:
         return f"the worker offers to run {hello.slots} work items at once, but the maximum is {MAX_SLOTS}"
     if max(len(hello.held), len(hello.values), len(hello.awaited)) > MAX_HELD:

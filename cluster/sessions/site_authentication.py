@@ -49,7 +49,7 @@ class Sites:
         if hello.role != self.role:
             return f"a site must have role {self.role!r}, got {hello.role!r}"
         if hello.slots != 1:
-            return f"a site must offer 1 slot, got {hello.slots}"
+            return f"a site must offer to run exactly 1 work item at a time, got {hello.slots}"
         return ""
 
 

@@ -125,4 +125,6 @@ def _decode_optional(data: bytes, kind: type[T]) -> T | None:
     try:
         return msgspec.msgpack.decode(data, type=kind, dec_hook=lambda path, text: path(text)) if data else None
     except msgspec.DecodeError:
-        raise Refused("the controller runs a different version of Ripieno; install that version here") from None
+        raise Refused(
+            "the controller runs a different version of Ripieno; install the controller's version on this machine"
+        ) from None

@@ -24,7 +24,10 @@ class PackageOutsideUpload(BadInput):
     """`environment.packages` names a file outside the uploaded folder. The arguments are the file and the folder."""
 
     def __str__(self) -> str:
-        return f"environment.packages: {self.args[0]} is outside {self.args[1]}, which is uploaded. Move it there."
+        return (
+            f"environment.packages: {self.args[0]} is outside {self.args[1]}, the folder that is uploaded with the "
+            "run. Move the file into that folder."
+        )
 
 
 def prepare_submission(

@@ -91,7 +91,8 @@ class AdmissionRules:
             raise Refused(f"{why}. Remove schedule.preemptible: false, or ask an operator for a larger guarantee")
         if schedule.max_run_h and allowed.max_run_h and schedule.max_run_h > allowed.max_run_h:
             raise Refused(
-                f"schedule.max_run_h is {schedule.max_run_h:g}, but the limit of {account} is {allowed.max_run_h:g}"
+                f"schedule.max_run_h is {schedule.max_run_h:g}, but the limit of {account} is {allowed.max_run_h:g} "
+                "hours per run"
             )
         if unknown := [name for name in schedule.notify if name not in webhooks]:
             raise Refused(
@@ -114,5 +115,8 @@ class AdmissionRules:
         ):
             limit_gb = max((by_pool[part] for part in match_pools(resources.kind, by_pool)), default=0.0)
             if 0 < limit_gb < needed_gb:
-                return f"the run needs {needed_gb:g} GB of memory {where} {limit_gb:.1f}; lower per_worker.memory_gb"
+                return (
+                    f"the run needs {needed_gb:g} GB of memory {where} {limit_gb:.1f} GB; lower "
+                    "resources.per_worker.memory_gb"
+                )
         return ""

@@ -256,7 +256,8 @@ class _Service(AdminService, CommandService):
             account
         ) >= limit:
             raise Refused(
-                f"{account} has reached its limit of {limit:,} unfinished runs; wait for some, or cancel them"
+                f"{account} has reached its limit of {limit:,} unfinished runs; wait until a run finishes, or cancel "
+                "one with `ripieno cancel RUN`"
             )
 
     def _resolve_folders(self, request: pb.SubmitRequest, caller: Caller) -> tuple[Path, Path]:

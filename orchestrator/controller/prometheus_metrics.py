@@ -33,14 +33,25 @@ ENGINE_DEATHS = Counter(
 PREEMPTIONS = Counter("ripieno_preemptions", "Preempted runs")
 DATABASE_ERRORS = Counter("ripieno_database_errors", "Scheduling passes that failed with a database error")
 PASS_ERRORS = Counter("ripieno_scheduling_errors", "Errors in scheduling passes, other than database errors")
-WEBHOOK_FAILURES = Counter("ripieno_webhook_failures", "Notifications that were given up")
+WEBHOOK_FAILURES = Counter(
+    "ripieno_webhook_failures", "Webhook notifications that could not be delivered and were dropped"
+)
 
 RUN_GAUGES: Mapping[str, tuple[str, Callable[[pb.Progress, Frame], float]]] = {
     "ripieno_run_workers": ("Workers that are ready", lambda _, frame: frame.ready),
-    "ripieno_run_waits_for": ("Results that a round waits for", lambda _, frame: frame.wait_for or 0),
+    "ripieno_run_waits_for": (
+        "Number of worker results (such as gradients) that the current round waits for",
+        lambda _, frame: frame.wait_for or 0,
+    ),
     "ripieno_run_rounds_per_second": ("Rounds per second", lambda _, frame: frame.rounds_per_s),
-    "ripieno_run_samples_per_second": ("Samples used in steps per second", lambda _, frame: frame.samples_per_s),
-    "ripieno_run_unused_ratio": ("Fraction of results that were late or failed", lambda _, frame: frame.unused),
+    "ripieno_run_samples_per_second": (
+        "Training samples per second that contributed to an optimizer step",
+        lambda _, frame: frame.samples_per_s,
+    ),
+    "ripieno_run_unused_ratio": (
+        "Fraction of worker results (such as gradients) that were late or failed",
+        lambda _, frame: frame.unused,
+    ),
     "ripieno_run_failures": ("Failed work items", lambda _, frame: sum(frame.failures.values())),
     "ripieno_run_unrecorded_seconds": (
         "Seconds by which a run's MLflow logging lags behind the run",

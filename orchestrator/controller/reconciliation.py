@@ -352,7 +352,7 @@ class Controller:
                     f"{entry.account} has used its limit of {limits.get_hours(kind):g} {kind}-hours in the last 30 days"
                 )
             elif decided.max_workers.get(run) == 0:
-                why = f"needs {entry.least * entry.memory_each:g} GB of memory, which is not free"
+                why = f"needs {entry.least * entry.memory_each:g} GB of memory, but the cluster has less than that free"
             else:
                 position = None if size else waiting
                 why = explain_wait(entry, part, capacity, max(0, free.gpus), limits.get_quota(kind), position)
@@ -399,7 +399,7 @@ class Controller:
     def _explain_unschedulable(self, entry: Entry, now_s: float) -> str:
         """Return why a run can never start, regardless of other runs, or ""."""
         if now_s > _get_start_deadline_s(entry):
-            return f"waited longer than schedule.max_wait_h: {entry.why}"
+            return f"the run waited longer than schedule.max_wait_h to start: {entry.why}"
         if entry.account not in self._limits.quotas and (
             entry.kind in self._capacity or match_pools(entry.kind, self._capacity)
         ):

@@ -129,7 +129,10 @@ class CommandService(GuardedService):
     def _execute(self, request: pb.ExecuteRequest, caller: Caller) -> Generator[pb.ExecuteResponse, None, None]:
         command = COMMANDS.get(request.command)
         if command is None or any(word.partition("=")[0] not in command.options for word in request.options):
-            raise Refused("the controller does not support this command; install the same Ripieno version on both")
+            raise Refused(
+                "the controller does not support this command; install the same Ripieno version on the client and the "
+                "controller"
+            )
         if len(request.runs) + len(request.options) > MAX_ARGUMENTS:
             raise Refused(f"a command may have at most {MAX_ARGUMENTS} arguments")
         environment = {"MLFLOW_TRACKING_URI": self._tracking} if self._tracking else {}
@@ -199,8 +202,8 @@ class CommandService(GuardedService):
 def _require_owner(command: str, run: str, entry: Entry | None, caller: Caller) -> None:
     if caller.role < Role.OPERATE and (caller.role < Role.SUBMIT or entry is None or entry.user != caller.user):
         raise Refused(
-            f"permission denied: `{command}` executes the code of {run}, which needs the role submit for one's own "
-            f"runs and operate for all others; {caller.user} has role {caller.role.name.lower()}"
+            f"permission denied: `{command}` executes the code of {run}, which needs the role submit for your own "
+            f"runs, and the role operate for other users' runs; {caller.user} has role {caller.role.name.lower()}"
         )
 
 

@@ -63,7 +63,7 @@ class GuardedService(ControllerServicer):
         if (version := metadata.get(PROTOCOL_KEY)) != PROTOCOL:
             raise Refused(
                 f"the client uses protocol version {sanitize_text(str(version), MAX_SHOWN_CHARS)}, but the controller "
-                f"uses version {PROTOCOL}; install the same Ripieno version on both"
+                f"uses version {PROTOCOL}; install the same Ripieno version on the client and the controller"
             )
         token = str(metadata.get("authorization", "")).removeprefix("Bearer ")
         if compare_digest(token.encode(), self._token.encode()):

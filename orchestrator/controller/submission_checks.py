@@ -120,4 +120,7 @@ def _require_unambiguous(queue: Queue, user: str, name: str, subject: str) -> No
     stage = STAGE_NAME_PATTERN.fullmatch(match)
     entry = queue.find(match) or (queue.find(stage["chain"]) if stage else None)
     if entry is not None and entry.user != user:
-        raise Refused(f"{subject} names no run, and only abbreviates {match} of {entry.user}; give the full name")
+        raise Refused(
+            f"{subject} is only an abbreviation of the run {match}, which belongs to another user ({entry.user}); "
+            "give the full name"
+        )

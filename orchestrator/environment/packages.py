@@ -136,7 +136,9 @@ def _install(requirements: Sequence[str], root: Path, cwd: Path) -> Path:
         raise PackagesNotInstalled(redact(" ".join(done.stderr.strip().splitlines()[-MAX_ERROR_LINES:])))
     for name in FIXED:
         if any(packages.glob(f"{name}-*.dist-info")):
-            raise PackagesNotInstalled(f"they would replace the installed {name}. Remove that requirement.")
+            raise PackagesNotInstalled(
+                f"the listed packages would replace the installed {name}. Remove that requirement."
+            )
     base.unlink()
     (packages / "bin").mkdir(exist_ok=True)
     for script in filter(Path.is_file, set((root / "bin").iterdir()) - existing):
@@ -153,5 +155,5 @@ def _find_pip() -> Sequence[str]:
     from virtualenv.seed.wheels.embed import get_embed_wheel
 
     if (wheel := get_embed_wheel("pip", sysconfig.get_python_version())) is None:
-        raise PackagesNotInstalled(f"{sys.executable} has no pip. Install it there.")
+        raise PackagesNotInstalled(f"{sys.executable} has no pip. Install pip in that Python environment.")
     return [f"{wheel.path}/pip"]

@@ -32,7 +32,11 @@ def read_secrets(names: Sequence[str], spec: str | bytes, values: Mapping[str, s
         if len(value) < MIN_SECRET_CHARS or "\0" in value:
             raise SecretInvalid(name, f"needs at least {MIN_SECRET_CHARS} characters, or it cannot be hidden in logs.")
         if any(value in text for text in _list_values(json.loads(spec))):
-            raise SecretInvalid(name, "has a value that the spec contains too. Specs are recorded; remove it there.")
+            raise SecretInvalid(
+                name,
+                "has a value that the spec contains too. Specs are stored in plain text, so remove the secret value "
+                "from the spec.",
+            )
     return {name: values[name] for name in names}
 
 

@@ -255,7 +255,9 @@ def _recover_end(folder: Path, reader: JournalReader) -> tuple[int, int, TornTai
             file.truncate(newest.end)
             os.fsync(file.fileno())  # the previous engine may have died before syncing
     elif torn:
-        raise JournalDamaged(torn.file, torn.offset, "this closed segment is truncated")
+        raise JournalDamaged(
+            torn.file, torn.offset, "this journal file is truncated, although it was written completely"
+        )
     if torn:
         _log.warning("torn_tail_cut", file=torn.file, offset=torn.offset, lost_bytes=torn.lost_bytes)
     return numbers[-1], _get_end_position(newest), torn

@@ -83,7 +83,9 @@ class JournalReader:
                     yield _decode(segment, payload)
                 position += 1
             if segment.end < segment.size and number != numbers[-1]:
-                raise JournalDamaged(str(segment.file), segment.end, "this closed segment is truncated")
+                raise JournalDamaged(
+                    str(segment.file), segment.end, "this journal file is truncated, although it was written completely"
+                )
 
     def started(self) -> Started | None:
         """Return the first record, which is never discarded, or None if the journal is empty."""
@@ -129,14 +131,17 @@ class JournalReader:
         numbers = list_segments(self._folder)
         headers = [self.header(number) for number in numbers]
         if headers and headers[0].position > 0:
-            raise JournalDamaged(str(get_segment_path(self._folder, numbers[0])), 0, "the first segment is missing")
+            raise JournalDamaged(
+                str(get_segment_path(self._folder, numbers[0])), 0, "the first journal file is missing"
+            )
         for number, before, header in zip(numbers[1:], headers, headers[1:], strict=False):
             file = get_segment_path(self._folder, number)
             if header.journal_id != before.journal_id:
                 raise _make_foreign_error(file, OTHER_JOURNAL)
             if header.position < before.position or (header.fence, header.position) <= before[2:]:
                 raise _make_foreign_error(
-                    file, "it is older than the previous journal file, so it must have been copied here"
+                    file,
+                    "its records are older than those of the previous journal file, so it must have been copied here",
                 )
         return headers[-1] if headers else None
 
@@ -153,9 +158,9 @@ class JournalReader:
         except FileNotFoundError:
             raise JournalDamaged(str(plain), 0, "the segment is missing") from None
         except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-            raise JournalDamaged(str(compressed), 0, f"the segment cannot be decompressed ({error})") from None
+            raise JournalDamaged(str(compressed), 0, f"this journal file cannot be decompressed ({error})") from None
         except OSError as error:
-            raise JournalDamaged(str(plain), 0, f"the segment cannot be read ({error.strerror})") from None
+            raise JournalDamaged(str(plain), 0, f"this journal file cannot be read ({error.strerror})") from None
 
     def _require_own(self, file: Path, header: Header) -> None:
         if self._run is not None and header.run != self._run:
@@ -184,5 +189,8 @@ def _decode(segment: SegmentReader, payload: memoryview) -> Record:
         return decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise JournalDamaged(
-            str(segment.file), segment.end, f"this Ripieno version does not know the type of a journal record ({error})"
+            str(segment.file),
+            segment.end,
+            f"a journal record cannot be decoded ({error}). If a newer Ripieno version wrote the run, install "
+            "that version",
         ) from None

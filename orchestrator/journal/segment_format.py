@@ -83,7 +83,7 @@ def decode_header(file: Path, data: bytes) -> tuple[Header, int, int]:
     end = head.size + run_bytes
     seal = crc32(data[:end])
     if data[end : end + _CRC.size] != _CRC.pack(seal):
-        raise JournalDamaged(str(file), 0, "the segment's header fails its checksum")
+        raise JournalDamaged(str(file), 0, "the journal file's header fails its checksum")
     return (
         Header(data[head.size : end].decode(), journal_id[0] if journal_id else FIRST_RELEASE, fence, position),
         end + _CRC.size,
@@ -115,7 +115,7 @@ class SegmentReader:
             length, checksum, seal = _FRAME.unpack_from(view, self.end)
             start = self.end + _FRAME.size
             if crc32(view[self.end : self.end + _SEALED.size], self.seal) != seal:
-                return self._require_torn(start, "a record's header fails its checksum")
+                return self._require_torn(start, "a journal record's header fails its checksum")
             if crc32(view[start : start + length]) != checksum:
                 return self._require_torn(start + length, "a record fails its checksum")
             yield view[start : start + length]

@@ -48,7 +48,8 @@ from ripieno.trainers.weights.flat_layout import Layout
 SOURCES, BASE, METHOD, PARENTS = (("merge", key) for key in ("sources", "base", "method", "parents"))
 
 REMEDY = (
-    "Specify the arguments of Task.model that the model was built with, by writing the source as {path: …, model: {…}}."
+    "Give the arguments of Task.model that this model was built with: write its entry in the spec as "
+    "{path: …, model: {…}}."
 )
 
 

@@ -207,11 +207,14 @@ class ObjectiveExecutor:
         if metric in trial.metrics:
             return None
         if trial.metrics:
-            fix = f"Set search.metric to one of those that it reported: {', '.join(sorted(trial.metrics))}"
+            fix = (
+                "Set search.metric to one of the metrics that the objective reported: "
+                f"{', '.join(sorted(trial.metrics))}"
+            )
         elif self._settings.command:
             fix = f'Print a line such as {METRICS_PREFIX} {{"{metric}": 0.5}} to stdout'
         else:
-            fix = f'Return it, as in {{"{metric}": 0.5}}, or pass it to ripieno.report'
+            fix = f'Return the metric, as in {{"{metric}": 0.5}}, or pass it to ripieno.report'
         if isfinite(self._settings.max_step):
             metric += f" by step {self._settings.max_step:g} (search.epochs)"
         return _to_failure(Cause.UNFIT, Failed(f"the objective did not report the metric {metric}. {fix}"))

@@ -92,11 +92,13 @@ def _load_function(source: FunctionSource) -> Callable[[dict[str, Any]], Any]:
     finally:
         loading.pop()
     if isinstance(function, type) or not callable(function) or inspect.iscoroutinefunction(function):
-        raise ObjectiveInvalid("it is not a plain function. Write def objective(config), which returns metrics")
+        raise ObjectiveInvalid(
+            "the objective is not a plain function. Write def objective(config), which returns metrics"
+        )
     try:
         inspect.signature(function).bind({})
     except TypeError as error:
-        raise ObjectiveInvalid(f"it must take one argument, the configuration ({error})") from None
+        raise ObjectiveInvalid(f"the objective must take one argument, the configuration ({error})") from None
     except ValueError:  # native functions may have no signature
         pass
     return function

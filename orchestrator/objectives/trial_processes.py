@@ -82,7 +82,7 @@ class FunctionProcess:
         self._poll = select.poll()
         self._poll.register(self._connection, select.POLLIN)
         self._send(source)
-        answer = self.receive(LOAD_S) or Failed(f"importing it took more than {LOAD_S:g} s")
+        answer = self.receive(LOAD_S) or Failed(f"importing the objective took more than {LOAD_S:g} s")
         if isinstance(answer, Failed):
             self.close()
             raise LoadFailed(answer)

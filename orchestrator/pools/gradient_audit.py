@@ -47,10 +47,12 @@ class Verdict(NamedTuple):
         if not self.others:
             log.info("audit_passed", step=self.step, workers=self.majority)
         elif not self.majority:
-            reason = "their gradients of the same batch differ, and no majority shows which is right"
+            reason = (
+                "these workers computed different gradients for the same batch, and no majority shows which is right"
+            )
             log.error("audit_failed", step=self.step, workers=self.others, reason=reason)
             return {}
-        reason = f"its gradient of the same batch differs from that of {', '.join(self.majority)}"
+        reason = f"this worker's gradient of the same batch differs from that of {', '.join(self.majority)}"
         for worker in self.others:
             log.error("audit_failed", step=self.step, worker=worker, reason=reason)
         return dict.fromkeys(self.others, reason)

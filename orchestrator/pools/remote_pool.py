@@ -380,7 +380,10 @@ class RemotePool:
                 others.append(event)
         for verdict in verdicts:
             for worker, reason in verdict.report().items():
-                cause = f"it failed the audit of step {verdict.step}"
+                cause = (
+                    f"the worker failed the audit of step {verdict.step}: its gradient differed from that of the "
+                    "other workers"
+                )
                 if worker in self._peers and self._retire(self._peers[worker], cause):
                     others += self._take_audits(self._end_worker(worker, reason))
         return others
@@ -470,7 +473,8 @@ class RemotePool:
         """Fail overdue work. A launched worker is killed; any other is told to give up, and its result is ignored."""
         late = self._outstanding.take_overdue()
         events: list[Event] = [
-            self._make_failure(item, Failure(Cause.TIMEOUT, "no result before the timeout")) for item in late
+            self._make_failure(item, Failure(Cause.TIMEOUT, "the worker returned no result before the timeout"))
+            for item in late
         ]
         for item in late:
             work, worker, attempt = item

@@ -57,7 +57,7 @@ def write_timing(summary: Summary, folder: Path) -> None:
         share = f"{'at least ' if saved.unfinished else ''}{1 - saved.actual_s / saved.same_data_s:.0%}"
         quorum = replace(
             quorum,
-            title=f"quorum size per round; the run took {share} less time than if it had waited for all workers",
+            title=f"workers awaited per round; the run took {share} less time than if it had waited for all workers",
         )
     draw_charts([quorum, durations, *_chart_stragglers(workers)], folder / "timing.png")
 
@@ -89,4 +89,12 @@ def _chart_stragglers(workers: Sequence[WorkerStats]) -> Iterator[Chart]:
         for name, color in (("p99", "pale"), ("p90", "gray"), ("p50", "blue"))
     ]
     _, wide = classify_values([ms for series in dots for ms in series.x])
-    yield Chart("round trips", "", dots, "ms from dispatch to result", log_x=wide, y_ticks=names, height=height)
+    yield Chart(
+        "round trips",
+        "",
+        dots,
+        "ms from sending work to receiving its result",
+        log_x=wide,
+        y_ticks=names,
+        height=height,
+    )

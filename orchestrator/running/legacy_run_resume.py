@@ -84,7 +84,7 @@ def _plan_run(run: RecordedRun) -> Spec:
             problem = str(missing)
             _log.warning("snapshot_passed_over", run=run.files.run, reason=problem)
             continue
-        lost = "optimizer state, schedules and averages restart"
+        lost = "the optimizer state, learning rate schedules and weight averages start from scratch"
         _log.warning("continued_as_new_run", run=run.files.run, start=str(file), **remaining, so=lost)
         return spec.model_copy(update={spec.verb: spec.section.model_copy(update={"start": str(file), **remaining})})
     if problem:

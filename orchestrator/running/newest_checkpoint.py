@@ -85,7 +85,7 @@ def save_newest_checkpoint(run: RecordedRun, file: Path) -> str:
                 return candidate.description
     raise NotExported(
         run.files.run,
-        "it has not stored trained weights yet. Wait for its next snapshot, or save weights more often with "
+        "the run has not stored trained weights yet. Wait for its next snapshot, or save weights more often with "
         "times.snapshot_s or train.checkpoints",
     )
 

@@ -32,8 +32,8 @@ CODE_CHANGED_NOTE = (
     "original code"
 )
 DEVICE_CHANGED_NOTE = (
-    "rounding and random numbers differ, so the weights will differ from those of an uninterrupted run, and a replay "
-    "will compare only decisions"
+    "rounding and random numbers differ between devices, so the weights will differ from those of an uninterrupted "
+    "run, and `ripieno replay` will check only which work was assigned, not the weights"
 )
 DATA_CHANGED_NOTE = "the run continues with the current data, and a replay may not reproduce its weights"
 
@@ -91,7 +91,7 @@ def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Coll
     try:
         recomputation.run(executor.values, executor.execute, keep, 2 * executor.spec.section.max_worker_count)
     except WorkFailed as error:
-        reason = f"values lost with {lost_with} cannot be recomputed: {error}"
+        reason = f"the weights or other tensors that were lost with {lost_with} cannot be recomputed: {error}"
         raise RunFailed(reason, traceback=error.failure.traceback) from error
 
 

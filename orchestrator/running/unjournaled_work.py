@@ -51,7 +51,7 @@ class DirectExecutor:
                 _log.warning("computing_in_engine", because="stored values are damaged", so="the CPU replaces a GPU")
             if len(results) < len(remote) and (on_gpus or self.pool.host):
                 raise WorkFailed(
-                    Failure(Cause.LOST_WORKER, "no worker is connected. Resume the run when one can start")
+                    Failure(Cause.LOST_WORKER, "no worker is connected. Resume the run when a worker can start")
                 )
             if len(results) < len(remote):
                 _log.warning("computing_in_engine", because="no worker is connected")

@@ -38,7 +38,7 @@ class ExperimentDeleted(BadInput):
     def __str__(self) -> str:
         uri = shlex.quote(redact_credentials(self.uri))
         return (
-            f"the MLflow experiment {self.name!r} is deleted and takes no runs. Restore it with "
+            f"the MLflow experiment {self.name!r} is deleted and accepts no new runs. Restore it with "
             f"`MLFLOW_TRACKING_URI={uri} mlflow experiments restore --experiment-id {self.id}`, or set "
             "tracking.experiment to another name for new runs"
         )

@@ -113,10 +113,12 @@ class PersistedValues:
             data = self._read_files(self._files_by_ref[_format_name(ref, self._checksums[ref])], allocate)
         except FileNotFoundError as error:
             self._damaged.add(ref)
-            raise ValueMissing(ref, f"its persisted copy was deleted ({error})") from None
+            raise ValueMissing(ref, f"the copy of this data on disk was deleted ({error})") from None
         if _compute_checksum([data]) != self._checksums[ref]:
             self._damaged.add(ref)
-            raise ValueMissing(ref, f"its persisted copy {_format_name(ref, self._checksums[ref])} fails its checksum")
+            raise ValueMissing(
+                ref, f"the copy of this data on disk, {_format_name(ref, self._checksums[ref])}, fails its checksum"
+            )
         return data
 
     def require_same(self, ref: Ref, parts: Sequence[Bytes]) -> None:

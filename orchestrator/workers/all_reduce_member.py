@@ -322,7 +322,9 @@ class Member:
                 )
             )
         if version > self._version:
-            raise WorkFailed(Failure(Cause.BAD_REPLY, f"{self._session.worker} has no replica of step {version}"))
+            raise WorkFailed(
+                Failure(Cause.BAD_REPLY, f"{self._session.worker} has no copy of the weights of step {version}")
+            )
 
     def _require_replica(self, version: int) -> Replica:
         replica = self._replica
@@ -404,7 +406,12 @@ class Member:
         replica, self._mean = self._require_replica(params["version"]), None
         weights = replica.weights
         if any(work_id not in self._gradients for _, work_id in params["own"]):
-            raise WorkFailed(Failure(Cause.BAD_REPLY, f"{self._session.worker} does not hold its counted gradient"))
+            raise WorkFailed(
+                Failure(
+                    Cause.BAD_REPLY,
+                    f"{self._session.worker} no longer has the gradient that it must contribute to this all-reduce",
+                )
+            )
         gradients = {position: self._gradients[work_id] for position, work_id in params["own"]}
         for gradient in list(self._gradients.values()):
             gradient.dropped |= gradient not in gradients.values()
@@ -425,7 +432,12 @@ class Member:
     def _step(self, work: Work, params: Any) -> Outcome:
         replica, mean = self._require_replica(params["version"]), self._mean
         if mean is None:
-            raise WorkFailed(Failure(Cause.BAD_REPLY, f"{self._session.worker} does not hold the mean gradient"))
+            raise WorkFailed(
+                Failure(
+                    Cause.BAD_REPLY,
+                    f"{self._session.worker} does not have the averaged gradient that the optimizer step needs",
+                )
+            )
         self._replace_replica(replica, self._version + 1)
         if replica.weights[PARAMETERS].nbytes >= LARGE_REPLICA_BYTES:
             self._values.trim()  # the engine releases what the replica was loaded from

@@ -117,7 +117,7 @@ def join(site: SiteConfig, notify: Callable[[str], None]) -> None:
             if not released:
                 _check_config(site)  # its certificate may have expired meanwhile
                 raise ServerUnreachable(str(address), site.patience_s, gone.last) from None
-            notify(f"left: no server at {address} for {site.patience_s:g} s")
+            notify(f"left: no server answered at {address} for {site.patience_s:g} s")
             return
         if session.replaced:
             raise SiteRejected(identity.name, str(address), session.ended)

@@ -97,7 +97,9 @@ class Gang:
         try:
             return connect_to_peer(address, self._secret)
         except (OSError, EOFError, AuthenticationError) as error:
-            raise GangEnded(f"the gang's host at {address} is unreachable: {error!r}") from error
+            raise GangEnded(
+                f"another host of this multi-host worker, at {address}, is unreachable: {error!r}"
+            ) from error
 
 
 def make_gang_executor(

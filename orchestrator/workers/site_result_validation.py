@@ -81,7 +81,7 @@ def _check_fields(work: Work, result: Result) -> str:
 def _check_evaluation(result: Result) -> str:
     """Check a site's evaluation, whose metrics have the names that its task gives them."""
     if result.outputs or SAMPLES not in result.metrics or len(result.metrics) > 1 + 2 * MAX_METRICS:
-        return f"an evaluation must have a sample count, at most {MAX_METRICS} metrics and no outputs"
+        return f"a site's evaluation result must have a sample count, at most {MAX_METRICS} metrics and no outputs"
     for key, value in result.metrics.items():
         name = key.partition(".")[2]
         is_named = key.startswith((METRIC, WEIGHT)) and name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH

@@ -223,7 +223,7 @@ def _delay_result(work: Work, result: Result, sleep_s: float, interrupted: Calla
     """Delay a result by `sleep_s`. If interrupted, cancel it unless the work allows partial results."""
     started_s = time.perf_counter()
     if not sleep(sleep_s, interrupted) and STOP_AFTER not in work.params:
-        failure = Failure(Cause.CANCELLED, "cancelled during the injected delay")
+        failure = Failure(Cause.CANCELLED, "cancelled during the artificial delay that simulates a slow worker")
         result = result._replace(outputs={}, metrics={}, failure=failure)
     return result._replace(computed_s=result.computed_s + time.perf_counter() - started_s)
 

@@ -81,7 +81,10 @@ class Krum(Rule, frozen=True):
             "round needs at least 2f + 3 clients",
         ),
     ] = 1
-    keep: Annotated[int, Meta(ge=1, le=1_000_000, description="number of selected clients to average")] = 1
+    keep: Annotated[
+        int,
+        Meta(ge=1, le=1_000_000, description="number of clients with the best Krum scores whose updates are averaged"),
+    ] = 1
 
     def check_cohort_size(self, clients: int) -> str:
         if clients < (needed := 2 * self.byzantine + 3) and self.byzantine:

@@ -23,7 +23,14 @@ class FedBuff(Rule, frozen=True):
 
     is_buffered: ClassVar[bool] = True
 
-    buffer: Annotated[int, Meta(ge=1, le=1_000_000, description="client updates per server step")] = 10
+    buffer: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=1_000_000,
+            description="number of client updates that the server collects before it updates the global model",
+        ),
+    ] = 10
     server_lr: Annotated[float, Meta(gt=0, le=1e6, description="server learning rate")] = 1.0
     max_staleness: Annotated[
         int,

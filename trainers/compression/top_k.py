@@ -28,7 +28,10 @@ class TopK(Codec, frozen=True):
     row: ClassVar[int] = 4096
     delays: ClassVar[bool] = True
 
-    fraction: Annotated[float, Meta(gt=0, le=1, description="fraction of elements to send")] = 0.01
+    fraction: Annotated[
+        float,
+        Meta(gt=0, le=1, description="fraction of the update's elements to send; the largest in magnitude are chosen"),
+    ] = 0.01
 
     def encode(self, rows: Tensor) -> Mapping[str, Tensor]:
         import torch

@@ -219,7 +219,7 @@ def read_client_ids(dataset: Dataset[Any]) -> Tensor:
     else:
         raise ClientIdsMissing("the dataset has neither an attribute `clients` nor a method `client_of`")
     if names.shape != (count,):
-        raise ClientIdsMissing(f"its `clients` has shape {list(names.shape)} for {count:,} samples")
+        raise ClientIdsMissing(f"the dataset's `clients` has shape {list(names.shape)} for {count:,} samples")
     return torch.from_numpy(np.unique(names, return_inverse=True)[1])
 
 

@@ -134,7 +134,10 @@ def _require_memory(part: DryRunPlan, call: str, size_bytes: int) -> None:
     limit_bytes = memory_bytes()
     if (whole := size_bytes * (part.offloaded + (not part.on_disk))) > limit_bytes:
         more = f" ({whole / 1e9:,.1f} GB with offloaded state)" if part.offloaded else ""
-        fix = ". With fsdp or ZeRO stage 3, RIPIENO_SHARED_DIR moves the weights to a disk"
+        fix = (
+            ". With fsdp or ZeRO stage 3, set RIPIENO_SHARED_DIR to a folder on disk to keep the weights there "
+            "instead of in memory"
+        )
         raise CheckFailed(
             f"{call} needs {size_bytes / 1e9:,.1f} GB{more}, but this machine has {limit_bytes / 1e9:,.1f} GB of memory"
             f"{fix if part.trainer and not part.on_disk else ''}"

@@ -52,7 +52,7 @@ class Mailbox:
         with self._changed:
             self._changed.wait_for(lambda: self.has(generation, name) or generation < self._oldest)
             if not self.has(generation, name):
-                raise ExchangeAborted("the rendezvous was given up")
+                raise ExchangeAborted("the workers' rendezvous for forming a process group was aborted")
             return self._values[generation, name]
 
 

@@ -35,7 +35,7 @@ def _learn_rounding(model: CompressibleModel, steps: int, lr: float, rank: int) 
     if not (grams := model.compute_input_grams()):
         raise CompressionInvalid(
             f"learned rounding needs the inputs of a Linear or Conv2d layer, but {model.matrices[0]} and the other "
-            "selected matrices belong to none that the task calls. Remove flexround or lrq"
+            "selected matrices belong to no such layer that the task calls. Remove flexround or lrq"
         )
     for name, gram in grams.items():
         if all(factor.codes is not None for factor in model.tensors[name].factors):

@@ -47,8 +47,8 @@ class CompressionMethod:
         """Raise CompressionInvalid if the method cannot compress an array of this shape in the parameter `name`."""
         if self.check_shape is not None and (problem := self.check_shape(shape, options)):
             raise CompressionInvalid(
-                f"{self.name} does not fit {name} of shape {list(shape)}: {problem}. Change the option, or add {name} "
-                "to compress.skip"
+                f"the method {self.name} cannot compress {name} of shape {list(shape)}: {problem}. Change the option, "
+                f"or add {name} to compress.skip"
             )
 
 

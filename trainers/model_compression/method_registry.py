@@ -54,7 +54,9 @@ def build_pipeline(methods: Mapping[str, Mapping[str, Any]]) -> Pipeline:
     for phase in ("factorize", "quantize"):
         if len(names[phase]) > 1:
             both = " and ".join(names[phase])
-            raise CompressionInvalid(f"{both} each {phase} the weights; put them in separate entries of the list")
+            raise CompressionInvalid(
+                f"{both} each {phase} the weights; put these methods in separate entries of the list"
+            )
     if names["refine"] and not names["quantize"]:
         raise CompressionInvalid(f"{names['refine'][0]} refines quantized weights; add quantize or round to its entry")
     return [(method, method.options(options)) for method, options in found]

@@ -57,11 +57,11 @@ def build_on_meta(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Mod
             reset_task()
             model = _MetaBuild(reseed=seed + 1).run(task, arguments, seed)
             if not _are_equal(constants, [*_iter_constants(model, task)]):
-                problem = "it has random values that are not in its state_dict"
+                problem = "the model has random values that are not in its state_dict"
     except Exception as error:
         if build.rng_state is None:
             raise
-        problem = f"it needs its parameters' values while it is built ({type(error).__name__}: {error})"
+        problem = f"the model needs its parameters' values while it is built ({type(error).__name__}: {error})"
     if not problem:
         return model
     reset_task()
@@ -122,7 +122,11 @@ class _MetaBuild:
             if parameter.is_meta and (not plain or parameter._backward_hooks or weakref.getweakrefs(parameter)):
                 return f"{name} is a tensor subclass, has a hook or a parametrization, or is in a recurrent layer"
         tensors = (*model.buffers(), *(one for one in _iter_constants(model, task) if isinstance(one, Tensor)))
-        return "it has tensors that are computed from its parameters" if any(one.is_meta for one in tensors) else ""
+        return (
+            ("the model has tensors that are computed from its parameters")
+            if any(one.is_meta for one in tensors)
+            else ""
+        )
 
     def _replace(self, parameter: nn.Parameter) -> nn.Parameter:
         """Return the parameter to use in place of a new one."""

@@ -82,7 +82,9 @@ def _check_interface(name: str) -> None:
     _, *arguments = inspect.signature(kind.step).parameters.values()
     if any(one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD for one in arguments):
         raise OptimizerInvalid(
-            name, f"is not supported: step() needs `{arguments[0].name}`, but Ripieno calls it without arguments"
+            name,
+            f"is not supported: the optimizer's step() needs `{arguments[0].name}`, but Ripieno calls step() "
+            "without arguments. Use another optimizer",
         )
     if callable(getattr(kind, "eval", None)):
         reason = "the optimizer swaps in other weights in eval(), so Ripieno would evaluate and save the wrong ones"

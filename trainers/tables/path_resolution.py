@@ -106,7 +106,10 @@ def _require_one_split(where: str, names: Sequence[Path]) -> None:
     examples.pop(frozenset(), None)
     if len(examples) > 1:
         found = ", ".join(sorted(map(str, examples.values())))
-        fix = "Give the files of one split, with a glob such as *train*. To join splits, give a list of paths"
+        fix = (
+            "Select one split's files with a glob such as *train*. To combine several splits into one dataset, give a "
+            "list of paths"
+        )
         raise DataInvalid(where, f"holds files of several splits ({found}). {fix}")
 
 

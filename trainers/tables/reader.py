@@ -41,7 +41,9 @@ def read_table(path: Paths, columns: Sequence[str] = (), strings: Collection[str
     schemas = {name: table.schema for name, table in tables.items()}
     known = [name for schema in schemas.values() for name in schema.names]
     if unknown := next((name for name in strings if name not in known), None):
-        raise DataInvalid(str(path), f"strings names the unknown column {unknown!r}{suggest_name(unknown, known)}")
+        raise DataInvalid(
+            str(path), f"the argument `strings` names the unknown column {unknown!r}{suggest_name(unknown, known)}"
+        )
     schema = select_schema(schemas, columns or list_data_columns(schemas[files[0].path]))
     parts = [conform_batch(batch, schema, file.path) for file in files for batch in tables[file.path].to_batches()]
     return pa.Table.from_batches(parts, schema)

@@ -207,7 +207,9 @@ class HuggingFaceTask(Task):
         """
         first = samples[0]
         if isinstance(self.text, str) or len(self.text) > 2:
-            raise ValueError(f"text is {self.text!r}, but must be a tuple of one or two columns, such as ('text',)")
+            raise ValueError(
+                f"the task's `text` is {self.text!r}, but must be a tuple of one or two columns, such as ('text',)"
+            )
         if "input_ids" not in first and self.text[0] not in first:
             inputs = {name: value for name, value in first.items() if name not in self._label_columns}
             if column := next((name for name, value in inputs.items() if isinstance(value, str)), ""):

@@ -95,7 +95,7 @@ class CompressedModel:
     def __init__(self, data: Tensor, file: str) -> None:
         self._file, content = file, view_bytes(data)
         if sha256(content[CHECKSUM_BYTES:]).digest() != content[:CHECKSUM_BYTES]:
-            raise self._describe_damage("its checksum does not match")
+            raise self._describe_damage("the file's checksum does not match")
         try:
             model = msgspec.msgpack.decode(content[CHECKSUM_BYTES:], type=PackedModel)
             if model.version != VERSION:

@@ -236,7 +236,9 @@ class Layout:
             )
         if FROZEN in value and not (self.frozen and same_bits(value[FROZEN], self.frozen_hash[FROZEN])):
             raise WeightsMismatch(
-                description, "other values from Task.model on this machine", "the hash of one set of frozen parameters"
+                description,
+                "different frozen parameters from Task.model on this machine",
+                "the hash of one set of frozen parameters",
             )
         for name, tensor in value.items():
             _, separator, owner = name.partition(f"{FROZEN}.")

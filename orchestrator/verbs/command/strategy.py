@@ -113,13 +113,15 @@ class GangRestarts:
         elif lost := causes.get(Cause.LOST_NODE) or causes.get(Cause.LOST_WORKER):
             state.losses = 1 if lasted_s >= HEALTHY_S else state.losses + 1
             if state.losses >= MAX_LOSSES:
-                raise RunFailed(f"the command lost a worker {state.losses} times in a row; last: {lost.message}")
+                raise RunFailed(
+                    f"the command lost a worker {state.losses} times in a row; the last cause was: {lost.message}"
+                )
             self._announce_restart(lost.message)
         elif errors and Cause.PREEMPTED not in causes:
             (failure, code), state.failures = errors[0], state.failures + 1
             if state.failures > self._retries or failure.cause is Cause.UNFIT:
                 state.exit_code = code
-                times = f"the command failed {state.failures} times; last: " if state.failures > 1 else ""
+                times = f"the command failed {state.failures} times; the last error was: " if state.failures > 1 else ""
                 raise RunFailed(f"{times}{failure.message}", traceback=failure.traceback)
             self._announce_restart(f"{failure.message}; retry {state.failures} of {self._retries}")
 

@@ -42,8 +42,8 @@ def warn_about_leakage(spec: Spec, run: str) -> None:
         )
         if leaked := _find_splits_in_training_data(context, earlier):
             problem = (
-                f"this run's {leaked} data has samples that {run} trained on, so its metrics will look better than "
-                "they really are"
+                f"this run's {leaked} data has samples that {run} trained on, so this run's metrics will look better "
+                "than they really are"
             )
         elif leaked := _find_splits_in_training_data(earlier, context):
             problem = f"this run trains on {leaked} samples of {run}, so the two runs' metrics are not comparable"

@@ -28,7 +28,7 @@ def chart_sizes(table: pa.Table) -> Iterator[Chart]:
             x, y, hover = ([row[column] for row in matching] for column in ("size_bytes", "value", "label"))
             data.append(Series(x, y, status, color, "dots", hover, [str(row["number"] or "") for row in matching]))
     chosen = next((row["label"] for row in rows if row["status"] == "chosen"), "the source")
-    caption = "the chosen model is the leftmost one that is not worse than the dashed bound"
+    caption = "the chosen model is the smallest one whose metric is no worse than the dashed line (compress.max_loss)"
     y_label = f"validation {metadata['metric']}"
     yield Chart(f"chosen: {chosen}", caption, data, "file size (bytes)", y_label, log_x=True, height=380)
 
@@ -38,6 +38,6 @@ def chart_layers(table: pa.Table) -> Iterator[Chart]:
     largest = {row["name"] for row in sorted(rows, key=lambda row: -row["elements"])[:MAX_LAYERS]}
     rows = [row for row in rows if row["name"] in largest]
     bars = Series([8 * row["size_bytes"] / row["elements"] for row in rows], list(range(len(rows))), kind="bars")
-    caption = "what each of the largest matrices takes in the chosen model's file"
+    caption = "bits per weight of the largest weight matrices in the chosen model's file"
     names = [row["name"] for row in rows]
     yield Chart("size by layer", caption, [bars], "bits per weight", y_ticks=names, height=140 + 22 * len(rows))

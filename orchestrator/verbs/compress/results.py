@@ -117,7 +117,7 @@ def _summarize(strategy: Compression, rows: Sequence[Mapping[str, Any]]) -> Iter
         yield "adapter", f"about {adapter_bytes:,} bytes alone; all other sizes include the base model"
     metric, max_loss = strategy.settings.metric, strategy.settings.max_loss
     if chosen is source:
-        why = f"no smaller candidate is within max_loss {max_loss:g} of its validation {metric}"
+        why = f"no smaller candidate is within max_loss {max_loss:g} of the original model's validation {metric}"
         yield "source kept", f"the model is not compressed: {why}. Raise compress.max_loss, or try milder options"
         return
     yield "after", _format_entry(chosen)

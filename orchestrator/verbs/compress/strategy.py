@@ -228,7 +228,10 @@ class Compression:
         state.num_done += 1
         if number == SOURCE and not isfinite(self.compute_loss(self.source)):
             found = ", ".join(f"{name} {value:.4g}" for name, value in self.source.metrics.items())
-            raise RunFailed(f"compress.metric is {self.settings.metric!r}, which has no finite value among: {found}")
+            raise RunFailed(
+                f"compress.metric is {self.settings.metric!r}, but the task reports no finite value for that metric; "
+                f"it reports: {found}"
+            )
         if self.source.is_done:
             for other in range(1, len(state.entries)) if number == SOURCE else (number,):
                 if state.entries[other].splits:

@@ -49,7 +49,10 @@ def _describe(spec: Spec) -> Pairs:
         ("workers", str(compress.workers)),
         ("source", compress.start or "the previous stage's model"),
         ("candidates", f"{compress.count_candidates():,}, with {methods}"),
-        ("chosen by", f"smallest file within {compress.max_loss:g} of the source's validation {compress.metric}"),
+        (
+            "chosen by",
+            f"smallest file within {compress.max_loss:g} of the original model's validation {compress.metric}",
+        ),
     ]
 
 

@@ -84,7 +84,11 @@ def record_privacy(spec: Spec, strategy: Strategy, files: RunFolder, weights_sha
 
 def _describe_uncounted(ledger: Ledger) -> str:
     labels = dict.fromkeys(key.rpartition("#")[0] or key for key, event in ledger.items() if event is None)
-    return f"; not counted: the training of {', '.join(labels)}, which has no known privacy guarantee" if labels else ""
+    return (
+        (f"; not counted in epsilon: the training of {', '.join(labels)}, which has no known privacy guarantee")
+        if labels
+        else ""
+    )
 
 
 def _format_epsilon(privacy: GaussianMechanism, part: float, times: int, before: tuple[PrivacyEvent, ...] = ()) -> str:

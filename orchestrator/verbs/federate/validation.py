@@ -74,7 +74,7 @@ def _validate_rule(federate: Federate) -> Iterator[Violation]:
         yield reject(("federate", "aggregation"), why)
     if (rule.needs_sgd or rule.control == "scaffold") and not _uses_sgd(federate):
         why = f"is {federate.aggregation.name}, which assumes that clients train with SGD, but {format_keys(OPTIMIZER)}"
-        fix = f"is {federate.local.optimizer.name}. Use sgd, or another rule."
+        fix = f"is {federate.local.optimizer.name}. Use sgd, or another aggregation rule."
         yield reject(("federate", "aggregation"), f"{why} {fix}", OPTIMIZER)
     if federate.local.proximal and federate.aggregation.proximal:
         why = (
@@ -97,8 +97,15 @@ def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
         ("privacy",): (federate.privacy, no_noise),
         ("local", "privacy"): (federate.local.privacy, no_noise),
         ("secure_aggregation",): (federate.secure_aggregation, "the server would see each site's own metrics"),
-        ("personal",): (federate.personal, "the global model's personal parameters are untrained; see own_accuracy"),
-        ("together",): (federate.together > 1, "clients that are trained at once hold out no samples"),
+        ("personal",): (
+            federate.personal,
+            "the global model's personal parameters are untrained (the metric own_accuracy evaluates each client's "
+            "own model instead)",
+        ),
+        ("together",): (
+            federate.together > 1,
+            "clients that are trained together in one vectorized pass hold out no samples for evaluation",
+        ),
     }
     for path, (is_set, why) in conflicts.items():
         if is_set:
@@ -394,8 +401,8 @@ def _validate_buffered(federate: Federate) -> Iterator[Violation]:
         yield reject(("federate", "server_optimizer"), why, rule)
     if federate.updates_per_round > federate.population:
         why = (
-            f"is {federate.updates_per_round} but there are {federate.population} clients, "
-            "with at most one update each. "
+            f"is {federate.updates_per_round} but there are {federate.population} clients, and each client can have "
+            "only one update in the buffer. "
         )
         keys = (*rule, federate.aggregation.name, "buffer")
         yield reject(keys, f"{why}Use at most {federate.population}.", ("federate", "clients"))

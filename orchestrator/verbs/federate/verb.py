@@ -202,7 +202,7 @@ def _describe(spec: Spec) -> Pairs:
 def _describe_clients(federate: Federate) -> str:
     if federate.has_real_sites:
         return f"{federate.workers} sites, {federate.sampled_clients} per round"
-    stacked = f", up to {federate.together} trained at once" if federate.together > 1 else ""
+    stacked = f", up to {federate.together} trained together in one vectorized pass" if federate.together > 1 else ""
     return (
         f"{federate.population} simulated, {federate.sampled_clients} per round{stacked}, "
         f"{_describe_partition(federate)}"

@@ -94,7 +94,11 @@ def _describe(spec: Spec) -> Pairs:
         ((name, options),) = merge.grid
         return [("sources", sources), ("method", format_method_label(name, options))]
     tries = merge.recipes
-    bound = "" if merge.negative_flips is None else f", with at most {merge.negative_flips:.1%} negative flips"
+    bound = (
+        ""
+        if merge.negative_flips is None
+        else f", with at most {merge.negative_flips:.1%} negative flips (samples that the merge newly gets wrong)"
+    )
     candidates = ", ".join(dict.fromkeys(name for name, _ in merge.grid))
     return [
         ("workers", str(merge.workers)),

@@ -101,10 +101,13 @@ def _validate_method(search: Search) -> Iterator[Violation]:
         yield reject(("search", "epochs"), why, METHOD)
     for key in ("first", "interval"):
         if (steps := getattr(search.method.options, key, None) or 0) >= search.max_step:
-            why = f"is {steps:g} but search.epochs is {search.epochs:g}, so no trial would be stopped early. Use less."
+            why = (
+                f"is {steps:g} but search.epochs is {search.epochs:g}, so no trial would be stopped early. Use less "
+                f"than {search.epochs:g}."
+            )
             yield reject((*METHOD, name, key), why, ("search", "epochs"))
     if search.prefetch > 1 and (name in PRUNING or search.trial_resources):
-        other = f"method {name}, whose trials wait for decisions" if name in PRUNING else "search.trial_resources"
+        other = f"method {name}, which pauses trials to compare them" if name in PRUNING else "search.trial_resources"
         yield reject(("search", "prefetch"), f"cannot be combined with {other}. Remove search.prefetch.", METHOD)
 
 
@@ -122,7 +125,10 @@ def _validate_trial_resources(spec: Spec, search: Search, space: Space) -> Itera
             why = f"is {amount:g}, but resources.per_worker.{key} is {available:g}. A trial must fit on one worker."
             yield reject(keys, why, ("resources", "per_worker", key))
         elif available and not amount:
-            why = f"is 0, so no trial would use the {available:g} that each worker reserves. Set it to a trial's share."
+            why = (
+                f"is 0, so no trial would use the {available:g} {key} that each worker reserves. Set it to the amount "
+                "that one trial needs."
+            )
             yield reject(keys, why, ("resources", "per_worker", key))
         elif key == "gpu" and amount > 1 and amount % 1:
             yield reject(keys, f"is {amount:g}, but values above 1 must be integers.")

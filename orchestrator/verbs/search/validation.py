@@ -59,7 +59,10 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
     if search.folds is not None:
         yield from _validate_folds(search)
     if search.trial_resources is not None:
-        why = "applies only to a function or command. A task's trial has its whole worker: set resources.per_worker."
+        why = (
+            "applies only to a function or command. A trial of a Task uses a whole worker, so set "
+            "resources.per_worker instead."
+        )
         yield reject(("search", "trial_resources"), why)
 
 
@@ -103,7 +106,10 @@ def _validate_folds(search: Search) -> Iterator[Violation]:
         key, other = ("method", "autohas") if search.autohas else ("trainer", "search.trainer")
         yield reject(("search", "folds"), f"is not supported with {other}. Remove one of them.", ("search", key))
     if search.confirm not in (None, Confirm()):
-        why = "cannot be combined with search.folds, where the best trial wins and is trained once more. Remove it."
+        why = (
+            "cannot be combined with search.folds, which chooses the best trial by cross-validation and then retrains "
+            "it. Remove search.confirm."
+        )
         yield reject(("search", "confirm"), why, ("search", "folds"))
 
 

@@ -152,7 +152,10 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
     confirmed = f", mean of {trials.settings.seeds} runs from scratch" if chosen.confirmed else ""
     if plan.folds:
         refit = any(run.weights for run in trials.confirmation.runs)
-        confirmed = f", mean of {plan.folds} folds; the model {'trained on all' if refit else 'is that of the first'}"
+        confirmed = (
+            f", mean of {plan.folds} folds; the model "
+            f"{'trained on all folds' if refit else 'is that of the first fold'}"
+        )
     ended = f"; ended by {trials.ended_by}" if trials.ended_by else ""
     return [
         ("trials", f"{len(rows)}: {counts}{ended}"),
@@ -170,7 +173,7 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
 def _plan_trials(spec: Spec, local: LocalTask) -> Pairs:
     search, samples = get_search_section(spec), local.samples(Split.TRAIN)
     epochs, confirming = build_searcher(spec).epochs, _count_confirmation_epochs(search)
-    confirm_note = f", and {format_amount(confirming)} to confirm the best" if confirming else ""
+    confirm_note = f", and {format_amount(confirming)} to confirm the best trials by retraining" if confirming else ""
     possible = Proposals(build_scope(spec), sample_uniform).trials
     # pbt members may have equal configurations.
     exhausts_space = possible < search.trials and search.method.name != "pbt"

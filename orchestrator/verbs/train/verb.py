@@ -228,7 +228,7 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
     warn_about_leakage(spec, checkpoint.run)
     if spec.sparse is not None and spec.sparse.drop:
         warn_about_difference(
-            checkpoint.run, "sparse.until now refers to the new total of epochs, so masks may change again"
+            checkpoint.run, "sparse.until now refers to the new total of epochs, so the sparsity masks may change again"
         )
     return pack_final_state(checkpoint, _build_settings(parse_stored(checkpoint.spec)), _build_settings(spec))
 
@@ -251,7 +251,7 @@ def _summarize_exchange(train: Train, strategy: SyncTraining) -> Pairs:
         return warnings
     members = exchange.members.hosts
     membership = f"{format_count(len(members), 'workers')} on {format_count(len(set(members.values())), 'hosts')}"
-    duration = f"all-reduce and step take {exchange.exchange_s:.3g} s"
+    duration = f"each all-reduce and optimizer step together take {exchange.exchange_s:.3g} s"
     return [
         ("exchange", f"collective in {train.exchange_dtype}, with {membership} at the end of the run; {duration}"),
         *warnings,

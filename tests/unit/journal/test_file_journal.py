@@ -398,7 +398,7 @@ class TestStraySegments:
     def test_nothing_is_written_if_the_first_segment_is_missing(self, journal: Path) -> None:
         segments(journal)[0].unlink()
         before = everything(journal)
-        with pytest.raises(JournalDamaged, match="first segment"):
+        with pytest.raises(JournalDamaged, match="first journal file"):
             FileJournal(journal, RUN)
         assert everything(journal) == before
 

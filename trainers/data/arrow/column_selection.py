@@ -70,7 +70,8 @@ class Selection:
         for name, value in self.nulls.items():
             if name not in schema.names:
                 raise DataInvalid(
-                    str(file), f"nulls names the unused column {name!r}{suggest_name(name, schema.names)}"
+                    str(file),
+                    f"the argument `nulls` names the unused column {name!r}{suggest_name(name, schema.names)}",
                 )
             kind = schema.field(name).type
             widens = pa.types.is_null(kind) or (pa.types.is_integer(kind) and isinstance(value, float))

@@ -89,7 +89,9 @@ class ArrowData(Dataset[Any]):
         known = self._sources[0].schema.names
         for name in strings:
             if name not in known:
-                raise DataInvalid(self._where, f"strings names the unknown column {name!r}{suggest_name(name, known)}")
+                raise DataInvalid(
+                    self._where, f"the argument `strings` names the unknown column {name!r}{suggest_name(name, known)}"
+                )
         self.columns = tuple(columns) or tuple(list_data_columns(self._sources[0].schema))
         names = [name for entry in self.columns for name in ([entry] if isinstance(entry, str) else entry)]
         if not names or (classes and not isinstance(self.columns[-1], str)):

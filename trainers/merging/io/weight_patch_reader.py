@@ -29,7 +29,11 @@ class SignatureSource:
             if base_header is None or base_header.shape != header.shape:
                 problem = "is missing" if base_header is None else f"has shape {list(base_header.shape)}"
                 message = f"tensor {name!r} of shape {list(header.shape)} {problem} in {base.name!r}"
-                raise SourceInvalid(signature.name, f"the signature is for a different architecture: {message}")
+                raise SourceInvalid(
+                    signature.name,
+                    "the weight signature (a stored difference between two models) is for a different architecture: "
+                    f"{message}",
+                )
 
     @property
     def name(self) -> str:

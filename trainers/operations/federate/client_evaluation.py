@@ -48,7 +48,7 @@ def evaluate_client(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     else:
         own = context.clients(request.simulated.partition)[request.simulated.number]
         split, samples = Split.TRAIN, split_holdout(own, context.run_seed)[1]
-        problem = f"it has fewer than {HOLDOUT_EVERY} samples, so none is held out"
+        problem = f"the client has fewer than {HOLDOUT_EVERY} samples, so none is held out for evaluation"
     if not len(samples):
         raise ClientTooSmall(request.client, problem)
     model = context.model(request.model)

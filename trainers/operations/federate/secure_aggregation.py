@@ -78,8 +78,8 @@ def run_masked_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     if float(numbers.abs().max()) * len(request.sites) >= 2.0**62:
         raise ClientTooSmall(
             request.client,
-            "its update has values so large that the 64-bit sum of secure aggregation could overflow. Check whether "
-            "its training diverged",
+            "the site's update has values so large that the 64-bit sum of secure aggregation could overflow. Check "
+            "whether its training diverged",
         )
     place = request.sites.index(request.client)
     sealed = {

@@ -269,9 +269,9 @@ class LightningTask(Task):
         in_eval = {id(it) for child in vars(model).get("_ripieno_eval_modules", ()) for it in child.parameters(False)}
         if names := [name for name, it in trained.items() if id(it) in in_eval]:
             self._warn_once(
-                f"{owner} is built with trainable layers in eval mode ({_abbreviate(names)}), and they stay in it, as "
-                "in Lightning. For dropout, batch statistics and activation checkpointing, call their train() in "
-                "the constructor."
+                f"{owner} is built with trainable layers in eval mode ({_abbreviate(names)}), and they stay in eval "
+                "mode during training, as in Lightning. To enable dropout, batch statistics and activation "
+                "checkpointing in these layers, call their train() in the constructor."
             )
         optimizers = self._build_optimizers(model) if self._has_hook(model, "configure_optimizers") else []
         optimized = {id(it) for one in optimizers for group in one.param_groups for it in group["params"]}

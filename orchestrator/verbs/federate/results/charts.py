@@ -39,9 +39,20 @@ def chart_clients(table: pa.Table) -> Iterator[Chart]:
                 x, bottom, top = zip(*known, strict=True)
                 data.append(build_band(x, bottom, top, name, color))
         data.append(Series(rounds, columns["loss"], "mean", "red"))
-        yield Chart("training loss of the clients", "spread over each round's clients", data, "round", per_row=2)
+        yield Chart(
+            "training loss of the clients",
+            "the bands show how the loss varies among each round's clients",
+            data,
+            "round",
+            per_row=2,
+        )
     for name, title, caption, neutral in (
-        ("coherence", "coherence of the updates", "mean pairwise cosine similarity; 0 means unrelated", 0),
+        (
+            "coherence",
+            "coherence of the updates",
+            "mean cosine similarity between the clients' updates; 0 means unrelated",
+            0,
+        ),
         ("gamma", "FedLAW's scale γ", "factor γ by which FedLAW multiplies the averaged weights", 1),
     ):
         if name in columns:

@@ -64,7 +64,9 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
         if (failure := completed.result.failure) is None:
             self.answers[client] = dict(completed.result.metrics)
         elif "KindUnknown" in failure.message:
-            self.failures[client] = "its release of Ripieno has no federated evaluation; upgrade it"
+            self.failures[client] = (
+                "the site's Ripieno version has no federated evaluation; upgrade Ripieno on that site"
+            )
         else:
             self.failures[client] = failure.message
 

@@ -256,7 +256,9 @@ class SecureFederation(FederatedStrategy):
         state.attempt += 1
         if state.attempt >= ATTEMPTS:
             round_ = state.versions.number + 1
-            raise RunFailed(f"too few sites completed round {round_} in {ATTEMPTS} attempts; {why}")
+            raise RunFailed(
+                f"too few sites completed the secure aggregation of round {round_} in {ATTEMPTS} attempts; {why}"
+            )
         self._clear()
 
     def _clear(self) -> None:

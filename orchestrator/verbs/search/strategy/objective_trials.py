@@ -374,7 +374,9 @@ class ObjectiveTrials:
         state, settings, trial = self._state, self.settings, self._state.trials[number]
         known = {SECONDS: trial.seconds, **trial.others}
         if failure is None and (missing := [name for name in settings.objectives if name not in known]):
-            failure = Failure(Cause.UNFIT, f"the objective did not report {missing[0]}, which search.objectives names")
+            failure = Failure(
+                Cause.UNFIT, f"the objective did not report {missing[0]}, which is listed in search.objectives"
+            )
         state.ended += 1
         if failure is not None:
             self._discard(number, Status.FAILED, failure.message)

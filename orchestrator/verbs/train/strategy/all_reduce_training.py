@@ -272,7 +272,10 @@ class CollectiveTraining(ReplicaGradients):
             exchange.failures += 1
             problem = f"{batch.kind} failed {exchange.failures} times, last on {worker}: {failure.message}"
             if exchange.failures >= FAILURES and not self._refuse(problem, "Check the network between the workers"):
-                raise RunFailed(f"the collective exchange cannot continue: {problem}", traceback=failure.traceback)
+                raise RunFailed(
+                    f"the all-reduce of gradients (collective exchange) cannot continue: {problem}",
+                    traceback=failure.traceback,
+                )
 
     # -- one step ---------------------------------------------------------------------------------------------------
 

@@ -118,13 +118,13 @@ class Membership:
         if failure is not None and failure.cause in ABSENT:
             self.drop(worker)
         elif failure is not None:
-            problem = f"{worker} on {host} cannot join the exchange: {failure.message}"
+            problem = f"{worker} on {host} cannot join the all-reduce: {failure.message}"
             self._reject(worker, problem, "Fix that error on the worker")
         elif differing := [
             name.removeprefix(MACHINE) for name, value in members.machine.items() if machine[name] != value
         ]:
             problem = f"{worker} on {host} differs from {members.machine_of} in its {' and '.join(differing)}"
-            self._reject(worker, f"{problem}, so their replicas would drift apart", "Use identical nodes")
+            self._reject(worker, f"{problem}, so their copies of the weights would drift apart", "Use identical nodes")
         else:
             members.machine, members.machine_of = machine, members.machine_of or f"{worker} on {host}"
             members.waiting[worker] = host
@@ -195,7 +195,7 @@ class Membership:
             members.tied = [answer.metrics["checksum"] for answer in answers]
             self.warn(
                 f"the weights of {', '.join(answer.worker for answer in answers)} differ, and there is no majority; "
-                "computing them again from the last snapshot"
+                "recomputing the weights from the last snapshot"
             )
             for answer in answers:
                 self.drop(answer.worker)
@@ -215,7 +215,8 @@ class Membership:
             else:
                 members.mismatches[worker] = count
                 self.warn(
-                    f"the weights of {worker} differ from those of {agreeing[0].worker}; replacing them with a new copy"
+                    f"the weights of {worker} differ from those of {agreeing[0].worker}; replacing the weights of "
+                    f"{worker} with a new copy"
                 )
         return agreeing[0]
 
@@ -296,5 +297,8 @@ class Membership:
         members.measurements_due = members.measurements_due - 1 if costly and not needed else 0
         if costly and not needed and not members.measurements_due:
             for worker in on_host:
-                why = f"the link of {host} carries {by_host[host] / 125e3:,.0f} Mbit/s, others {fast / 125e3:,.0f}"
+                why = (
+                    f"the network link of {host} carries {by_host[host] / 125e3:,.0f} Mbit/s, while those of other "
+                    f"hosts carry {fast / 125e3:,.0f} Mbit/s"
+                )
                 self.exclude(worker, why)
