@@ -380,10 +380,7 @@ class RemotePool:
                 others.append(event)
         for verdict in verdicts:
             for worker, reason in verdict.report().items():
-                cause = (
-                    f"the worker failed the audit of step {verdict.step}: its gradient differed from that of the "
-                    "other workers"
-                )
+                cause = f"the worker failed the gradient audit of step {verdict.step}"
                 if worker in self._peers and self._retire(self._peers[worker], cause):
                     others += self._take_audits(self._end_worker(worker, reason))
         return others
@@ -473,8 +470,7 @@ class RemotePool:
         """Fail overdue work. A launched worker is killed; any other is told to give up, and its result is ignored."""
         late = self._outstanding.take_overdue()
         events: list[Event] = [
-            self._make_failure(item, Failure(Cause.TIMEOUT, "the worker returned no result before the timeout"))
-            for item in late
+            self._make_failure(item, Failure(Cause.TIMEOUT, "the worker did not answer in time")) for item in late
         ]
         for item in late:
             work, worker, attempt = item

@@ -123,9 +123,7 @@ class _MetaBuild:
                 return f"{name} is a tensor subclass, has a hook or a parametrization, or is in a recurrent layer"
         tensors = (*model.buffers(), *(one for one in _iter_constants(model, task) if isinstance(one, Tensor)))
         return (
-            ("the model has tensors that are computed from its parameters")
-            if any(one.is_meta for one in tensors)
-            else ""
+            "the model has tensors that are computed from its parameters" if any(one.is_meta for one in tensors) else ""
         )
 
     def _replace(self, parameter: nn.Parameter) -> nn.Parameter:

@@ -85,7 +85,7 @@ def record_privacy(spec: Spec, strategy: Strategy, files: RunFolder, weights_sha
 def _describe_uncounted(ledger: Ledger) -> str:
     labels = dict.fromkeys(key.rpartition("#")[0] or key for key, event in ledger.items() if event is None)
     return (
-        (f"; not counted in epsilon: the training of {', '.join(labels)}, which has no known privacy guarantee")
+        f"; not counted in epsilon: the training of {', '.join(labels)}, which has no known privacy guarantee"
         if labels
         else ""
     )
