@@ -18,12 +18,14 @@ from ripieno.orchestrator.formatting import format_count
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.client import Client
 
-Reason = Annotated[str, typer.Option(metavar="TEXT", help="Explanation for users whose runs wait.")]
+Reason = Annotated[
+    str, typer.Option(metavar="TEXT", help="Explanation shown to users whose runs are kept in the queue.")
+]
 POLL_S = 1.0
 
 
 def usage(
-    days: Annotated[float, typer.Option(metavar="N", help="Length of the period, which ends now.")] = 30.0,
+    days: Annotated[float, typer.Option(metavar="N", help="Report the usage of the last N days.")] = 30.0,
     by: Annotated[
         Literal["user", "project"] | None, typer.Option(help="Sum by user or by project. Default: a row for each pair.")
     ] = None,
@@ -52,7 +54,9 @@ def delete(
     without_mlflow: Annotated[
         bool,
         typer.Option(
-            "--without-mlflow", help="Skip the check for registered models. Use this if the MLflow server is gone."
+            "--without-mlflow",
+            help="Do not check whether a model in the MLflow registry needs these runs. Use this if the MLflow server "
+            "is gone.",
         ),
     ] = False,
     state: State = RUNS,
@@ -68,8 +72,8 @@ def delete(
     if is_remote(state) and not (state / FOLDER).exists():  # `show` would have shown the local run
         for name in sorted({folder.name for folder in list_run_folders(state)}.intersection(names)):
             raise typer.BadParameter(
-                f"{name} is a run in {state} on this machine, so nothing was deleted. Unset RIPIENO_ACCESS to delete "
-                "that run, or change to another folder to delete the controller's."
+                f"{name} is a run in {state} on this machine, so nothing was deleted. To delete the local run, unset "
+                "RIPIENO_ACCESS. To delete the controller's run of that name, use this command in another folder."
             )
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
         kept = _connect(state).delete(*names, check_registry=not without_mlflow)
@@ -87,7 +91,11 @@ def delete(
 
 def policy(
     file: Annotated[
-        Path | None, typer.Argument(metavar="FILE", help="New policy, YAML or JSON. Omit it to print the current one.")
+        Path | None,
+        typer.Argument(
+            metavar="FILE",
+            help="YAML or JSON file with the team's new quotas and limits. Omit it to print the current ones.",
+        ),
     ] = None,
     state: State = RUNS,
 ) -> None:
@@ -114,7 +122,7 @@ def policy(
 def hold(reason: Reason = "", state: State = RUNS) -> None:
     """Start no more runs until `ripieno controller release`. Running runs continue, and submissions are queued."""
     _connect(state).set_maintenance("hold", reason)
-    print("no runs will start until: ripieno controller release")
+    print("no queued runs will start until you run: ripieno controller release")
 
 
 def drain(
@@ -132,7 +140,7 @@ def drain(
             break
         if active != reported:
             print(f"waiting for {format_count(reported := active, 'runs')} to stop", flush=True)
-    print("no runs will start until: ripieno controller release")
+    print("no queued runs will start until you run: ripieno controller release")
 
 
 def release(state: State = RUNS) -> None:
@@ -153,7 +161,9 @@ def users(state: State = RUNS, json: Json = False) -> None:
 
 
 def audit(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Show only entries by or about this user or run.")] = "",
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Show only audit log entries by or about this user or run.")
+    ] = "",
     last: Annotated[int, typer.Option(metavar="N", min=1, max=10_000, help="Number of entries.")] = 50,
     state: State = RUNS,
     json: Json = False,

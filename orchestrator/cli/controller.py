@@ -26,7 +26,15 @@ MAX_LIMIT = 1e6
 T = TypeVar("T", int, float)
 
 Local = Annotated[bool, typer.Option("--local", help="Use this machine's CPUs and GPUs instead of a cluster.")]
-PolicyName = Annotated[str, typer.Option(metavar="NAME", help="Scheduling policy: goodput, las, backfill or fifo.")]
+PolicyName = Annotated[
+    str,
+    typer.Option(
+        metavar="NAME",
+        help="Scheduling policy. `goodput` gives spare resources to the runs that speed up most. `las` (least "
+        "attained service) favors the runs that have used the least so far. `fifo` keeps the order of submission. "
+        "`backfill` lets later runs start early if they delay no other run.",
+    ),
+]
 Shares = Annotated[
     list[str] | None,
     typer.Option(
@@ -64,8 +72,8 @@ StopEngines = Annotated[
     bool,
     typer.Option(
         "--stop-engines",
-        help="On SIGTERM or Ctrl-C, stop the engines on this machine with a snapshot and wait for them. The next "
-        "controller resumes their runs. For containers, whose processes end with the controller.",
+        help="On SIGTERM or Ctrl-C, save and stop the runs whose main process (engine) is on this machine. The next "
+        "controller resumes those runs. Use this in a container, where all processes end with the controller.",
     ),
 ]
 Tasks = Annotated[
@@ -114,7 +122,7 @@ def controller(
 
     require_policy(policy)
     limits = Limits(
-        _parse_named_numbers(share or (), float, "a weight must be a positive number, such as ann=3"),
+        _parse_named_numbers(share or (), float, "the weight of a share must be a positive number, such as ann=3"),
         _parse_named_numbers(quota or (), int, "a quota must be a positive integer, such as ann=4"),
         _parse_named_numbers(hours or (), float, "hours must be a positive number, such as ann=100"),
     )

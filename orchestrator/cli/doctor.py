@@ -128,7 +128,7 @@ def _check_memory() -> Finding:
 def _check_shared_memory() -> Finding:
     space = shutil.disk_usage("/dev/shm")
     advice = (
-        "Workers share weights through /dev/shm. In a container, enlarge it with --shm-size=2g."
+        "Workers share weights through /dev/shm. In a container, enlarge /dev/shm with --shm-size=2g."
         if space.free < GIB // 2
         else ""
     )
@@ -270,7 +270,7 @@ def _check_environment(environment: Mapping[str, str]) -> Iterator[Finding]:
     if proxy and "localhost" not in environment.get("no_proxy", environment.get("NO_PROXY", "")):
         yield Finding(
             proxy,
-            "an HTTP proxy is set, so connections to workers would go through it",
+            "an HTTP proxy is set, so connections to workers would go through the proxy",
             "Add localhost,127.0.0.1 and your nodes to no_proxy.",
         )
     if "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER" in environment:
@@ -291,5 +291,5 @@ def _check_environment(environment: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding(
             "host name",
             socket.gethostname(),
-            "This machine's host name does not resolve. Add it to /etc/hosts so that nodes can connect.",
+            "This machine's host name does not resolve. Add the name to /etc/hosts so that nodes can connect.",
         )

@@ -57,7 +57,7 @@ def bundle(
     folder = find_run_anywhere(run, state)
     file = to or Path(f"{folder.name}{SUFFIX}")
     names = write_bundle(folder, file, [state / FOLDER / f"{folder.name}.log"])
-    print(*names, f"\n{file} contains the files above. Review them before sharing it.", sep="\n")
+    print(*names, f"\n{file} contains the files above. Review those files before you share the archive.", sep="\n")
 
 
 def report(
@@ -91,7 +91,7 @@ def export(
     from ripieno.orchestrator.running.newest_checkpoint import export_newest
 
     if checkpoint := export_newest(run, state, folder):
-        print(f"{run} has not finished, so this is {checkpoint}")
+        print(f"{run} has not finished, so the export contains {checkpoint}")
     print(f"exported to {folder}: {', '.join(sorted(file.name for file in folder.iterdir()))}")
 
 
@@ -200,7 +200,14 @@ def _print_queue(queued: Sequence[Submitted], *, limited: bool, followed: bool) 
 
     limit = queue_commands.MAX_QUEUED_SHOWN
     is_cut = limited and sum(run.status not in FINISHED_STATUSES for run in queued) == limit
-    note = [f"only {limit} queued runs are shown, started ones and yours first; use --all"] if is_cut else []
+    note = (
+        [
+            f"only {limit} of the controller's runs are shown, beginning with started runs and your own; use --all to "
+            "list the rest"
+        ]
+        if is_cut
+        else []
+    )
     print_blocks(render_queue(queued, time.time()), *note, *([""] if followed else []))
 
 
@@ -230,9 +237,16 @@ def _parse_conditions(conditions: Sequence[str]) -> Mapping[str, object]:
 def show(
     run: RunName,
     why: Annotated[
-        bool, typer.Option("--why", help="Print each change in how many results a round waited for, with the reason.")
+        bool,
+        typer.Option(
+            "--why",
+            help="Print how many workers the training steps (or federated rounds) waited for, and why. A line is "
+            "printed whenever that number changes.",
+        ),
     ] = False,
-    every: Annotated[bool, typer.Option("--all", help="With --why: print every round.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="With --why: print a line for every training step or federated round.")
+    ] = False,
     advice: Annotated[
         bool, typer.Option("--advice", help="Break down the elapsed time and suggest improvements.")
     ] = False,

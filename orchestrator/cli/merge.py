@@ -22,9 +22,9 @@ MALLOC_OPTIONS = {-1: 1 << 28, -3: 1 << 25}
 """Values of glibc's M_TRIM_THRESHOLD (-1) and M_MMAP_THRESHOLD (-3), so that malloc reuses freed tensors."""
 
 METHOD_HELP = (
-    "A merge method such as uniform, slerp, task_arithmetic, ties, dare, della or sce, or a mergekit YAML file. "
-    "`residual` stores one MODEL as its difference from --base. `signature` extracts the robustness that MODEL "
-    "gained over --base, as a patch to add to other models."
+    "The name of a merge method, such as uniform, slerp, task_arithmetic, ties, dare, della or sce. A mergekit YAML "
+    "file is accepted too. `residual` stores one MODEL as its difference from --base. `signature` extracts the "
+    "robustness that MODEL gained over --base, as a patch to add to other models."
 )
 
 
@@ -40,7 +40,10 @@ def merge(
         typer.Option("--base", metavar="MODEL", help="Base model that the models to merge were fine-tuned from."),
     ] = None,
     option: Annotated[
-        list[str] | None, typer.Option("--option", metavar="NAME=VALUE", help="Option of the method; repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--option", metavar="NAME=VALUE", help="Option of the merge method, such as density=0.2. Repeatable."
+        ),
     ] = None,
     shard_bytes: Annotated[
         int, typer.Option("--shard-bytes", min=1, metavar="N", help="Maximum size of one output file.")
@@ -53,11 +56,15 @@ def merge(
         bool,
         typer.Option(
             "--keep-heads",
-            help="If the models do not all share a tensor, such as a classifier head, copy it from the first MODEL.",
+            help="Copy from the first MODEL any tensor that the models do not all share, such as a classifier head.",
         ),
     ] = False,
     allow_unrelated: Annotated[
-        bool, typer.Option("--allow-unrelated", help="Allow models with different initializations.")
+        bool,
+        typer.Option(
+            "--allow-unrelated",
+            help="Merge the models even if they seem to come from different random initializations.",
+        ),
     ] = False,
 ) -> None:
     """Merge model files tensor by tensor, or run a mergekit configuration."""

@@ -31,7 +31,12 @@ def submit(
     name: Name = None,
     detach: Annotated[bool, typer.Option("--detach", help="Print the run's name and return without waiting.")] = False,
     priority: Annotated[
-        int | None, typer.Option("--priority", metavar="NUMBER", help="Overrides schedule.priority; higher runs first.")
+        int | None,
+        typer.Option(
+            "--priority",
+            metavar="NUMBER",
+            help="Priority in the queue; a run with a higher priority starts first. Overrides schedule.priority.",
+        ),
     ] = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -39,7 +44,11 @@ def submit(
     processes: Processes = None,
     retries: Retries = None,
     no_local_checks: Annotated[
-        bool, typer.Option("--no-local-checks", help="Check the task and its data only on the cluster.")
+        bool,
+        typer.Option(
+            "--no-local-checks",
+            help="Skip checking the task and its data on this machine. They are still checked on the cluster.",
+        ),
     ] = False,
 ) -> None:
     """Queue a spec or a command with the controller and watch it."""
@@ -88,7 +97,10 @@ def pause(run: Run, state: State = RUNS) -> None:
 def priority(
     run: Run,
     number: Annotated[
-        int, typer.Argument(metavar="NUMBER", min=-1000, max=1000, help="New priority; higher runs first.")
+        int,
+        typer.Argument(
+            metavar="NUMBER", min=-1000, max=1000, help="New priority; a run with a higher priority starts first."
+        ),
     ],
     state: State = RUNS,
 ) -> None:
@@ -148,7 +160,10 @@ def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) 
     Client(state).resume(run)
     print(f"{run} is queued and will resume when resources are free")
     if is_remote(state):
-        print(f"it keeps its uploaded code; to run edited code, stop it and submit it again with --name {run}")
+        print(
+            f"{run} will use the code that was uploaded at submission; to use edited code, stop the run and submit it "
+            f"again with --name {run}"
+        )
     return True
 
 

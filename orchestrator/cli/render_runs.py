@@ -87,7 +87,7 @@ def render_outcome(
         rows.append(("goodput", _format_goodput(outcome)))
     rows.extend(_list_fault_rows(outcome.faults))
     if outcome.peak_memory_bytes:
-        memory = f"{outcome.peak_memory_bytes / 1e6:,.0f} MB peak in the engine process"
+        memory = f"{outcome.peak_memory_bytes / 1e6:,.0f} MB peak in the run's main process"
         if outcome.total_memory_bytes:
             total = f"{outcome.total_memory_bytes / 1e6:,.0f} MB peak on this host, including shared memory"
             memory = f"{total}; {outcome.peak_memory_bytes / 1e6:,.0f} MB in the engine"
@@ -144,8 +144,8 @@ def render_replay(result: Replayed) -> RenderableType:
         rows.append(
             (
                 "compared",
-                "only the run's decisions were compared, because its `deterministic` or `train.exchange_dtype` setting "
-                "does not allow bit-identical weights",
+                "only the run's decisions (such as which gradients each step used) were compared, because the run's "
+                "`deterministic` or `train.exchange_dtype` setting does not allow bit-identical weights",
             )
         )
     rows += [("written by" if result.same else "needs", sentence) for sentence in result.needs]

@@ -61,13 +61,13 @@ def simulate(
     trace: Annotated[
         Path, typer.Option(metavar="FILE", help="CSV file with the columns submitted, duration, gpus and user.")
     ],
-    nodes: Annotated[str, typer.Option(metavar="NxG", help="Number of nodes and GPUs per node: 16x8.")],
+    nodes: Annotated[str, typer.Option(metavar="NxG", help="Number of nodes and GPUs per node, such as 16x8.")],
     policy: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="Policy to simulate. Repeatable. Default: all.")
+        list[str] | None, typer.Option(metavar="NAME", help="Scheduling policy to simulate. Repeatable. Default: all.")
     ] = None,
     failures: Annotated[
         float | None,
-        typer.Option(metavar="HOURS", help="Mean time between failures per 1,024 GPUs.", min=0.01),
+        typer.Option(metavar="HOURS", help="Mean time between hardware failures in a cluster of 1,024 GPUs.", min=0.01),
     ] = None,
     picture: Annotated[Path, typer.Option(metavar="FILE", help="Output plot, PNG or SVG.")] = Path("cluster.png"),
 ) -> None:

@@ -44,14 +44,17 @@ def _complete_run_name(incomplete: str) -> list[str]:
 
 SpecFile = Annotated[Path, typer.Argument(metavar="SPEC", help="Spec file, YAML or JSON.")]
 SpecOrCommand = Annotated[
-    Path | None, typer.Argument(metavar="SPEC", help="Spec file, YAML or JSON. Or give -- and a command.")
+    Path | None,
+    typer.Argument(
+        metavar="SPEC", help="Spec file, YAML or JSON. To run a program instead, write -- followed by its command line."
+    ),
 ]
 SpecOrTask = Annotated[
     Path | None,
     typer.Argument(
         metavar="SPEC",
-        help="Spec file (YAML or JSON), or a Python file with a Task class to train with default settings. Or give "
-        "-- and a command.",
+        help="Spec file (YAML or JSON), or a Python file with a Task class to train with default settings. To run a "
+        "program instead, write -- followed by its command line.",
     ),
 ]
 Overrides = Annotated[
@@ -87,7 +90,7 @@ Seeds = Annotated[
         metavar="N",
         min=1,
         max=1000,
-        help="Repeat with N consecutive seeds and report mean and standard deviation.",
+        help="Repeat the run with N consecutive seeds, and report the mean and standard deviation of its metrics.",
     ),
 ]
 Serve = Annotated[
@@ -107,7 +110,7 @@ StateOfRun = Annotated[
 RunName = Annotated[
     str, typer.Argument(metavar="RUN", help="Run ID, ID prefix, or `last`.", autocompletion=_complete_run_name)
 ]
-State = Annotated[Path, typer.Option("--state", metavar="FOLDER", help="State folder that holds the runs.")]
+State = Annotated[Path, typer.Option("--state", metavar="FOLDER", help="Folder in which the runs are stored.")]
 RUNS = DEFAULT_STATE
 
 

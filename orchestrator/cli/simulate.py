@@ -25,8 +25,8 @@ Latency = Annotated[
     typer.Option(
         "--latency",
         metavar="SHAPE",
-        help="Distribution of gradient times: constant, exponential:SPREAD, pareto:SHAPE, lognormal:SIGMA or "
-        "uniform:LOW:HIGH.",
+        help="Distribution of the time that a worker takes per gradient: constant, exponential:SPREAD, pareto:SHAPE, "
+        "lognormal:SIGMA or uniform:LOW:HIGH.",
     ),
 ]
 Trace = Annotated[
@@ -79,7 +79,9 @@ CrashEvery = Annotated[
         "--crash-every", metavar="HOURS", help="Mean time between failures of one worker. Use 0 for no failures."
     ),
 ]
-Restart = Annotated[float, typer.Option("--restart", metavar="SECONDS", help="Time until a crashed worker returns.")]
+Restart = Annotated[
+    float, typer.Option("--restart", metavar="SECONDS", help="Time that a crashed worker takes to restart.")
+]
 Target = Annotated[
     float | None,
     typer.Option(
@@ -92,7 +94,7 @@ Compute = Annotated[
     bool,
     typer.Option(
         "--compute",
-        help="Compute real gradients instead of modeling the loss. This is exact, but slow with many workers.",
+        help="Compute real gradients instead of estimating the loss curve. This is exact, but slow with many workers.",
     ),
 ]
 Overrides = Annotated[

@@ -14,12 +14,15 @@ from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, 
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
-site = typer.Typer(no_args_is_help=True, help="Run or inspect federated sites.")
+site = typer.Typer(no_args_is_help=True, help="Run or inspect sites: real federated clients, each on its own machine.")
 
 
 @site.command()
 def join(
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Server address, as given to --serve.")],
+    address: Annotated[
+        str,
+        typer.Argument(metavar="HOST:PORT", help="Address of the federated server, as given to `ripieno run --serve`."),
+    ],
     data: Annotated[
         Path,
         typer.Option(
@@ -31,7 +34,9 @@ def join(
     certificates: Annotated[
         Path, typer.Option("--certificates", metavar="FOLDER", help="This site's certificate folder from `certs init`.")
     ],
-    task: Annotated[str, typer.Option("--task", metavar="MODULE:CLASS", help="Accept only runs of this task.")] = "",
+    task: Annotated[
+        str, typer.Option("--task", metavar="MODULE:CLASS", help="Accept only runs that use this Task class.")
+    ] = "",
     device: Annotated[str, typer.Option("--device", help="Torch device to train on.")] = "cpu",
     processes: Annotated[
         int, typer.Option("--processes", metavar="N", min=1, help="Number of FSDP processes, one per GPU.")

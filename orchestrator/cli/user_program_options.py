@@ -21,13 +21,21 @@ Gpus = Annotated[
 Cpus = Annotated[
     float | None,
     typer.Option(
-        "--cpus", metavar="N", min=0, rich_help_panel=PANEL, help="Cores on all nodes together. Default: one per rank."
+        "--cpus",
+        metavar="N",
+        min=0,
+        rich_help_panel=PANEL,
+        help="Total CPU cores of all nodes. Default: one per process.",
     ),
 ]
 Processes = Annotated[
     int | None,
     typer.Option(
-        "--nproc-per-node", metavar="N", min=1, rich_help_panel=PANEL, help="Ranks on each node. Default: one per GPU."
+        "--nproc-per-node",
+        metavar="N",
+        min=1,
+        rich_help_panel=PANEL,
+        help="Processes to start on each node. Default: one per GPU.",
     ),
 ]
 Retries = Annotated[

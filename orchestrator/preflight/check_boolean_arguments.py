@@ -100,8 +100,8 @@ def _warn_of_false_words(keys: Keys, value: object, parameter: inspect.Parameter
         return
     if isinstance(value, str) and value.lower() in CLEARLY_FALSE_WORDS:
         logging.getLogger("ripieno").warning(
-            "warning: %s is passed on as the string %r, which counts as true in Python. Write false without quotes, "
-            "or, if you mean the string, declare the argument as a str.",
+            "warning: %s is passed on as the string %r, which counts as true in Python. Write false without quotes. "
+            "If you mean the string, declare the argument as a str.",
             format_keys(keys),
             value,
         )

@@ -27,8 +27,8 @@ def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -
         if not has_hook(task, name):
             if overrides(task, name) and task_keys[:-1] == prefix:  # once, at the stage that names the task
                 logging.getLogger("ripieno").warning(
-                    "warning: Ripieno does not call %s, because its arguments are not (self, %s). Use these names to "
-                    "make it a hook, or rename the method.",
+                    "warning: Ripieno does not call %s, because its arguments are not (self, %s). To have the method "
+                    "called as a hook, use these argument names. Otherwise, rename the method.",
                     method,
                     ", ".join(arguments),
                 )

@@ -57,7 +57,10 @@ def _validate_stages(spec: Spec) -> Iterator[Violation]:
     """Validate each later stage as it will run, with a placeholder for the previous run's name."""
     ambiguous = [number for number, stage in enumerate(spec.then) if len(stage.given) != 1]
     for number in ambiguous:
-        why = f"has {_join_verbs(spec.then[number].given)}; give each stage one of {', '.join(VERBS)}."
+        why = (
+            f"has {_join_verbs(spec.then[number].given)}; give each stage exactly one of the sections "
+            f"{', '.join(VERBS)}."
+        )
         yield reject(("then", number), why)
     if ambiguous:
         return

@@ -34,8 +34,8 @@ class AdaSync:
         Meta(
             ge=1,
             le=10_000,
-            description="number of results that a round waits for at the start of training. The number grows as the "
-            "loss falls",
+            description="number of gradients that each optimizer step waits for at the start of training. The number "
+            "grows as the loss falls",
         ),
     ] = 1
 
@@ -53,12 +53,17 @@ class AdaSync:
             smoothed = loss if smoothed is None else smoothed + SMOOTHING * (loss - smoothed)
         memory = {"round": evidence.round, "first": first, "loss": smoothed}
         if smoothed is None:
-            return Decision(n, f"waiting for all {n} workers: no statistics yet (no loss reported)", memory=memory)
+            return Decision(
+                n, f"waiting for all {n} workers: no statistics yet, because no loss has been reported", memory=memory
+            )
         if smoothed <= 0 or first <= 0:
             return Decision(
                 n, f"waiting for all {n} workers: adasync needs a positive loss, got {smoothed:.3g}", memory=memory
             )
         target = self.k0 * sqrt(first / smoothed)
         k = n if target >= n else max(ceil(target - 1e-9), 1)
-        why = f"k = {k} of {n}: k0·√(first loss/current loss) = {self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
+        why = (
+            f"waiting for {k} of {n} workers, a number that grows as the loss falls: k0·√(first loss/current loss) = "
+            f"{self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
+        )
         return Decision(k, why, memory=memory)

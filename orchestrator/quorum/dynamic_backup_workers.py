@@ -107,7 +107,7 @@ class Dynamic:
         Meta(
             ge=-1e30,
             le=1e30,
-            description="known lower bound of the loss",
+            description="lowest value that the training loss can reach, such as 0 for cross-entropy",
         ),
     ] = 0.0
 
@@ -131,14 +131,22 @@ class Dynamic:
         if now.step is None and now.first == evidence.round:
             return now.decide_first_round(evidence)
         if now.step is None:
-            return now.decided(n, f"waiting for all {n} workers: no statistics yet (no step completed)")
+            return now.decided(
+                n, f"waiting for all {n} workers: no statistics yet, because no optimizer step has completed"
+            )
         if not now.variances:
-            return now.decided(n, f"waiting for all {n} workers: no statistics yet (no gradient variance)")
+            return now.decided(
+                n,
+                f"waiting for all {n} workers: no statistics yet on the gradient variance, which is needed to choose "
+                "a smaller number",
+            )
         for_epochs = self.aim == "epochs"
         now = _refresh_times(now, evidence, overdue=2.0 if for_epochs else 1.0)
         if now.times is None or now.step is None:
             return now.decided(
-                n, f"waiting for all {n} workers: no statistics yet (fewer than half of the workers have been timed)"
+                n,
+                f"waiting for all {n} workers: no statistics yet, because fewer than half of the workers have been "
+                "timed",
             )
         progress = Progress(now.step, fmean(now.variances), now.losses.gap)
         margin = MARGIN if evidence.tails_s else TOLERANCE  # runs of behavior 1 have no tails, and accept a 2% slowdown
@@ -176,24 +184,27 @@ def _refresh_times(past: _Memory, evidence: Evidence, overdue: float) -> _Memory
 
 def _explain_choice(choice: Choice, progress: Progress, times: RoundTimes) -> str:
     n, k = times.n, choice.k
-    seconds = f"{times.at(k):.3g} s per round vs {times.at(n):.3g} s with all"
+    seconds = f"{times.at(k):.3g} s per step vs {times.at(n):.3g} s with all workers"
     noise = (
-        f"gradient noise limits the loss to {progress.noise_floor(k):.3g} above its lower bound, and it is now "
-        f"{progress.gap:.3g} above"
+        f"gradient noise keeps the loss at least {progress.noise_floor(k):.3g} above its lower bound (currently "
+        f"{progress.gap:.3g} above)"
     )
     if choice.no_progress:
         return (
-            f"k = {k} of {n}: chosen for the most results per second, because gradient noise outweighs progress at "
-            f"every k; {seconds}, {noise}"
+            f"waiting for {k} of {n} workers: this gives the most gradients per second, and no number of workers is "
+            f"expected to lower the loss; {seconds}; {noise}"
         )
     if k > maximize_progress_rate(progress, times).k:
         return (
-            f"k = {k} of {n}: waiting for fewer gradients would not make epochs faster than waiting for all workers; "
-            f"{seconds}, {noise}"
+            f"waiting for {k} of {n} workers: with fewer, an epoch would be no faster than with all workers; "
+            f"{seconds}; {noise}"
         )
     if k == choice.limit < n:
-        return f"k = {k} of {n}: a larger k would lower results/s; {seconds}, {noise}"
-    return f"k = {k} of {n}: most progress/s; {seconds}, {noise}"
+        return (
+            f"waiting for {k} of {n} workers: waiting for more would give fewer gradients per second; {seconds}; "
+            f"{noise}"
+        )
+    return f"waiting for {k} of {n} workers: this lowers the loss fastest; {seconds}; {noise}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,8 +236,8 @@ class _Memory:
         deadline_s = now_s + max(now_s - evidence.opened_s, 0.0)
         minimum = min(max(-(-n // 2), 2), n)
         why = (
-            f"waiting for all {n} workers: no statistics yet (after twice the time of the first result, {minimum} "
-            "results are enough)"
+            f"waiting for all {n} workers: no statistics yet; once the step has taken twice as long as its first "
+            f"gradient, {minimum} gradients are enough"
         )
         return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=minimum)
 

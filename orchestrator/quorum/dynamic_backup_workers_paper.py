@@ -80,15 +80,19 @@ class Dbw:
         best = maximize_decrease_rate(landscape, times)
         if best is None:
             return now.decided(
-                n, f"waiting for all {n} workers: no number of gradients k is predicted to lower the loss; {numbers}"
+                n,
+                f"waiting for all {n} workers: no number of gradients per step is predicted to lower the loss; "
+                f"{numbers}",
             )
         at_least = min(now.last.step.k + 1, n) if now.loss_rose else 1
         k = max(best, at_least)
         reason = (
-            f"the loss rose, so k must exceed {now.last.step.k}" if k > best else "largest loss decrease per second"
+            f"the loss rose, so this step needs more gradients than the previous step's {now.last.step.k}"
+            if k > best
+            else "this lowers the loss fastest"
         )
-        seconds = f"{times.at(k):.3g} s per round vs {times.at(n):.3g} s with all"
-        return now.decided(k, f"k = {k} of {n}: {reason}; {seconds}; {numbers}")
+        seconds = f"{times.at(k):.3g} s per step vs {times.at(n):.3g} s with all workers"
+        return now.decided(k, f"waiting for {k} of {n} workers: {reason}; {seconds}; {numbers}")
 
     def _observe_step(self, past: _Memory, evidence: Evidence) -> _Memory:
         """Return the history updated with the latest step."""
@@ -126,7 +130,7 @@ def _describe_missing(past: _Memory, *, timed: bool) -> str:
     if past.last is None:
         return "no step completed"
     if not past.variances:
-        return "no gradient variance"
+        return "the gradient variance has not been measured"
     return "the curvature estimate needs two steps" if timed else "no round completed"
 
 

@@ -23,8 +23,8 @@ class Static:
         Meta(
             ge=1,
             le=10_000,
-            description="number of results that each round waits for. It cannot exceed the number of results that a "
-            "round requests",
+            description="number of gradients that each optimizer step waits for, or of client updates that each "
+            "federated round waits for. It cannot exceed the number requested from the workers",
         ),
     ]
 

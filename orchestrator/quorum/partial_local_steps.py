@@ -35,10 +35,10 @@ class Bell:
 
     def __post_init__(self) -> None:
         if not 0 < self.part <= 1:
-            raise ValueError(f"bell needs 0 < part <= 1, got part = {self.part}")
+            raise ValueError(f"the quorum bell needs 0 < part <= 1, got part = {self.part}")
 
     def decide(self, evidence: Evidence) -> Decision:
         n = evidence.present
         k = max(1, ceil(self.part * n * (1 - CLOSE)))
-        others = f", then partial results from the other {n - k}" if k < n else ""
-        return Decision(k, f"{k} of {n} with all their local steps{others}", rings=True)
+        others = f"; the other {n - k} then send the steps they have completed" if k < n else ""
+        return Decision(k, f"waiting for {k} of {n} workers to finish their local steps{others}", rings=True)

@@ -64,8 +64,8 @@ def _send_missing(run: RecordedRun) -> TrackingReport:
     if replayable:
         return report
     left_out = (
-        f"The round metrics of run {files.run} were not sent to MLflow, because this Ripieno version cannot replay "
-        f"the run. Run `ripieno track sync` with the version that wrote it, {started.code}."
+        f"The training metrics of run {files.run} were not sent to MLflow, because this Ripieno version cannot replay "
+        f"the run. Run `ripieno track sync` with the version that wrote the run, {started.code}."
     )
     return replace(report, complete=False, message=left_out if report.complete else f"{report.message} {left_out}")
 

@@ -109,7 +109,9 @@ class Lineage:
                 values.get(ref)  # raises ValueMissing with the reason
                 continue
             if work.irreplaceable:
-                raise ValueMissing(ref, "the result was computed from data that is not available here")
+                raise ValueMissing(
+                    ref, "it cannot be recomputed, because its input data is not available on this machine"
+                )
             needed[work.id] = work
             for input_ref in work.inputs.values():
                 if not _load(input_ref, values):

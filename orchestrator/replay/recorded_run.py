@@ -103,8 +103,8 @@ def read_replayable(folder: Path) -> RecordedRun:
         raise UnsupportedRelease(
             run.files.run,
             "the run was written by release 06598dc, which this release cannot replay. Use release 06598dc for this "
-            "command. This release can still list, show, report, export and resume the run, and load it with `start: "
-            "run:NAME`",
+            "command. The installed release can still list, show, report, export and resume the run, and load its "
+            "model with `start: run:NAME`",
         )
     return run
 

@@ -81,7 +81,10 @@ def replay(folder: Path) -> Replayed:
         values = MemoryValues(kept=PersistedValues(Storage(locate_part("kept", spec.storage, files))))
     comparison.run(register_checksums(journal.records(), values))
     model = core.strategy.model
-    weights_sha256, skip_reason = "", "" if spec.task else "the run has no task, so Ripieno holds no weights of it"
+    weights_sha256, skip_reason = (
+        "",
+        "" if spec.task else "the run has no task (Task class), so Ripieno stored no weights for it",
+    )
     splits: Sequence[str] = ()
     other_rows: Sequence[str] = ()
     with use_original_directory(started):
@@ -248,7 +251,7 @@ def _open_on_worker(spec: Spec, started: Started, used: str, address: str, value
             raise DeviceUnavailable(f"the run computed on {used}, but no worker is available: {error}") from error
         _require_device(used, worker.gpu, "the cluster's worker")
         if spec.trainer and spec.resources.per_worker.hosts > 1:
-            raise DeviceUnavailable("each worker of the run spanned several hosts, but a replay uses one")
+            raise DeviceUnavailable("each worker of the run spanned several hosts, but a replay uses only one host")
         shared, stored = SharedValues(worker.folder), json.dumps(started.spec)
 
         def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:

@@ -57,7 +57,7 @@ def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, g
             )
     if choose_exchange(spec).path == "central":
         exchange_s = network.estimate_central_s(parameters * FLOAT_BYTES)
-        method = "central, over the engine's link"
+        method = "central: all gradients go to one host"
     else:
         buckets = ceil(parameters / min(max(parameters / BUCKETS, SMALLEST), LARGEST))
         passes = ceil(train.batch_size / (train.micro_batch_size or train.batch_size))

@@ -90,7 +90,9 @@ def _build_traced_timing(trace: RecordedRun, spec: Spec) -> Timing:
         f"{format_seconds(trace.mean_s)}"
     )
     if unfinished:
-        description += f"; on {unfinished} of the workers a gradient never finished, so its time is only a lower bound"
+        description += (
+            f"; on {unfinished} of the workers a gradient never finished, so those workers may be slower than measured"
+        )
     step = f"aggregation and evaluation times of run {trace.run}"
     text = (("gradients", f"measured: {description}"), ("aggregation", f"measured: {step}"))
     return Timing(trace.latency(spec.section.max_worker_count), trace.mean_s, text)

@@ -78,13 +78,16 @@ def _require_supported(spec: Spec, assumptions: Assumptions, workers: int) -> No
     """Raise CannotSimulate if an option of the training cannot be simulated with this many workers."""
     assert spec.train is not None
     if spec.previous:
-        raise CannotSimulate("a spec with `previous` cannot be simulated. Simulate a task that does not need it.")
+        raise CannotSimulate(
+            "a spec with the key `previous` cannot be simulated. Use a spec whose task does not read an earlier run's "
+            "output."
+        )
     if spec.train.overlap:
         raise CannotSimulate("train.overlap cannot be simulated. Remove it for the simulation.")
     if spec.train.local_steps > 1 and not assumptions.compute:
         raise CannotSimulate(
-            "train.local_steps is above 1, but the modeled loss curve does not support local steps. Add --compute to "
-            "use real gradients."
+            "train.local_steps is above 1, but `ripieno simulate` cannot estimate the loss curve of training with "
+            "local steps. Add --compute to compute the loss from real gradients."
         )
     if parse_slow(assumptions.slow)[0] > workers:
         raise CannotSimulate(

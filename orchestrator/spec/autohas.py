@@ -54,10 +54,17 @@ class AutohasOptions(Section):
         default=None,
         gt=1,
         le=1e6,
-        description="budget of a supernet search, including rewards and retraining, as a multiple of the cost of one "
-        "training. Default: one training for the search, but at least 8,000 steps, and all runs of search.confirm",
+        description="compute budget of a supernet (weight-sharing) search, as a multiple of the cost of training one "
+        "model. It includes scoring the candidates and retraining the best ones. Default: the search costs one "
+        "training or 8,000 steps, whichever is more, and the retraining of search.confirm is extra",
     )
-    updates: int = Field(default=100, ge=1, le=1_000_000_000, description="maximum number of policy updates")
+    updates: int = Field(
+        default=100,
+        ge=1,
+        le=1_000_000_000,
+        description="maximum number of updates of the policy, the learned distribution from which AutoHAS samples "
+        "configurations",
+    )
     candidates: int | None = Field(
         default=None,
         ge=2,
@@ -67,12 +74,12 @@ class AutohasOptions(Section):
     )
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
-        description="rule for how many gradients each step of a supernet waits for or, with short runs, how many "
-        "candidate results each policy update waits for",
+        description="rule for how many workers to wait for. With `weights: supernet`, it applies to the gradients of "
+        "each training step. Otherwise, it applies to the candidates' scores in each policy update",
     )
     late: bool = Field(
         default=True,
-        description="if true, a candidate's result that arrives too late for its policy update is used in the next "
+        description="if true, a candidate's score that arrives too late for its policy update is used in the next "
         "update",
     )
     steps: int = Field(
@@ -99,10 +106,11 @@ class AutohasOptions(Section):
     weights: Literal["auto", "supernet", "fresh", "young", "kept"] = Field(
         default="auto",
         description="the weights that each candidate starts from. `supernet` trains shared weights once, as `train` "
-        "would, and scores candidates along the way. The other values make short runs: `fresh` from new "
-        "weights, `kept` from one set of shared weights, and `young` from shared weights that are reset "
-        "periodically. `auto` means `supernet` if a budget is set, or if it fits the space and no other option but "
-        "`cost` is set; else `kept` if only the architecture is searched, and `fresh` otherwise",
+        "would, and scores candidates along the way. The other values train each candidate briefly: `fresh` from new "
+        "weights, `kept` from one set of shared weights, and `young` from shared weights that are reset periodically. "
+        "`auto` picks `supernet` if a budget is set. It also does so if a supernet supports search.space and no "
+        "AutoHAS option other than `cost` is set. Otherwise, `auto` picks `kept` if only the architecture is "
+        "searched, and `fresh` if not",
     )
     renew: int = Field(
         default=5,
@@ -139,22 +147,26 @@ class AutohasOptions(Section):
         default=None,
         gt=0,
         le=1e6,
-        description="learning rate of the Adam optimizer that trains the AutoHAS policy. "
-        "Default: 0.3, or less for a supernet with many updates",
+        description="learning rate of the Adam optimizer that trains the AutoHAS policy. Default: 0.3, lowered "
+        "automatically for a supernet with many policy updates",
     )
-    momentum: float = Field(default=0.9, ge=0, lt=1, description="Adam's beta1 for the policy")
+    momentum: float = Field(
+        default=0.9, ge=0, lt=1, description="beta1 of the Adam optimizer that trains the AutoHAS policy"
+    )
     baseline: Literal["leave_one_out", "average", "none"] = Field(
         default="leave_one_out",
         description="baseline that is subtracted from each reward. `leave_one_out` is the mean reward of the other "
         "candidates in the same update, `average` is a running average, and `none` subtracts nothing",
     )
-    entropy: float = Field(default=0.0, ge=0, le=1e6, description="weight of the entropy bonus")
+    entropy: float = Field(
+        default=0.0, ge=0, le=1e6, description="weight of the entropy bonus, which keeps the AutoHAS policy exploring"
+    )
     floor: float = Field(
         default=0.0,
         ge=0,
         lt=1,
         description="share of the policy's probability that is spread evenly over all options, so that every option "
-        "can still be sampled. For a supernet's architecture, 0 means 0.3",
+        "can still be sampled. If it is 0, a supernet search still uses 0.3 for the architecture choices",
     )
     confident: float = Field(
         default=0.9,

@@ -28,21 +28,22 @@ class Command(VerbSection):
 
     args: list[str] = Field(
         min_length=1,
-        description="the program and its arguments, which no shell interprets. {checkpoint_dir} stands for a folder "
-        "that survives restarts, and {seed} for the run's seed. `command: [python, train.py]` sets only this key",
+        description="the program and its arguments, run without a shell. {checkpoint_dir} stands for a folder that "
+        "survives restarts, and {seed} for the run's seed. `command: [python, train.py]` is a shorthand for setting "
+        "this key",
     )
     workers: int = Field(
         default=1,
         ge=1,
         le=10_000,
-        description="number of nodes. Each reserves resources.per_worker, and all start and restart together",
+        description="number of nodes. Each node reserves resources.per_worker. All nodes start and restart together",
     )
     processes: int | None = Field(
         default=None,
         ge=1,
         le=1_024,
-        description="copies of the program on each node. Default: one per GPU, or 1 without GPUs or if the program "
-        "is a launcher such as torchrun",
+        description="copies of the program on each node. Default: one per GPU. Without GPUs, or if the program is a "
+        "launcher such as torchrun, the default is 1",
     )
     retries: int = Field(
         default=0,

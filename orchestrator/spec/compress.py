@@ -35,8 +35,8 @@ class Compress(ByMetric, VerbSection):
         default=0.01,
         ge=0,
         le=1e9,
-        description="how much worse than the uncompressed model the chosen one may be on validation data, in the "
-        "metric's own units: 0.01 is one point of accuracy",
+        description="how much worse the validation metric of the compressed model may be than that of the original. "
+        "For example, 0.01 allows losing one point of accuracy",
     )
     layers: list[Pattern] = Field(
         default=["*"], min_length=1, max_length=1000, description="name patterns of the parameters to compress"
@@ -45,7 +45,10 @@ class Compress(ByMetric, VerbSection):
         default=[], max_length=1000, description="name patterns of the parameters to store unchanged"
     )
     calibration_samples: int = Field(
-        default=512, ge=1, le=1_000_000, description="number of training samples for the methods that use data"
+        default=512,
+        ge=1,
+        le=1_000_000,
+        description="number of training samples given to the compression methods that need data",
     )
 
     @field_validator("method", mode="before")

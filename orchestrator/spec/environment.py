@@ -28,6 +28,6 @@ class Environment(Section):
     image: str | None = Field(
         default=None,
         min_length=1,
-        description="container image in which Ray starts the workers, with Podman. It needs the cluster's versions of "
-        "Python, Ray and Ripieno. Default: no container",
+        description="container image in which Ray starts the workers, using Podman. The image must have the same "
+        "versions of Python, Ray and Ripieno as the cluster. Default: no container",
     )

@@ -133,15 +133,24 @@ class GaussianMechanism(Section):
     noise_multiplier: float = Field(
         default=1.0, ge=0, le=1e6, description="standard deviation of the noise, as a multiple of clip_norm"
     )
-    epsilon: float | None = Field(default=None, gt=0, le=1e6, description="privacy budget. Default: no limit")
+    epsilon: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e6,
+        description="privacy budget: the epsilon of differential privacy that training may spend. Default: no limit",
+    )
 
 
 class PriorSteps(Section):
     """Earlier private training steps on the same samples."""
 
-    part: float = Field(gt=0, le=1, description="probability that a sample is in a step")
+    part: float = Field(
+        gt=0,
+        le=1,
+        description="sampling rate of the earlier training: the probability that a sample was in a step's batch",
+    )
     times: int = Field(ge=1, le=1_000_000_000_000, description="number of steps")
-    noise_multiplier: float = Field(ge=0, le=1e6, description="noise multiplier of each step")
+    noise_multiplier: float = Field(ge=0, le=1e6, description="DP-SGD noise multiplier of the earlier training steps")
 
 
 class SamplePrivacy(GaussianMechanism):
@@ -151,7 +160,8 @@ class SamplePrivacy(GaussianMechanism):
     before: list[PriorSteps] = Field(
         default=[],
         description="earlier differentially private training on the same samples, which counts toward the privacy "
-        "budget. Default: read from the runs that produced the model in federate.start",
+        "budget: the epsilon of differential privacy that training may spend. Default: read from the runs that "
+        "produced the model in federate.start",
     )
 
 
@@ -247,7 +257,12 @@ class Privacy(GaussianMechanism):
 class Proxy(Section):
     """A small class-balanced labeled dataset that the server holds."""
 
-    samples: int = Field(default=200, ge=1, le=1_000_000_000, description="maximum size of the proxy set")
+    samples: int = Field(
+        default=200,
+        ge=1,
+        le=1_000_000_000,
+        description="maximum number of labeled samples that the server holds (the proxy set)",
+    )
     split: Literal["train", "validation", "test"] = Field(
         default="validation",
         description="data split that the server's own samples come from. Only validation is allowed, because train "
@@ -261,7 +276,12 @@ class EvaluateClients(Section):
     every: EveryRounds | None = Field(
         default=None, description="how often to evaluate, written as {rounds: N}. Default: only the final model"
     )
-    clients: int = Field(default=1000, ge=1, le=100_000, description="maximum number of clients that evaluate")
+    clients: int = Field(
+        default=1000,
+        ge=1,
+        le=100_000,
+        description="maximum number of clients that evaluate the model on their own data",
+    )
     split: Literal["validation", "test"] = Field(
         default="validation",
         description="split of each real client (site) to evaluate. A simulated client holds out a tenth of its "
@@ -285,8 +305,8 @@ class Federate(VerbSection):
         ge=1,
         le=1_000_000,
         description="number of clients sampled in each round. Default: all clients. Asynchronous aggregation "
-        f"({BUFFERED_RULES}) has no rounds, so there this key sets how many clients train at once (default: one per "
-        "worker)",
+        f"({BUFFERED_RULES}) has no rounds. In that case, this key sets how many clients train at once (default: one "
+        "per worker)",
     )
     over_sample: float = Field(
         default=1.0,
@@ -309,7 +329,12 @@ class Federate(VerbSection):
         description="number of simulated clients that a worker trains at once with torch.vmap. Values above 1 speed "
         "up small models",
     )
-    rounds: int = Field(default=20, ge=1, le=1_000_000_000, description="number of global model updates")
+    rounds: int = Field(
+        default=20,
+        ge=1,
+        le=1_000_000_000,
+        description="number of federated rounds. Each round updates the global model once",
+    )
     draw: Draw = Field(default=Draw(), description="sampling and availability of simulated clients")
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
@@ -357,8 +382,13 @@ class Federate(VerbSection):
         description="optimizer with which the server applies the averaged client update, as in FedAvgM or FedAdam. "
         "Default: the update is applied unchanged",
     )
-    compression: Compression | None = Field(default=None, description="codec for client updates. Default: uncompressed")
-    proxy: Proxy = Field(default=Proxy(), description=f"the server's own labeled samples, for {PROXY_RULES}")
+    compression: Compression | None = Field(
+        default=None, description="method for compressing the updates that clients send. Default: uncompressed"
+    )
+    proxy: Proxy = Field(
+        default=Proxy(),
+        description=f"a small labeled dataset on the server, used by the aggregation rules {PROXY_RULES}",
+    )
     start: str | None = START
     evaluate_every: EveryRounds = Field(
         default=EveryRounds(rounds=1),
@@ -367,7 +397,8 @@ class Federate(VerbSection):
     )
     evaluate_clients: Annotated[EvaluateClients | None, BeforeValidator(read_switch)] = Field(
         default=None,
-        description="federated evaluation on the clients' own held-out data: true, or its options. Default: off",
+        description="federated evaluation on the clients' own held-out data. Write true, or a mapping of options. "
+        "Default: off",
     )
 
     @property

@@ -51,7 +51,7 @@ def choose_exchange(spec: Spec) -> Choice:
     if option := find_central_option(spec.as_started):
         return Choice("central", f"{format_keys(option[0])} needs it")
     if spec.train.exchange_dtype != "int32":
-        return Choice("collective", "train.exchange_dtype needs it")
+        return Choice("collective", "train.exchange_dtype applies only to an all-reduce")
     if spec.started_on_gpus:
         return Choice("collective", "the workers have GPUs")
     if spec.train.max_worker_count == 1 and spec.train.trainer is None:
@@ -62,6 +62,6 @@ def choose_exchange(spec: Spec) -> Choice:
         )
     return Choice(
         "auto",
-        "gradients are averaged in one central process while all workers are on the engine's host, and by all-reduce "
-        "once a worker runs on another host",
+        "gradients are averaged in one central process while all workers are on the same host as the run's main "
+        "process, and by all-reduce once a worker runs on another host",
     )

@@ -25,11 +25,11 @@ class SourceFile(Section):
         min_length=1,
         description="path of a .safetensors file, or of a folder with safetensors shards and their index file",
     )
-    name: str = Field(default="", description="display name; empty: the path")
+    name: str = Field(default="", description="name under which this model is shown. Default: its path")
     model: dict[str, JsonValue] | None = Field(
         default=None,
         description="arguments of Task.model that this model was built with. Default: the arguments stored in the "
-        "file, or merge.model if it has none",
+        "file, or merge.model if the file stores none",
     )
     run: str = Field(
         default="",
@@ -47,8 +47,15 @@ class Parents(LoopSection):  # type: ignore[misc]
     """Source models trained in this run, from one base and each with its own data order."""
 
     count: int = Field(default=4, ge=2, le=10_000, description="number of models to train")
-    start_epochs: float = Field(default=1.0, ge=0, le=1e6, description="epochs of the common base")
-    epochs: float = Field(default=1.0, gt=0, le=1e6, description="epochs of fine-tuning for each model")
+    start_epochs: float = Field(
+        default=1.0,
+        ge=0,
+        le=1e6,
+        description="epochs of training for the base model that all the models are fine-tuned from",
+    )
+    epochs: float = Field(
+        default=1.0, gt=0, le=1e6, description="epochs for which each model is fine-tuned from the base model"
+    )
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
         description="optimizer class and its options",
@@ -92,8 +99,8 @@ class Merge(ByMetric, VerbSection):
     )
     parents: Parents | None = Field(
         default=None,
-        description="settings for training the models to merge, and their common base model, in this run instead of "
-        "loading them",
+        description="if set, this run trains a base model and fine-tunes the models to merge from it, instead of "
+        "loading existing models",
     )
     method: Recipes = Field(
         default=[{"greedy_soup": {}}],

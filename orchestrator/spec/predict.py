@@ -22,26 +22,29 @@ class Predict(VerbSection):
     start: str | None = Field(
         default=None,
         min_length=1,
-        description="the trained model: run:RUN, mlflow:ID, models:/NAME@ALIAS or a model file. In a chain, the "
-        "default is the previous stage's model",
+        description="the trained model: run:RUN, mlflow:ID, models:/NAME@ALIAS or a model file. In a spec with "
+        "several stages, the default is the previous stage's model",
     )
-    split: Literal["train", "validation", "test"] = Field(default="test", description="split of the task to predict")
+    split: Literal["train", "validation", "test"] = Field(
+        default="test", description="data split of the task to make predictions for"
+    )
     files: Names = Field(
         default=[],
         max_length=10_000,
-        description="files, folders or globs to predict instead of a split, as read by Task.load_files. They need no "
-        "labels. Every worker must be able to read them",
+        description="files, folders or globs with the inputs to predict, instead of a data split. Task.load_files "
+        "reads the files, which need no labels. Every worker must have access to the files",
     )
     keep: Names | None = Field(
         default=None,
         max_length=10_000,
-        description="columns of predict.files to copy into the result. Default: those that the model does not read",
+        description="columns of predict.files to copy into the table of predictions. Default: the columns that the "
+        "model does not read",
     )
     part_size: int = Field(
         default=1000,
         ge=1,
         le=1_000_000,
-        description="samples per work item. Each part is held in memory and then stored, so lower it for slow models "
-        "or large outputs",
+        description="number of samples that a worker predicts before it writes their predictions to storage. Lower "
+        "this number for slow models or large outputs",
     )
     labels: SkipJsonSchema[str] = ""  # the classes in the model's file, as JSON; recorded by Ripieno

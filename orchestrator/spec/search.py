@@ -60,7 +60,7 @@ class KnownTrial(Section):
     """A trial of an earlier search."""
 
     config: dict[str, JsonValue] = Field(
-        description="value of each hyperparameter in this result, by its name in search.space"
+        description="value of each hyperparameter in this earlier trial, by its name in search.space"
     )
     value: float = Field(ge=-1e300, le=1e300, description="value of the metric")
 
@@ -89,9 +89,9 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         default=None,
         min_length=1,
         max_length=10_000,
-        description="program and arguments to search instead of a task. Each {NAME} is replaced by that "
-        "hyperparameter, and the others are appended as --NAME=VALUE. It prints its metrics as a line "
-        'RIPIENO_METRICS {"loss": 0.5}',
+        description="program and arguments to search instead of a task. Each {NAME} is replaced by the value of that "
+        "hyperparameter. The other hyperparameters are appended as --NAME=VALUE. The program must print its metrics "
+        'in a line such as RIPIENO_METRICS {"loss": 0.5}',
     )
     workers: Workers = Field(description="number of processes, each training one trial at a time")
     space: dict[str, JsonValue] = Field(
@@ -121,8 +121,8 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         default=1.0,
         gt=0,
         le=1e6,
-        description="maximum epochs per trial. For a function or command, the last step that a trial reports; there, "
-        "the default means no limit",
+        description="maximum epochs per trial. When a function or command is searched, it is the last step that a "
+        "trial may report, and by default there is no limit",
     )
     budget_s: float | None = Field(
         default=None,
@@ -164,8 +164,8 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     )
     learning_rate_schedule: Schedule | None = Field(
         default=None,
-        description="learning rate scheduler of every trial. It spans search.epochs, also in a trial that is stopped "
-        "early. Default: a constant rate",
+        description="learning rate scheduler of every trial. The schedule is always laid out over search.epochs, even "
+        "if the trial is stopped early. Default: a constant rate",
     )
     trainer: Trainer | None = TRAINER
     validate_every: float = Field(
@@ -210,8 +210,9 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     known: list[KnownTrial] = Field(
         default=[],
         max_length=300,
-        description="results that you already have, which guide the search (a warm start). For example, [{config: "
-        "{optimizer.lr: 0.1}, value: 0.9}]. search.start_from fills this list from an earlier search",
+        description="hyperparameters and metric values of earlier trials, which guide the search (a warm start). For "
+        "example, [{config: {optimizer.lr: 0.1}, value: 0.9}]. search.start_from fills this list from an earlier "
+        "search",
     )
     keep: int = Field(
         default=8,

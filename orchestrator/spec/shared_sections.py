@@ -147,7 +147,7 @@ class ParameterGroup(Section):
     model_config = ConfigDict(extra="allow")
     __pydantic_extra__: dict[str, JsonValue]
 
-    match: str = Field(min_length=1, description="pattern of parameter names: '*.bias', 'head.*'")
+    match: str = Field(min_length=1, description="pattern of parameter names, such as '*.bias' or 'head.*'")
     name: str | None = Field(
         default=None,
         description="name of a separate optimizer for this parameter group. It inherits no options from the main "
@@ -214,7 +214,8 @@ class PerWorker(Section):
         default=0.0,
         ge=0,
         le=1e6,
-        description="GB of host memory. Workers are placed only where that much is unreserved. It does not limit use",
+        description="GB of host memory to reserve. A worker is placed only on a node with that much unreserved "
+        "memory, but can use more",
     )
     gpu_type: str | None = Field(
         default=None, description="required GPU model, by its name in Ray, such as H100 or A10G. Default: any GPU"
@@ -276,8 +277,8 @@ class Schedule(Section):
         default=None,
         gt=0,
         le=1e6,
-        description="maximum hours that the run may hold resources. It then saves a snapshot and fails; resuming it "
-        "starts the count again. Default: the limit in the team's policy, if any",
+        description="maximum hours that the run may hold resources. After that time, the run saves its state and "
+        "fails. A resumed run gets the full time again. Default: the limit in the team's policy, if any",
     )
     notify: list[str] = Field(
         default=[],
@@ -355,7 +356,9 @@ class Inject(Section):
     """Injected faults, for demonstrations."""
 
     slow: Slow | None = Field(default=None, description="a deliberately slow worker")
-    delay: Delay | None = Field(default=None, description="a random delay for every work item")
+    delay: Delay | None = Field(
+        default=None, description="a random delay added to everything that a worker computes, such as each gradient"
+    )
 
 
 class WorkerRange(Section):

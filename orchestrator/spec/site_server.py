@@ -22,5 +22,7 @@ class Serve(Section):
         "--serve HOST:PORT`",
     )
     certificates: str = Field(
-        default="certificates", min_length=1, description="folder created by `ripieno certs init`"
+        default="certificates",
+        min_length=1,
+        description="folder with the TLS certificates, created by `ripieno certs init`",
     )

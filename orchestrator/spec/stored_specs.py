@@ -18,8 +18,8 @@ class NewerBehavior(ValueError):
 
     def __str__(self) -> str:
         return (
-            f"it was written by a newer Ripieno (behavior version {self.args[0]}; this one reads up to {BEHAVIOR}). "
-            "Upgrade Ripieno to open it"
+            f"the run was written by a newer Ripieno (behavior version {self.args[0]}; this one reads up to "
+            f"{BEHAVIOR}). Upgrade Ripieno to open the run"
         )
 
 

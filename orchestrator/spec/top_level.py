@@ -81,7 +81,7 @@ PREDICT = Field(default=None, description="batch inference, with one Parquet row
 MERGE = Field(default=None, description="model merging and ensembles")
 SEARCH = Field(default=None, description="hyperparameter and architecture search")
 FEDERATE = Field(default=None, description="federated learning")
-TRAIN = Field(default=None, description="data-parallel training with backup workers")
+TRAIN = Field(default=None, description="data-parallel training that need not wait for the slowest workers")
 
 
 class Stage(OneVerb):
@@ -101,8 +101,9 @@ class Stage(OneVerb):
     predict: Predict | None = PREDICT
     previous: Literal["start", "input", "both"] = Field(
         default="start",
-        description="how this stage uses the previous one. With `start`, it starts from that model. With `input`, it "
-        "starts from new weights, and the task reads that model and its predictions as Task.previous",
+        description="how this stage uses the previous stage's model. With `start`, the stage starts from that model's "
+        "weights. With `input`, the stage starts from new weights, and the task reads the previous model and its "
+        "predictions as Task.previous",
     )
 
 
@@ -130,12 +131,14 @@ class Spec(OneVerb):
     merge: Merge | None = MERGE
     compress: Compress | None = COMPRESS
     predict: Predict | None = PREDICT
-    command: Command | None = Field(default=None, description="any program, such as an existing training script")
+    command: Command | None = Field(
+        default=None, description="a program to run as it is, such as an existing training script"
+    )
     then: list[Stage] = Field(
         default=[],
         max_length=20,
-        description="further stages to run after this one. Each has one verb section and starts from the "
-        "previous stage's output",
+        description="further stages to run after this one. Each stage has one section such as `train` or `merge`, and "
+        "starts from the previous stage's output",
     )
     previous: str | None = Field(
         default=None,
@@ -149,15 +152,16 @@ class Spec(OneVerb):
     )
     resources: Resources = Field(default=Resources(), description="cluster resources to reserve")
     environment: Environment = Field(
-        default=Environment(), description="environment variables, secrets, and Python packages or an image"
+        default=Environment(),
+        description="the workers' environment: variables, secrets, and Python packages or a container image",
     )
     schedule: Schedule = Field(default=Schedule(), description="scheduling options for the controller's queue")
     tracking: Tracking = Field(default=Tracking(), description="MLflow tracking")
     callbacks: list[str] = Field(
         default=[],
         max_length=20,
-        description="ripieno.Callback subclasses, each written as package.module:Class. They are called after "
-        "evaluations, after checkpoints and at the end, and can stop the run",
+        description="ripieno.Callback subclasses, each written as package.module:Class. Callbacks are called after "
+        "evaluations, after checkpoints and at the end of the run. A callback can stop the run",
     )
     state: str = Field(
         default="./runs", min_length=1, description="folder that stores runs: journals, snapshots and models"
@@ -194,29 +198,33 @@ class Spec(OneVerb):
     loader: Loader = Field(default=Loader(), description="parallel data loading")
     compile: Annotated[Compile | None, BeforeValidator(read_switch)] = Field(
         default=None,
-        description="compile the training loss with torch.compile: true, or its arguments. Default: off",
+        description="compile the training loss with torch.compile. Write true, or a mapping of torch.compile's "
+        "arguments. Default: off",
     )
     tf32: bool | None = Field(
         default=None,
-        description="allow TF32 in float32 matrix products and convolutions on NVIDIA GPUs. Default: torch's, which "
-        "allows it only in convolutions",
+        description="allow TF32 in float32 matrix products and convolutions on NVIDIA GPUs. Default: torch's own "
+        "setting, which allows TF32 only in convolutions",
     )
     activation_checkpointing: bool | list[str] = Field(
         default=False,
-        description="recompute activations in the backward pass to save memory: true for the model's repeated "
-        "blocks, or patterns of submodule names such as `encoder.layers.*`",
+        description="recompute activations in the backward pass to save memory. Write true to recompute the model's "
+        "repeated blocks, or give patterns of submodule names such as `encoder.layers.*`",
     )
     profile: Annotated[Profile | None, BeforeValidator(read_switch)] = Field(
         default=None,
-        description="log a torch.profiler trace of some training steps to the run: true, or the steps. Default: off",
+        description="save a torch.profiler trace of a few training steps with the run. Write true, or a mapping that "
+        "selects the steps. Default: off",
     )
     sparse: Annotated[Sparse | None, BeforeValidator(read_switch)] = Field(
-        default=None, description="dynamic sparse training in every stage: true, or its options. Default: off"
+        default=None,
+        description="dynamic sparse training, which keeps most weights at zero. It applies to every stage. Write "
+        "true, or a mapping of options. Default: off",
     )
     watch: Annotated[Watch | None, BeforeValidator(read_switch)] = Field(
         default=None,
-        description="log norms and effective ranks by layer in `train` and `federate`: true, or its options. Default: "
-        "off",
+        description="log the norm and effective rank of each layer's weights and updates in `train` and `federate` "
+        "runs. Write true, or a mapping of options. Default: off",
     )
     times: Times = Field(default=Times(), description="intervals and timeouts")
     inject: Inject = Field(default=Inject(), description="fault injection, for demonstrations")

@@ -35,7 +35,10 @@ class Schedule(Section):
         description="name of a torch.optim.lr_scheduler class in any letter case, such as CosineAnnealingLR or "
         "OneCycleLR. For your own scheduler, write package.module:Class"
     )
-    per: Literal["round", "epoch"] = Field(default="round", description="how often the scheduler steps")
+    per: Literal["round", "epoch"] = Field(
+        default="round",
+        description="whether the scheduler steps after every optimizer step (`round`) or after every epoch (`epoch`)",
+    )
 
     @property
     def options(self) -> dict[str, JsonValue]:
@@ -58,7 +61,9 @@ class EmaOptions(Section):
 class LawaOptions(Section):
     """The mean of the latest versions of the weights."""
 
-    checkpoints: int = Field(default=5, ge=2, le=10_000, description="number of latest versions to average")
+    checkpoints: int = Field(
+        default=5, ge=2, le=10_000, description="number of the latest saved copies of the weights to average"
+    )
     every: Every = Field(
         default=EveryEpochs(epochs=1.0),
         description="how often the weights are saved for averaging, written as {epochs: X} or {rounds: N}",
@@ -94,12 +99,21 @@ class EarlyStopping(Best):
 class Plateau(ByMetric):
     """Learning rate reduction when a validation metric stops improving, as in torch's ReduceLROnPlateau."""
 
-    factor: float = Field(default=0.1, gt=0, lt=1, description="factor applied to the learning rate")
-    patience: int = Field(default=10, ge=0, le=1_000_000_000, description="evaluations without improvement to tolerate")
+    factor: float = Field(
+        default=0.1, gt=0, lt=1, description="factor by which each reduction multiplies the learning rate"
+    )
+    patience: int = Field(
+        default=10,
+        ge=0,
+        le=1_000_000_000,
+        description="evaluations without improvement to tolerate before the learning rate is reduced",
+    )
     threshold: float = Field(
         default=1e-4, ge=0, le=1e30, description="minimum relative change of the metric that counts as an improvement"
     )
-    cooldown: int = Field(default=0, ge=0, le=1_000_000_000, description="evaluations to ignore after a reduction")
+    cooldown: int = Field(
+        default=0, ge=0, le=1_000_000_000, description="evaluations to ignore after the learning rate was reduced"
+    )
     min_lr: float = Field(default=0.0, ge=0, le=1e6, description="lower bound of the learning rate")
 
 
@@ -185,9 +199,10 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
     exchange: Literal["auto", "collective", "central"] = Field(
         default="auto",
-        description="how the workers' gradients are averaged. `collective` uses an unencrypted all-reduce between "
-        "the workers. `central` sends all gradients to one process. `auto` picks `collective` if the workers have "
-        "GPUs or run on other hosts than the engine, and for one worker with a large model",
+        description="how the workers' gradients are averaged. `collective` uses an unencrypted all-reduce between the "
+        "workers. `central` sends all gradients to one process. `auto` picks `collective` if the workers have GPUs or "
+        "are not on the host of the run's main process. It also picks `collective` for a single worker with a large "
+        "model",
     )
     exchange_dtype: Literal["int32", "bfloat16"] = Field(
         default="int32",
@@ -198,14 +213,17 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         default=None,
         ge=1,
         le=1_000_000_000,
-        description="every this many steps, all workers also compute one and the same gradient, and a worker whose "
-        "bits differ is named and removed. Finds faulty hardware, at the cost of one step. Default: no audits",
+        description="number of steps between checks for faulty hardware (audits). In an audit, all workers compute "
+        "the gradient of the same batch. A worker whose gradient is not bit-identical to the others is reported and "
+        "removed. Each audit takes as long as one step. Default: no audits",
     )
     trainer: Trainer | None = TRAINER
     quorum: Quorum = Field(
         default_factory=lambda given: Quorum.model_validate(_choose_default_quorum(**given)),
-        description="rule for how many gradients each optimizer step waits for. Default: `dynamic`, but `bell` if "
-        "train.local_steps is above 1, and `full` if train.gradients_per_round is set",
+        description="rule for how many gradients each optimizer step waits for. Default: `dynamic`, which chooses "
+        "that number from the workers' speeds and the gradient noise. If train.local_steps is above 1, the default is "
+        "`bell`: once half of the workers finish, the others send the steps they have completed. If "
+        "train.gradients_per_round or train.elastic_batch is set, the default is `full`, which waits for all gradients",
         json_schema_extra={"default": "dynamic"},
     )
     compression: Compression | None = Field(

@@ -22,7 +22,9 @@ class ModelFileChanged(BadInput):
         self.run, self.file, self.problem = run, file, problem
 
     def __str__(self) -> str:
-        return f"{self.file} {self.problem}. Run `ripieno resume {self.run}` to write it again from the saved state."
+        return (
+            f"{self.file} {self.problem}. Run `ripieno resume {self.run}` to write the file again from the saved state."
+        )
 
 
 def read_end_record(files: RunFolder) -> Ended | None:

@@ -183,8 +183,8 @@ def _suggest_fewer_workers(spent: TimeBreakdown, workers: int) -> str:
     if needed >= workers:
         return ""
     return (
-        f"Rounds waited for {needed} of {workers} workers on average. Set train.workers={needed} for a similar speed "
-        "at lower cost, or train.quorum=full to use every gradient."
+        f"Training steps waited for {needed} of {workers} workers on average. Set train.workers={needed} for a "
+        "similar speed at lower cost, or train.quorum=full to use every gradient."
     )
 
 
@@ -194,9 +194,9 @@ def _suggest_longer_rounds(spent: TimeBreakdown, fix: str) -> str:
     computed_s = spent.computed_s / spent.answers
     carried_s = max(0.0, spent.answered_s / spent.answers - computed_s)
     return (
-        f"A result takes {format_seconds(computed_s)} to compute and {format_seconds(carried_s)} to "
-        "transfer, and the aggregation "
-        f"step takes {format_seconds(spent.stepped_s / spent.rounds)}. {fix}."
+        f"A worker computes for {format_seconds(computed_s)} at a time, and transferring its output takes "
+        f"{format_seconds(carried_s)}. Combining the workers' outputs takes "
+        f"{format_seconds(spent.stepped_s / spent.rounds)}. {fix}."
     )
 
 
@@ -210,6 +210,6 @@ def _describe_straggler(spec: Spec, workers: Sequence[WorkerStats]) -> str:
     if spec.train is not None and spec.train.quorum.name == "full" and not spec.train.fixed_gradients:
         fix = " Set train.quorum=dynamic to stop waiting for stragglers when that is faster."
     return (
-        f"{slowest} takes {format_seconds(slowest_s)} per result; "
-        f"the median worker takes {format_seconds(middle_s)}.{fix}"
+        f"{slowest} takes {format_seconds(slowest_s)} per gradient or other unit of work; the median worker takes "
+        f"{format_seconds(middle_s)}.{fix}"
     )

@@ -148,7 +148,7 @@ def test_metrics_that_this_version_would_not_reproduce_are_not_sent(unheard: Pat
             journal.append(rewrite_as_other_version(record, files.run, ending))
     report = sync_tracking(files.path)
     assert not report.complete
-    assert all(part in report.message for part in ("round metrics", files.run))
+    assert all(part in report.message for part in ("training metrics", files.run))
     client = MlflowClient(sqlite_uri(unheard.parent.parent))
     run = client.get_run(str(report.mlflow_run_id))
     assert "round_s" not in run.data.metrics

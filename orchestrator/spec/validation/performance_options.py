@@ -20,7 +20,9 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
     }
     yield from _validate_hooks(spec)
     if (options := spec.compute.compile) and options.mode is not None and options.backend != "inductor":
-        yield reject(("compile", "mode"), f"applies only to inductor, not to {options.backend}. Remove it.")
+        yield reject(
+            ("compile", "mode"), f"applies only to the backend inductor, not to {options.backend}. Remove compile.mode."
+        )
     if not spec.task:
         yield from _reject_all({**used, ("tf32",): spec.tf32 is not None}, "applies only to a Task", ("task",))
     if spec.train is not None and spec.train.fixed_gradients:
@@ -36,7 +38,7 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         vectorized = {**used, ("federate", "local", "precision"): federate.local.precision == "float16"}
         yield from _reject_all(vectorized, "cannot be combined with federate.together", ("federate", "together"))
     elif federate.local.privacy is not None:
-        why = "cannot be combined with federate.local.privacy, whose batches are secret"
+        why = "cannot be combined with federate.local.privacy, which must keep secret which samples are in each batch"
         yield from _reject_all(
             {key: used[key] for key in (LOADER, ("profile",))}, why, ("federate", "local", "privacy")
         )
@@ -64,7 +66,10 @@ def _validate_hooks(spec: Spec) -> Iterator[Violation]:
         active = {**used, ("watch",): spec.compute.hooks.watch}
         yield from _reject_all(active, f"cannot be combined with {format_keys(conflict)}", conflict)
     if spec.federate is not None and spec.federate.personal:
-        why = "cannot be combined with federate.personal, whose parameters the server cannot mask"
+        why = (
+            "cannot be combined with federate.personal, because the server cannot prune the parameters that clients "
+            "keep for themselves"
+        )
         yield from _reject_all({("sparse",): spec.sparse}, why, ("federate", "personal"))
     if spec.sparse is not None and spec.sparse.grow != "exploration":
         changed = spec.sparse.exploration != type(spec.sparse)().exploration

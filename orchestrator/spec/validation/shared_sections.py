@@ -70,12 +70,18 @@ def validate_environment(spec: Spec) -> Iterator[Violation]:
             yield from _validate_name(("environment", key), name)
     for name in environment.variables:
         if name in environment.secrets:
-            yield reject(("environment", "variables", name), "is also in environment.secrets. Remove one.")
+            yield reject(
+                ("environment", "variables", name),
+                "is also in environment.secrets. List the variable in only one of the two.",
+            )
     for number, line in enumerate(environment.packages):
         if not line.strip() or not line.isprintable():
             yield reject(("environment", "packages", number), f"is {format_value(line)}, not one requirement.")
         elif line.lstrip().startswith(("-e", "--editable")):
-            yield reject(("environment", "packages", number), "is editable. Give the folder without -e.")
+            yield reject(
+                ("environment", "packages", number),
+                "is an editable install, which is not supported. Give the folder without -e.",
+            )
     if environment.image is not None and not IMAGE.fullmatch(environment.image):
         why = f"is {format_value(environment.image)}, not an image name such as registry.example/team/train:1.2."
         yield reject(("environment", "image"), why)
@@ -87,7 +93,11 @@ def validate_environment(spec: Spec) -> Iterator[Violation]:
 def _validate_name(keys: Keys, name: str) -> Iterator[Violation]:
     if not NAME.fullmatch(name):  # not shown in full: it may be a secret's value
         start = format_value(name.partition("=")[0][:8] + "…")
-        yield reject(keys, f"has {start}, which is not a variable name. Use only letters, digits and _, and no value.")
+        yield reject(
+            keys,
+            f"has {start}, which is not a variable name. Give only the name, without a value, using letters, digits "
+            "and _.",
+        )
     for pattern, alternative in RESERVED.items():
         if re.fullmatch(pattern, name):
             yield reject(keys, f"cannot set {name}; {alternative}.")

@@ -32,11 +32,20 @@ def validate_previous(spec: Spec) -> Iterator[Violation]:
     if spec.previous is None:
         return
     if not spec.task or spec.command is not None:
-        yield reject(("previous",), "applies only to a Task. Remove it.")
+        yield reject(
+            ("previous",), "applies only to a Task class, which this run does not use. Remove the `previous` key."
+        )
     elif spec.section.has_real_sites:
-        yield reject(("previous",), "would send the server's model and predictions to every site. Remove it.")
+        yield reject(
+            ("previous",),
+            "would send the server's model and predictions to every site (real federated client). Remove the "
+            "`previous` key.",
+        )
     elif spec.resources.per_worker.hosts > 1:
-        why = "is not available in workers that span several hosts. Remove it, or resources.per_worker.hosts."
+        why = (
+            "is not available in workers that span several hosts. Remove either `previous` or "
+            "resources.per_worker.hosts."
+        )
         yield reject(("previous",), why, ("resources", "per_worker", "hosts"))
 
 

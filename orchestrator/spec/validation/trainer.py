@@ -57,8 +57,8 @@ def validate_trainer(spec: Spec, train: Train) -> Iterator[Violation]:
         yield reject(("train", "late"), why, TRAINER)
     if train.learning_rate_rule == "knee" and not train.has_local_optimizer:
         why = (
-            f"is knee, whose learning rate range tests run in one process and so do not support {name}. Use constant "
-            "or proportional."
+            f"is knee, which runs learning rate range tests in a single process and so does not support {name}. Use "
+            "constant or proportional."
         )
         yield reject(("train", "learning_rate_rule"), why, TRAINER)
     if train.trainer.deepspeed is not None:

@@ -275,5 +275,5 @@ duplicates        3 results ignored
 workers lost      1; 1 returned or replaced
 worker recovery   4.20 s, until a replacement worker took part in a round
 engine recovery   12.0 s median, 31.0 s max, from the crash to the first new round
-memory            412 MB peak in the engine process
+memory            412 MB peak in the run's main process
 """
