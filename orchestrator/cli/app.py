@@ -186,9 +186,7 @@ def run(
     overrides = [*([] if spec else make_tracking_overrides()), *overrides, *_make_flag_overrides(serve, state)]
     if debug:
         if check or seeds > 1:
-            raise typer.BadParameter(
-                "--debug starts a single run in this process, so it cannot be combined with --check or --seeds."
-            )
+            raise typer.BadParameter("--debug starts a single run, so it cannot be used with --check or --seeds.")
         _exit(_debug(source, overrides, name, show, resume=resume))
     with Prestart(_get_ray_address()) as prestart:
         log_to_stderr("warning")
@@ -280,19 +278,12 @@ def predict(
     run: RunName,
     files: Annotated[
         list[Path] | None,
-        typer.Argument(
-            metavar="FILES",
-            help="Files, folders or globs with the inputs to predict. Default: the task's data split that --split "
-            "names.",
-        ),
+        typer.Argument(metavar="FILES", help="Input files, folders or globs. Default: the task's data in --split."),
     ] = None,
     split: Annotated[
         Literal["train", "validation", "test"], typer.Option("--split", help="Split to predict.")
     ] = "test",
-    to: Annotated[
-        Path | None,
-        typer.Option("--to", metavar="FILE", help="Copy the table of predictions to this new Parquet file."),
-    ] = None,
+    to: Annotated[Path | None, typer.Option("--to", metavar="FILE", help="New file for the predictions.")] = None,
     workers: Annotated[int, typer.Option("--workers", metavar="N", min=1, help="Number of workers.")] = 1,
     overrides: Overrides = None,
     name: Name = None,
