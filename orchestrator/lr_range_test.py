@@ -15,18 +15,18 @@ from typing import TypeAlias
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.errors import BadInput, RunFailed
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.searching.space_discretization import build_config, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Optimizer, Quorum, Search, Spec
 from ripieno.orchestrator.spec.shared_sections import EveryRounds, Tracking
-from ripieno.orchestrator.spec.simulation_variants import replace_train_options, strip_metric_options
-from ripieno.orchestrator.spec.train import Schedule, Train
-from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options, strip_metric_options
+from ripieno.orchestrator.spec.train_section import Schedule, Train
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start
-from ripieno.orchestrator.verbs.search.preflight import get_trial_defaults
+from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
 from ripieno.trainers.training.lr_range_curve import Point, RangeCurve
 
 LOW, HIGH, STEPS = 1e-6, 10.0, 100

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from ripieno.aliases import AliasFinder
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.client import Client
-    from ripieno.orchestrator.objectives.trial_api import Trial, TrialStopped, get_trial, report
+    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.search_objectives.trial_api import Trial, TrialStopped, get_trial, report
     from ripieno.orchestrator.searching import Choice, Float, Int, Option
     from ripieno.orchestrator.spec import Spec
     from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle
@@ -69,14 +69,16 @@ __all__ = [
 ]
 
 _MODULES = {
-    "Client": "ripieno.orchestrator.client.client",
+    "Client": "ripieno.orchestrator.client.controller_client",
     "Spec": "ripieno.orchestrator.spec",
     **dict.fromkeys(("load", "replay", "resume", "run", "runs", "simulate"), "ripieno.run_functions"),
     **dict.fromkeys(("Callback", "RunHandle"), "ripieno.orchestrator.user_code.callback_api"),
     **dict.fromkeys(("log_file", "log_image", "log_metrics", "log_params", "log_text"), "ripieno.run_logging"),
     **dict.fromkeys(("Choice", "Float", "Int", "Option"), "ripieno.orchestrator.searching"),
     **dict.fromkeys(("SearchResult", "search"), "ripieno.searching"),
-    **dict.fromkeys(("Trial", "TrialStopped", "get_trial", "report"), "ripieno.orchestrator.objectives.trial_api"),
+    **dict.fromkeys(
+        ("Trial", "TrialStopped", "get_trial", "report"), "ripieno.orchestrator.search_objectives.trial_api"
+    ),
     **dict.fromkeys(("Each", "Split", "Step", "Task", "Total", "Weighted"), "ripieno.trainers"),
 }
 

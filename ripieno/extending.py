@@ -11,32 +11,32 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.core.interfaces import Quorum
-    from ripieno.orchestrator.core.records import Decision, Evidence
+    from ripieno.orchestrator.core.engine_interfaces import Quorum
+    from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence
     from ripieno.orchestrator.quorum import Need
     from ripieno.orchestrator.scheduling import Gpus, Job, Policy, State
-    from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Searcher, Segment
+    from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Searcher, Segment
     from ripieno.orchestrator.searching.searchers.random import RandomSearch
     from ripieno.trainers.aggregation import ClientRound, Cohort, Combined, Rule, Served, Update
-    from ripieno.trainers.compression import Codec
+    from ripieno.trainers.gradient_compression import Codec
     from ripieno.trainers.merging.method_interface import merge_method
-    from ripieno.trainers.model_compression.compressible_model import CompressibleModel
     from ripieno.trainers.model_compression.method_interface import compression_method
-    from ripieno.trainers.weights.factored_tensor import Factor, FactoredTensor
+    from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel
+    from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
 _MODULES = {
-    "ripieno.orchestrator.core.interfaces": ("Quorum",),
-    "ripieno.orchestrator.core.records": ("Decision", "Evidence"),
+    "ripieno.orchestrator.core.engine_interfaces": ("Quorum",),
+    "ripieno.orchestrator.core.event_and_action_types": ("Decision", "Evidence"),
     "ripieno.orchestrator.quorum": ("Need",),
     "ripieno.orchestrator.scheduling": ("Gpus", "Job", "Policy", "State"),
-    "ripieno.orchestrator.searching.searcher": ("Checkpoint", "Scope", "Searcher", "Segment"),
+    "ripieno.orchestrator.searching.searcher_interface": ("Checkpoint", "Scope", "Searcher", "Segment"),
     "ripieno.orchestrator.searching.searchers.random": ("RandomSearch",),
     "ripieno.trainers.aggregation": ("ClientRound", "Cohort", "Combined", "Rule", "Served", "Update"),
-    "ripieno.trainers.compression": ("Codec",),
+    "ripieno.trainers.gradient_compression": ("Codec",),
     "ripieno.trainers.merging.method_interface": ("merge_method",),
-    "ripieno.trainers.model_compression.compressible_model": ("CompressibleModel",),
+    "ripieno.trainers.model_compression.model_calibration_wrapper": ("CompressibleModel",),
     "ripieno.trainers.model_compression.method_interface": ("compression_method",),
-    "ripieno.trainers.weights.factored_tensor": ("Factor", "FactoredTensor"),
+    "ripieno.trainers.weights.factorized_tensor": ("Factor", "FactoredTensor"),
 }
 __all__ = [
     "Checkpoint",

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.replay.run_status import Run
     from ripieno.orchestrator.simulation import Simulated
     from ripieno.orchestrator.spec import Spec
-    from ripieno.orchestrator.summary.outcome import Outcome, Replayed
+    from ripieno.orchestrator.summary.run_outcome_types import Outcome, Replayed
     from ripieno.orchestrator.user_code.callback_api import Callback
 
 STATE = "runs"
@@ -32,12 +32,12 @@ def _preserve_process_state() -> Iterator[None]:
     """
     import multiprocessing
 
-    from ripieno.orchestrator.environment.activation import deactivate_afterwards
+    from ripieno.orchestrator.environment.environment_activation import deactivate_afterwards
     from ripieno.orchestrator.errors import NotGuarded
     from ripieno.trainers import being_imported
 
     spawned = getattr(multiprocessing.current_process(), "_inheriting", False)
-    objective = sys.modules.get("ripieno.orchestrator.objectives.function_server")
+    objective = sys.modules.get("ripieno.orchestrator.search_objectives.objective_function_runner")
     if (
         module := (objective and "".join(objective.loading))
         or being_imported()
@@ -80,7 +80,7 @@ def run(
         NotGuarded: The call is at module level, outside `if __name__ == "__main__":`.
     """
     from ripieno.orchestrator.preflight import check
-    from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     for callback in callbacks:
@@ -91,7 +91,7 @@ def run(
         return _debug(spec, callbacks)
     with Prestart(ray_address) as prestart:
         checked_spec = check(spec, (), make_capacity_check(prestart), prestart.begin, prestart)
-        from ripieno.orchestrator.running.launch import launch_run
+        from ripieno.orchestrator.running.start_and_resume import launch_run
 
         return launch_run(checked_spec, prestart, callbacks=callbacks)
 
@@ -130,8 +130,8 @@ def resume(
         NotGuarded: As for `run`.
     """
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
-    from ripieno.orchestrator.replay.recorded_run import read_run
-    from ripieno.orchestrator.running.launch import resume_run
+    from ripieno.orchestrator.replay.stored_run_reader import read_run
+    from ripieno.orchestrator.running.start_and_resume import resume_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 

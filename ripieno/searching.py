@@ -15,7 +15,7 @@ from ripieno.run_functions import run
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from ripieno.orchestrator.summary.outcome import Outcome
+    from ripieno.orchestrator.summary.run_outcome_types import Outcome
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,7 +97,7 @@ def _reset_generators() -> Iterator[None]:
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(0)  # torch.manual_seed records a traceback for each lazy backend
     yield
-    if randomness := sys.modules.get("ripieno.trainers.randomness"):
+    if randomness := sys.modules.get("ripieno.trainers.rng_seeding"):
         randomness._claimed = False  # type: ignore[attr-defined]
 
 
@@ -113,15 +113,15 @@ def ray_cluster() -> Iterator[str]:
 @pytest.fixture
 def forked_writers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork MLflow writers from a warm process, since their imports take longer than most runs."""
-    from ripieno.orchestrator.tracking import writer_connection
+    from ripieno.orchestrator.tracking import mlflow_writer_connection
     from tests.support.fork_server import get_fork_server
 
     def started(streams: tuple[int, int, int]) -> object:
         return get_fork_server().fork(
-            writer_connection.ENTRY, "", name="mlflow writer", path=sys.path, streams=streams, outlives=True
+            mlflow_writer_connection.ENTRY, "", name="mlflow writer", path=sys.path, streams=streams, outlives=True
         )
 
-    monkeypatch.setattr(writer_connection, "_spawn_writer", started)
+    monkeypatch.setattr(mlflow_writer_connection, "_spawn_writer", started)
 
 
 @pytest.fixture

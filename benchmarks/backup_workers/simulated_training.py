@@ -12,13 +12,13 @@ from statistics import fmean
 import numpy as np
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.interfaces import Quorum
-from ripieno.orchestrator.core.records import Ref, Work
-from ripieno.orchestrator.pools.event_loop import run_event_loop
-from ripieno.orchestrator.pools.latency_models import Constant, Latency
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.core.engine_interfaces import Quorum
+from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.settings import LearningRate
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.unit.quorum.sgd_simulation import Array, Objective
 
 WORKERS = 16

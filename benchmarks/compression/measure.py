@@ -19,16 +19,16 @@ import torch
 
 from benchmarks.harness import Kind, Report, Target
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.interfaces import Pool
+from ripieno.orchestrator.core.engine_interfaces import Pool
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import keep_freed_memory, make_deterministic
-from ripieno.trainers.compression import CODECS, make_codec
-from ripieno.trainers.compression.chunked_encoding import decode, describe_codes, encode
+from ripieno.trainers.gradient_compression import CODECS, make_codec
+from ripieno.trainers.gradient_compression.chunked_encoding import decode, describe_codes, encode
 from ripieno.trainers.tensors.thread_pools import limit_cores
 
 NUMBERS, TIMES = 10_000_000, 9

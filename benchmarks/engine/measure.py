@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.harness import REFERENCE_LOOPS_PER_S, Report, Target, loops_per_s
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     Actions,
     Arrivals,
     Decision,
@@ -26,13 +26,13 @@ from ripieno.orchestrator.core.records import (
     RoundTrip,
     Work,
 )
-from ripieno.orchestrator.journal.codec import encode
 from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.pools.event_loop import run_event_loop
-from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.journal.record_serialization import encode
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.running.engine import freeze_gc
+from ripieno.orchestrator.running.engine_event_loop import freeze_gc
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.support.noop_strategy import PinnedRounds
 
 WORKERS = (10, 100, 1_000, 10_000)

@@ -17,8 +17,8 @@ from typing import Any
 from benchmarks.gangs.settings import BATCH, CLIP_NORM
 from benchmarks.harness import Report, Target
 from ripieno import run
-from ripieno.orchestrator.core.records import EventBatch
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 WORKERS, SLOWER = 3, 5

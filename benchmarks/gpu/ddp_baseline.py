@@ -15,8 +15,8 @@ from ripieno import Split
 from ripieno.cluster.launchers import connect_to_ray
 from ripieno.orchestrator.workers.task_settings import GPU, resolve_device
 from ripieno.trainers import Context, load_task
-from ripieno.trainers.compute_options import Precision
 from ripieno.trainers.mixed_precision import autocast
+from ripieno.trainers.model_execution_options import Precision
 
 TIMEOUT_S = 900
 

@@ -26,7 +26,7 @@ from benchmarks.method_accuracy.merging import (
 )
 from ripieno.trainers import Context, Split, Task, run_kind
 from ripieno.trainers.merging.method_registry import RECIPES
-from ripieno.trainers.weights.flat_layout import Layout
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 LOOKED_AT = 2_000
 """Training images per task that a merge may use, for layer inputs, Fisher information and BatchNorm statistics."""

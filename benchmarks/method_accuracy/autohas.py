@@ -27,22 +27,22 @@ from benchmarks.method_accuracy.hyperparameter_grid import (
     load_accuracies,
 )
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.records import WorkResult
-from ripieno.orchestrator.pools.event_loop import run_event_loop
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
+from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.core.event_and_action_types import WorkResult
 from ripieno.orchestrator.quorum import First, Full
-from ripieno.orchestrator.searching.policy_metrics import find_most_likely
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.autohas_policy_metrics import find_most_likely
+from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SuccessiveHalving
-from ripieno.orchestrator.searching.space import Config
 from ripieno.orchestrator.searching.space_discretization import build_config, discretize
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
-from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelectionSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
-from ripieno.orchestrator.workers.work_execution import make_executor
+from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Split
 
 SEEDS, QUICK_SEEDS = 10, 3

@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 from benchmarks.harness import Target
 from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, Tensors, make_deterministic, run_kind
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 CLIENTS, HOSTILE, ROUNDS, SEEDS = 20, 4, 15, 3
 CLIP_NORM = 1.0  # about the norm of an honest update

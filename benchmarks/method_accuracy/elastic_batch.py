@@ -7,12 +7,12 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.harness import Target
-from ripieno.orchestrator.pools.latency_models import Constant, Latency
-from ripieno.orchestrator.pools.simulated_pool import Faults
-from ripieno.orchestrator.simulation.virtual_run import run_virtually
-from ripieno.orchestrator.simulation.work_executors import TaskLearner
+from ripieno.orchestrator.simulation.simulated_gradient_computation import TaskLearner
+from ripieno.orchestrator.simulation.simulated_training_run import run_virtually
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 SEEDS, QUICK_SEEDS = 5, 1
 SAMPLES, WORKERS, EPOCHS = 32, 8, 10

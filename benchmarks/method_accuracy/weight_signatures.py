@@ -25,7 +25,7 @@ from benchmarks.method_accuracy.merging import (
 )
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.merging import InMemory, Kept, Plan, merge, method_of, open_source
-from ripieno.trainers.merging.io.weight_patch_writer import write_signature
+from ripieno.trainers.merging.io.robust_weight_signature_writer import write_signature
 
 NOISE = 0.4
 REFERENCE: Mapping[str, tuple[float, float]] = {

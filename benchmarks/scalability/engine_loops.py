@@ -9,27 +9,27 @@ from typing import Any
 
 from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.records import EventBatch, Json, Ref, Work
-from ripieno.orchestrator.journal.memory_journal import MemoryJournal
+from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.core.event_and_action_types import EventBatch, Json, Ref, Work
+from ripieno.orchestrator.journal.in_memory_journal import MemoryJournal
 from ripieno.orchestrator.journal.records import Snapshot
-from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponential, hash_to_uniform
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import First, Full, make_quorum
-from ripieno.orchestrator.running.engine import Engine
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.running.engine_event_loop import Engine
+from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.space import Float, Parameter, Space
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
-from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
+from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
+from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential, hash_to_uniform
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 
 WORKERS = 8
 SAMPLED = 20  # clients per round

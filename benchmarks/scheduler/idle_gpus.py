@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from benchmarks.harness import Report, Target
 from benchmarks.start_up.running_cluster import start_cluster
-from ripieno.orchestrator.client.client import Client
-from ripieno.orchestrator.client.records import Submitted
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.response_types import Submitted
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.trainers import Weighted
 from tests.support.digits_task import Digits

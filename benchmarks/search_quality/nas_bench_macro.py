@@ -14,9 +14,9 @@ from random import Random
 from typing import Any
 
 from ripieno.orchestrator.searching.autohas_policy import PolicySettings, Sample
-from ripieno.orchestrator.searching.model_costs import ModelCosts
+from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.searching.space_discretization import Category
-from ripieno.orchestrator.spec.autohas import Cost
+from ripieno.orchestrator.spec.autohas_options import Cost
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import compute_policy_rate, make_architecture_policy
 
 LIMIT, LAYERS, CANDIDATES = 50e6, 8, 4

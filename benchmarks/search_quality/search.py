@@ -8,15 +8,15 @@ from typing import Any, TypeAlias
 import torch
 
 from benchmarks.search_quality.spaces import BATCH, OPTIMIZER, PROBLEMS, SAMPLES
-from ripieno.orchestrator.core.records import Ref, Work
-from ripieno.orchestrator.pools.event_loop import run_event_loop
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
-from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.verbs.search.preflight import get_trial_defaults
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.work_execution import make_executor
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Split, load_task, run_kind
 
 Row: TypeAlias = dict[str, Any]

@@ -8,14 +8,14 @@ from typing import NamedTuple
 
 from benchmarks.step_overhead.ours import Entered
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.interfaces import Pool
-from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.core.engine_interfaces import Pool
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import select_fork_server
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 
 ENTRY = "benchmarks.search_throughput.task:serve"
 

@@ -22,11 +22,11 @@ from benchmarks.harness import Report, Target
 from benchmarks.step_overhead.ours import Ours
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, WARM_UP, WIDTHS, Layers
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.workers.hash_seed import get_hash_seed
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
 from ripieno.trainers import Context, Step, Task, claim_generators, keep_freed_memory, run_kind
-from ripieno.trainers.compute_options import ComputeOptions, HookOptions, SparseOptions
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.model_execution_options import ComputeOptions, HookOptions, SparseOptions
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 WORKERS, WINDOWS, TARGET = 4, 3, 0.03
 STEPS = {"0.1M": 100, "1M": 40, "10M": 6}

@@ -35,7 +35,7 @@ from benchmarks.step_overhead.ours import Ours
 from benchmarks.step_overhead.stage_times import ENTRY, Trace
 from benchmarks.step_overhead.task import BATCH_SIZE, WARM_UP, WIDTHS
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.workers.hash_seed import get_hash_seed
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
 
 PROCESSES = (2, 4)

@@ -16,13 +16,13 @@ from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SAMPLES, SEED, 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.interfaces import Observer, Pool
-from ripieno.orchestrator.core.records import Actions, EventBatch, Joined
+from ripieno.orchestrator.core.engine_interfaces import Observer, Pool
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Joined
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 
 Wrap = Callable[[Pool], Pool]
 

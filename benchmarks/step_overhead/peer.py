@@ -19,8 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SEED, WARM_UP, Layers
 from ripieno.trainers import Context, Split, keep_freed_memory, make_deterministic
-from ripieno.trainers.models.building import build_model
-from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.models.model_construction import build_model
+from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.training.epoch_batches import get_block
 
 

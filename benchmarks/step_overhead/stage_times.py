@@ -14,11 +14,11 @@ from functools import wraps
 from importlib import import_module
 from typing import Any, TypeVar
 
-from ripieno.cluster.sessions import WorkerSession
-from ripieno.orchestrator.core.interfaces import Pool
-from ripieno.orchestrator.core.records import Actions, Assignment, EventBatch, Ref, Result, Work
-from ripieno.orchestrator.pools.executor_interface import Execute
-from ripieno.orchestrator.workers.worker import WorkerSettings, prepare, work_for_engine
+from ripieno.cluster.worker_connections import WorkerSession
+from ripieno.orchestrator.core.engine_interfaces import Pool
+from ripieno.orchestrator.core.event_and_action_types import Actions, Assignment, EventBatch, Ref, Result, Work
+from ripieno.orchestrator.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, prepare, work_for_engine
 
 T = TypeVar("T")
 
@@ -41,7 +41,9 @@ def serve(argument: str) -> None:
     """Run a worker that adds timestamps to its results."""
     from ripieno.trainers.models.flat_parameters import FlatModel
 
-    gradient = import_module("ripieno.trainers.operations.gradient")  # the package exports a function of this name
+    gradient = import_module(
+        "ripieno.trainers.operations.batch_gradient"
+    )  # the package exports a function of this name
 
     settings = WorkerSettings.from_json(argument)
     assert settings.training is not None

@@ -26,13 +26,13 @@ from benchmarks.step_overhead.ours import Windows
 from benchmarks.step_overhead.task import SAMPLES, Layers
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.interfaces import Pool
-from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.core.engine_interfaces import Pool
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
-from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from ripieno.trainers import Weighted
 from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import until
@@ -174,7 +174,7 @@ def _measure_overhead(
 def _wait_until_idle(server: int) -> float:
     """Wait until the writer and the server are idle, and return the seconds waited."""
     ours = psutil.Process().children(recursive=True)
-    writers = [child for child in ours if "ripieno.orchestrator.tracking.writer_process" in child.cmdline()]
+    writers = [child for child in ours if "ripieno.orchestrator.tracking.mlflow_writer_process" in child.cmdline()]
     others = psutil.Process(server).children(recursive=True)
 
     def used_s() -> float:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ripieno.cluster.certificates.errors import CertificateInvalid
-from ripieno.cluster.certificates.generate import (
+from ripieno.cluster.certificates.key_and_certificate_generation import (
     LEAF_DAYS,
     KeyPair,
     issue_server,

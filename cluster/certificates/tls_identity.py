@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from ripieno.cluster.certificates.errors import CertificateInvalid
-from ripieno.cluster.certificates.generate import KeyPair, make_general_name
+from ripieno.cluster.certificates.key_and_certificate_generation import KeyPair, make_general_name
 from ripieno.cluster.certificates.name_validation import SITE, parse_site_uris
 
 AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"

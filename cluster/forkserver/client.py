@@ -19,7 +19,7 @@ from stat import S_IMODE
 from tempfile import gettempdir
 from typing import Self
 
-from ripieno.cluster.child_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.cluster.forkserver.daemon import fork_daemon
 from ripieno.cluster.forkserver.protocol import HEAD, Request
@@ -192,7 +192,7 @@ class ForkServer:
         streams: tuple[int, int, int] = (0, 1, 2),
         outlives: bool = False,
     ) -> Child:
-        """Fork a process on this host that calls an entry point; see `cluster.child_entry_points.call_entry`. Does not
+        """Fork a process on this host that calls an entry point; see `call_entry`. Does not
         block.
 
         Args:

@@ -20,7 +20,7 @@ class Request:
     """A fork request.
 
     Attributes:
-        entry, argument, path: See `cluster.child_entry_points.call_entry`.
+        entry, argument, path: See `cluster.child_process_entry_points.call_entry`.
         name: Process name in `ps -o comm` and `top`, at most 15 bytes.
         environment: Replaces the fork server's environment.
         folder: Working directory.

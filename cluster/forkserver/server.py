@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from ripieno.cluster.child_entry_points import call_entry, reopen_standard_streams
+from ripieno.cluster.child_process_entry_points import call_entry, reopen_standard_streams
 from ripieno.cluster.forkserver.protocol import HEAD, STREAMS, Request, send_status
 from ripieno.cluster.shared_memory_cleanup import reap_scratch
 

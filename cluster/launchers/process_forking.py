@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from ripieno.cluster.forkserver import Child, ForkServer
-from ripieno.cluster.host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.launchers.launcher_interface import Member
-from ripieno.cluster.output import OUTPUT_ENV, SOURCE_ENV, OutputConnection, OutputRelay
-from ripieno.cluster.output.connection import TEXT
+from ripieno.cluster.log_streaming import OUTPUT_ENV, SOURCE_ENV, OutputConnection, OutputRelay
+from ripieno.cluster.log_streaming.log_sender import TEXT
+from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
 
 
 def fork_member(fork_server: ForkServer, member: Member, peer_addresses: Sequence[str] = ()) -> Child:

@@ -14,7 +14,7 @@ from typing import Any
 
 import ray
 
-from ripieno.cluster.child_entry_points import prepend_sys_path
+from ripieno.cluster.child_process_entry_points import prepend_sys_path
 from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.launchers.code_shipping import unpack_code
 from ripieno.cluster.launchers.errors import EngineUnreachable

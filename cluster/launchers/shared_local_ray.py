@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ripieno.cluster.child_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.cluster.run_environment import PRIVATE_RAY_ENV
 

@@ -7,10 +7,10 @@ import signal
 import sys
 
 from ripieno.orchestrator.cli.app import app
-from ripieno.orchestrator.cli.interrupts import end_command
-from ripieno.orchestrator.cli.safe_stdio import wrap_standard_streams
+from ripieno.orchestrator.cli.interrupt_handling import end_command
+from ripieno.orchestrator.cli.stdio_error_handling import wrap_standard_streams
 from ripieno.orchestrator.environment.secrets import load_secrets_file
-from ripieno.orchestrator.workers.hash_seed import init_command
+from ripieno.orchestrator.workers.python_hash_seed import init_command
 
 __all__ = ["app", "main"]
 

@@ -13,10 +13,10 @@ import typer
 
 from ripieno.orchestrator.cli.json_output import encode_json
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, State
-from ripieno.orchestrator.formatting import format_count
+from ripieno.orchestrator.text_formatting import format_count
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
 Reason = Annotated[
     str, typer.Option(metavar="TEXT", help="Explanation shown to users whose runs are kept in the queue.")
@@ -65,7 +65,7 @@ def delete(
 
     MLflow's records and backups in `storage` are kept.
     """
-    from ripieno.orchestrator.client.access_file import FOLDER, find_access_file, is_remote
+    from ripieno.orchestrator.client.credentials_file import FOLDER, find_access_file, is_remote
     from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
     names = [*dict.fromkeys(runs)]
@@ -78,7 +78,7 @@ def delete(
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
         kept = _connect(state).delete(*names, check_registry=not without_mlflow)
     else:
-        from ripieno.orchestrator.deletion import delete_local_runs
+        from ripieno.orchestrator.run_deletion import delete_local_runs
 
         kept = delete_local_runs(state, names, check_registry=not without_mlflow)
     for name in names:
@@ -175,7 +175,7 @@ def audit(
 
 
 def _connect(state: Path) -> Client:
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
     return Client(state)
 
@@ -199,8 +199,8 @@ def _print_table(
         return
     from rich.table import Table
 
-    from ripieno.cluster.sanitize_text import sanitize_text
-    from ripieno.orchestrator.cli.output import print_blocks
+    from ripieno.cluster.text_sanitizing import sanitize_text
+    from ripieno.orchestrator.cli.terminal_output import print_blocks
 
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     for number, name in enumerate(header):

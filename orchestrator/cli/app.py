@@ -18,14 +18,15 @@ from rich.console import Console
 from rich.text import Text
 from typer.core import TyperGroup
 
-from ripieno.orchestrator.cli import admin_commands, inspect_runs, queue_commands
-from ripieno.orchestrator.cli.certs import certs
-from ripieno.orchestrator.cli.controller import service
+from ripieno.orchestrator.cli import admin_commands, queue_commands, run_inspection_commands
+from ripieno.orchestrator.cli.certificate_commands import certs
+from ripieno.orchestrator.cli.controller_commands import service
+from ripieno.orchestrator.cli.federated_site_commands import site
 from ripieno.orchestrator.cli.help_examples import add_examples
 from ripieno.orchestrator.cli.json_output import print_text_or_json
-from ripieno.orchestrator.cli.logs import logs
+from ripieno.orchestrator.cli.logs_command import logs
 from ripieno.orchestrator.cli.lr_range_test import range_test
-from ripieno.orchestrator.cli.merge import merge
+from ripieno.orchestrator.cli.merge_command import merge
 from ripieno.orchestrator.cli.remote_commands import forward_if_remote
 from ripieno.orchestrator.cli.shared_options import (
     RUNS,
@@ -44,8 +45,7 @@ from ripieno.orchestrator.cli.shared_options import (
     State,
     StateOfRun,
 )
-from ripieno.orchestrator.cli.simulate import simulate
-from ripieno.orchestrator.cli.sites import site
+from ripieno.orchestrator.cli.simulate_command import simulate
 from ripieno.orchestrator.cli.user_program_options import (
     Cpus,
     Gpus,
@@ -63,9 +63,9 @@ if TYPE_CHECKING:
     from ripieno.cluster.forkserver import ForkServer
     from ripieno.orchestrator.cli.foreground_run import OutputMode
     from ripieno.orchestrator.preflight.validate_spec import SpecInput
-    from ripieno.orchestrator.replay.recorded_run import RecordedRun
+    from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
     from ripieno.orchestrator.spec import Spec
-    from ripieno.orchestrator.summary.outcome import Outcome
+    from ripieno.orchestrator.summary.run_outcome_types import Outcome
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     DoNamed: TypeAlias = Callable[[Spec, str | None], Outcome]
@@ -93,7 +93,7 @@ class Commands(TyperGroup):
                 console.print("nothing was started", style="dim")
             raise typer.Exit(error.exit_code) from None
         except OSError as error:
-            from ripieno.orchestrator.cli.os_errors import describe_os_error
+            from ripieno.orchestrator.cli.os_error_messages import describe_os_error
 
             console.print(Text(describe_os_error(error)), soft_wrap=True)
             # the last note is the chain's; earlier ones belong to its stages
@@ -176,7 +176,7 @@ def run(
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
     from ripieno.orchestrator.preflight import check as check_spec
-    from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
     from ripieno.orchestrator.storage.run_lookup import remember_state_folder
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
@@ -257,16 +257,16 @@ def _select_output_mode(json: bool, quiet: bool) -> OutputMode:
 
 def _start_or_resume(spec: Spec, prestart: Prestart, name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
     """Start the run or chain, or resume it if `resume` is set and it exists."""
-    from ripieno.orchestrator.running.existing_run import find_existing_run
+    from ripieno.orchestrator.running.existing_run_detection import find_existing_run
 
     if resume and name is not None and (folder := find_existing_run(spec, name)) is not None:
-        from ripieno.orchestrator.replay.recorded_run import read_run
+        from ripieno.orchestrator.replay.stored_run_reader import read_run
 
         before = read_run(folder)
         updated = before.spec.model_copy(update={"resources": spec.resources, "environment": spec.environment})
         return _resume_run(before._replace(spec=updated), prestart, show)
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
-    from ripieno.orchestrator.running.launch import launch_run
+    from ripieno.orchestrator.running.start_and_resume import launch_run
 
     return _finish_output(
         spec, launch_run(spec, prestart, name=name, watch=partial(run_in_foreground, show=show)), show
@@ -293,9 +293,14 @@ def predict(
 ) -> None:
     """Predict a split or new files with a run's model, and write one Parquet row per sample."""
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.cli.predict import build_predict_spec, copy_table, read_trained_run, require_new_file
+    from ripieno.orchestrator.cli.predict_command import (
+        build_predict_spec,
+        copy_table,
+        read_trained_run,
+        require_new_file,
+    )
     from ripieno.orchestrator.preflight import check
-    from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
     from ripieno.orchestrator.user_code.working_folder import use_original_directory
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
@@ -319,8 +324,8 @@ def new(
 ) -> None:
     """Create a project folder with a working task, spec and test."""
     from ripieno.orchestrator.cli.new_project import create_project
-    from ripieno.orchestrator.cli.output import print_blocks
-    from ripieno.orchestrator.cli.render_runs import render_commands, render_pairs
+    from ripieno.orchestrator.cli.run_rendering import render_commands, render_pairs
+    from ripieno.orchestrator.cli.terminal_output import print_blocks
 
     files = create_project(folder, template)
     command = f"cd {shlex.quote(str(folder))} && ripieno run {template}.yaml"
@@ -336,7 +341,7 @@ def resume(
     if queue_commands.resume_via_controller(run, state, resources or ()):
         return
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
-    from ripieno.orchestrator.replay.recorded_run import read_run
+    from ripieno.orchestrator.replay.stored_run_reader import read_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
@@ -369,19 +374,19 @@ def restore(
 
 
 for inspection in (
-    inspect_runs.replay,
-    inspect_runs.bundle,
-    inspect_runs.report,
-    inspect_runs.export,
-    inspect_runs.download,
-    inspect_runs.diff,
+    run_inspection_commands.replay,
+    run_inspection_commands.bundle,
+    run_inspection_commands.report,
+    run_inspection_commands.export,
+    run_inspection_commands.download,
+    run_inspection_commands.diff,
 ):
     app.command()(inspection)
-app.command("list")(inspect_runs.list_)
-app.command()(inspect_runs.show)
+app.command("list")(run_inspection_commands.list_)
+app.command()(run_inspection_commands.show)
 app.command()(logs)
 app.command()(admin_commands.delete)
-app.command()(inspect_runs.ui)
+app.command()(run_inspection_commands.ui)
 
 
 @app.command()
@@ -394,8 +399,8 @@ def explain(
     ] = "",
 ) -> None:
     """Describe a spec key, its allowed values and its default."""
-    from ripieno.orchestrator.cli.explain_spec_key import render_explanation, resolve_key
-    from ripieno.orchestrator.cli.output import print_blocks
+    from ripieno.orchestrator.cli.explain_command import render_explanation, resolve_key
+    from ripieno.orchestrator.cli.terminal_output import print_blocks
 
     print_blocks(render_explanation(resolve_key(key)))
 
@@ -411,8 +416,8 @@ def schema() -> None:
 @app.command()
 def doctor(json: Json = False) -> None:
     """Check the installation, this machine and the cluster."""
-    from ripieno.orchestrator.cli.doctor import run_checks
-    from ripieno.orchestrator.cli.render_runs import render_finding
+    from ripieno.orchestrator.cli.doctor_command import run_checks
+    from ripieno.orchestrator.cli.run_rendering import render_finding
 
     for finding in run_checks():
         print_text_or_json(finding._asdict(), render_finding(finding), json)
@@ -445,7 +450,7 @@ def sync(run: RunName, state: State = RUNS) -> None:
     """Send a run's missing records to MLflow. Exits with 1 if some are still missing."""
     forward_if_remote("track sync", [run], state)
     from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-    from ripieno.orchestrator.replay.recorded_run import list_stage_folders
+    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 
     folder = find_run_anywhere(run, state).resolve()
@@ -466,7 +471,7 @@ def _resume_run(run: RecordedRun, prestart: Prestart, show: OutputMode) -> Outco
     add_import_paths(Path.cwd())  # fallback for importing the task if the run's original folders are gone
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.running.launch import resume_run
+    from ripieno.orchestrator.running.start_and_resume import resume_run
 
     log_to_stderr("warning")  # keep early log lines out of --json output
     return _finish_output(run.spec, resume_run(run, prestart, watch=partial(run_in_foreground, show=show)), show)
@@ -482,8 +487,8 @@ def _finish_output(spec: Spec, outcome: Outcome, show: OutputMode) -> Outcome:
 
 
 def _print_plan(spec: Spec, prestart: Prestart, json: bool) -> None:
-    from ripieno.orchestrator.cli.render_runs import render_plan
-    from ripieno.orchestrator.running.run_plan import plan_run
+    from ripieno.orchestrator.cli.run_rendering import render_plan
+    from ripieno.orchestrator.running.run_plan_preview import plan_run
 
     found = plan_run(spec, prestart.address, prestart)
     print_text_or_json(found, render_plan(found), json)

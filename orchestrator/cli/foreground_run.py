@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Literal, TextIO, TypeAlias
 import msgspec
 from rich.console import Console
 
-from ripieno.orchestrator.cli.interrupts import Interrupts
+from ripieno.orchestrator.cli.interrupt_handling import Interrupts
 from ripieno.orchestrator.cli.log_config import log_to_stderr
-from ripieno.orchestrator.cli.output import print_blocks
-from ripieno.orchestrator.cli.render_runs import render_outcome
-from ripieno.orchestrator.cli.safe_stdio import wrap_stream
-from ripieno.orchestrator.progress import jsonl, open_json_view, open_plain_view, open_terminal_view
+from ripieno.orchestrator.cli.run_rendering import render_outcome
+from ripieno.orchestrator.cli.stdio_error_handling import wrap_stream
+from ripieno.orchestrator.cli.terminal_output import print_blocks
+from ripieno.orchestrator.progress import json_lines_output, open_json_view, open_plain_view, open_terminal_view
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.spec_summary import summarize_spec
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.running.launch import Runner
+    from ripieno.orchestrator.running.start_and_resume import Runner
 
 OutputMode: TypeAlias = Literal["people", "json", "quiet"]
 """Output mode: human-readable, JSON lines, or only the run's name."""
@@ -56,7 +56,7 @@ def run_in_foreground(spec: Spec, runner: Runner, *, show: OutputMode, live: boo
 def print_outcome(outcome: Outcome, show: OutputMode) -> None:
     """Print the outcome of a run or chain. Quiet mode prints only the name, and any failure reason to stderr."""
     if show == "json":
-        print(jsonl.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)))
+        print(json_lines_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)))
     elif show == "quiet":
         if outcome.reason:
             print(outcome.reason, file=sys.stderr)
@@ -80,7 +80,7 @@ def _run_with_json_view(spec: Spec, runner: Runner) -> Outcome:
         with _announce_interrupts() as stop, open_json_view(out, get_verb(spec).goal(spec)) as view:
             log_to_stderr("info", view.read_clock)
             outcome = runner([view], stop)
-        print(jsonl.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)), file=out)
+        print(json_lines_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)), file=out)
     return outcome
 
 

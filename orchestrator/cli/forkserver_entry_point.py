@@ -6,9 +6,9 @@ import json
 import random
 import sys
 
-from ripieno.cluster.output import redact_own_output
+from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.orchestrator.cli import main
-from ripieno.orchestrator.workers.hash_seed import init_command
+from ripieno.orchestrator.workers.python_hash_seed import init_command
 
 
 def command(words: str) -> None:

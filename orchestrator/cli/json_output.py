@@ -14,7 +14,7 @@ def print_text_or_json(record: object, report: RenderableType, json: bool) -> No
     if json:
         print(encode_json(record))
         return
-    from ripieno.orchestrator.cli.output import print_blocks
+    from ripieno.orchestrator.cli.terminal_output import print_blocks
 
     print_blocks(report)
 

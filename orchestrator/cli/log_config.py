@@ -10,7 +10,7 @@ from typing import Any
 
 import structlog
 
-from ripieno.orchestrator.formatting import format_duration
+from ripieno.orchestrator.text_formatting import format_duration
 
 
 def log_to_stderr(level: str, clock: Callable[[], float] | None = None) -> None:

@@ -12,7 +12,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-from ripieno.orchestrator.cli.interrupts import INTERRUPTED, Interrupts
+from ripieno.orchestrator.cli.interrupt_handling import INTERRUPTED, Interrupts
 from ripieno.orchestrator.cli.shared_options import Overrides, SpecFile
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
@@ -31,8 +31,8 @@ def range_test(
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.lr_range_test import range_test, save_plot
     from ripieno.orchestrator.preflight import check
-    from ripieno.orchestrator.preflight.cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.running.launch import launch_run
+    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.running.start_and_resume import launch_run
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     log_to_stderr("warning")
@@ -57,8 +57,8 @@ def range_test(
 
 def _print_result(result: RangeTestResult, training: Path | None, plot_file: Path, json: bool) -> None:
     """Print the suggested learning rate. `training` is the spec file, or None if the spec is a search."""
-    from ripieno.orchestrator.cli.output import print_blocks
-    from ripieno.orchestrator.cli.render_runs import render_commands, render_pairs
+    from ripieno.orchestrator.cli.run_rendering import render_commands, render_pairs
+    from ripieno.orchestrator.cli.terminal_output import print_blocks
     from ripieno.orchestrator.lr_range_test import render_curve
 
     low, best, high = (f"{value:.2g}" for value in (result.least, result.best, result.most))

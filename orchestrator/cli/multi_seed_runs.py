@@ -8,12 +8,12 @@ from statistics import fmean, stdev
 
 from rich.console import Group, RenderableType
 
-from ripieno.orchestrator.cli.output import print_blocks
-from ripieno.orchestrator.cli.render_runs import render_heading, render_pairs
-from ripieno.orchestrator.formatting import rank_metric
-from ripieno.orchestrator.progress import jsonl
+from ripieno.orchestrator.cli.run_rendering import render_heading, render_pairs
+from ripieno.orchestrator.cli.terminal_output import print_blocks
+from ripieno.orchestrator.progress import json_lines_output
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.text_formatting import rank_metric
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ def run_with_seeds(spec: Spec, count: int, do: Callable[[Spec], Outcome]) -> See
 def print_seed_summary(result: SeedSummary, *, as_json: bool) -> None:
     """Print the mean and standard deviation of every metric."""
     if as_json:
-        print(jsonl.encode_event("seeds", asdict(result)))
+        print(json_lines_output.encode_event("seeds", asdict(result)))
     else:
         print_blocks("", render_seed_summary(result))
 

@@ -15,8 +15,8 @@ from ripieno.orchestrator.cli.user_program_options import Cpus, Gpus, Nodes, Pro
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.client import Client
-    from ripieno.orchestrator.client.records import Submitted
+    from ripieno.orchestrator.client.controller_client import Client
+    from ripieno.orchestrator.client.response_types import Submitted
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Full name of a submitted run.")]
 T = TypeVar("T")
@@ -57,7 +57,7 @@ def submit(
         *([] if priority is None else [f"schedule.priority={priority}"]),
         *(overrides or ()),
     ]
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
     from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file
 
     add_import_paths(Path.cwd(), *([spec.absolute().parent] if spec else []))
@@ -67,29 +67,29 @@ def submit(
     if detach:
         print(run)
         return
-    from ripieno.orchestrator.cli.watch_run import watch_run
+    from ripieno.orchestrator.cli.watch_command import watch_run
 
     watch_run(client, run, state)
 
 
 def watch(run: Run, state: State = RUNS) -> None:
     """Show a submitted run's progress until it ends."""
-    from ripieno.orchestrator.cli.watch_run import watch_run
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.cli.watch_command import watch_run
+    from ripieno.orchestrator.client.controller_client import Client
 
     watch_run(Client(state), run, state)
 
 
 def cancel(run: Run, state: State = RUNS) -> None:
     """Cancel a submitted run. It can still be resumed."""
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
     _print_confirmation(Client(state).cancel(run), "is being canceled")
 
 
 def pause(run: Run, state: State = RUNS) -> None:
     """Pause a submitted run and free its resources until `ripieno resume`."""
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
     _print_confirmation(Client(state).pause(run), "is being paused")
 
@@ -105,7 +105,7 @@ def priority(
     state: State = RUNS,
 ) -> None:
     """Set a submitted run's priority. It can preempt runs of lower priority."""
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
     _print_confirmation(Client(state).priority(run, number), f"now has priority {number}")
 
@@ -134,7 +134,7 @@ def access(
     """Print a user's access file, for RIPIENO_ACCESS. Any earlier one becomes invalid."""
     import msgspec
 
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
     if revoke:
         Client(state).dismiss(user)
@@ -145,7 +145,7 @@ def access(
 
 def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) -> bool:
     """Ask the controller to resume the run. Return False if the controller is not responsible for it."""
-    from ripieno.orchestrator.client.access_file import is_remote
+    from ripieno.orchestrator.client.credentials_file import is_remote
 
     if (known := find_submitted(run, state, quiet=True)) is None:
         return False
@@ -155,7 +155,7 @@ def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) 
         return is_remote(state)
     if resources:
         raise typer.BadParameter(f"--set cannot change the resources of {run} while the controller manages it.")
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
     Client(state).resume(run)
     print(f"{run} is queued and will resume when resources are free")
@@ -173,10 +173,10 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[Submitted]:
     They are followed by the latest runs that failed before they had a folder, or for a remote controller by all its
     latest finished runs. The errors of a remote controller are raised.
     """
-    from ripieno.orchestrator.client.access_file import is_remote
+    from ripieno.orchestrator.client.credentials_file import is_remote
 
     if is_remote(state):
-        from ripieno.orchestrator.client.client import Client
+        from ripieno.orchestrator.client.controller_client import Client
 
         return Client(state).runs(MAX_FINISHED_SHOWN, limit=limit)
     runs = _query_controller(state, lambda client: client.runs(MAX_FINISHED_SHOWN, limit=limit)) or ()
@@ -190,9 +190,9 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[Submitted]:
 
 def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[Submitted]:
     """Return the local controller's runs that match conditions, among those whose state only the queue knows."""
-    from ripieno.orchestrator.client.access_file import is_remote
+    from ripieno.orchestrator.client.credentials_file import is_remote
     from ripieno.orchestrator.replay.run_status import get_spec_value
-    from ripieno.orchestrator.spec.stored_specs import parse_stored
+    from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 
     facts = {key: value for key, value in conditions.items() if key in ("status", "name")}
     keys = conditions.keys() - facts.keys()
@@ -223,8 +223,8 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> Submitted |
     The errors of a remote controller are raised, unless the name means a run on this machine.
     """
     if should_ask_controller([run], state):
-        from ripieno.orchestrator.client.access_file import ControllerUnreachable
-        from ripieno.orchestrator.client.client import Client
+        from ripieno.orchestrator.client.controller_client import Client
+        from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
         from ripieno.orchestrator.client.errors import NotSubmitted
 
         try:
@@ -239,11 +239,11 @@ def find_submitted(run: str, state: Path, *, quiet: bool = False) -> Submitted |
 
 def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: bool = False) -> T | None:
     """Query the controller, or return None, with a warning unless there is no controller or no such run."""
-    from ripieno.orchestrator.client.access_file import AccessFileInvalid, ControllerUnreachable, find_access_file
+    from ripieno.orchestrator.client.credentials_file import AccessFileInvalid, ControllerUnreachable, find_access_file
 
     if not find_access_file(state).exists():
         return None
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
     from ripieno.orchestrator.client.errors import NotSubmitted, Refused
 
     try:

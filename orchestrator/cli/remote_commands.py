@@ -8,7 +8,7 @@ from pathlib import Path
 
 import typer
 
-from ripieno.orchestrator.client.access_file import AccessFileInvalid, ControllerUnreachable, is_remote
+from ripieno.orchestrator.client.credentials_file import AccessFileInvalid, ControllerUnreachable, is_remote
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run_anywhere, list_run_folders
 
 
@@ -36,7 +36,7 @@ def forward_if_remote(
 
 def forward(command: str, runs: Sequence[str], options: Sequence[str], state: Path, target: Path | None = None) -> int:
     """Run a command on the controller, print its output, and return its exit code."""
-    from ripieno.orchestrator.client.client import Client
+    from ripieno.orchestrator.client.controller_client import Client
 
     return Client(state).execute(command, runs, options, target, _print_output)
 

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from ripieno.orchestrator.cli.shared_options import RUNS, State
-from ripieno.orchestrator.formatting import format_count
+from ripieno.orchestrator.text_formatting import format_count
 
 Database = Annotated[
     str,
@@ -33,7 +33,7 @@ def replay(
     state: State = RUNS,
 ) -> None:
     """Recompute the recorded scheduling decisions and compare. Exits with 1 if any differs."""
-    from ripieno.orchestrator.controller.queue import Queue
+    from ripieno.orchestrator.controller.run_queue import Queue
     from ripieno.orchestrator.controller.scheduling_log import DecisionLog
     from ripieno.orchestrator.scheduling import POLICIES
 

@@ -13,7 +13,7 @@ from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PAT
 from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
 
 if TYPE_CHECKING:
-    from ripieno.cluster.sessions import Address
+    from ripieno.cluster.worker_connections import Address
 
 
 def _validate_run_name(name: str | None) -> str | None:
@@ -27,7 +27,7 @@ def _validate_run_name(name: str | None) -> str | None:
 
 def parse_address(text: str) -> Address:
     """Parse a HOST:PORT option. Raises typer.BadParameter."""
-    from ripieno.cluster.sessions import Address, AddressInvalid
+    from ripieno.cluster.worker_connections import Address, AddressInvalid
 
     try:
         return Address.from_text(text)
@@ -116,7 +116,7 @@ RUNS = DEFAULT_STATE
 
 def find_run_or_bundle(run: str, state: Path) -> Path:
     """Return the run's folder, like `find_run_anywhere`. A bundle is unpacked to a folder that is removed at exit."""
-    from ripieno.orchestrator.replay.run_bundle import is_bundle, open_bundle
+    from ripieno.orchestrator.replay.run_archive import is_bundle, open_bundle
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 
     if not is_bundle(run):

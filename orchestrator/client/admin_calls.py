@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from ripieno.orchestrator.client.connection import Connection
+from ripieno.orchestrator.client.grpc_connection import Connection
 from ripieno.protos import controller_pb2 as pb
 
 Record = TypeVar("Record", bound=msgspec.Struct)

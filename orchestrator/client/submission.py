@@ -9,13 +9,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from ripieno.orchestrator.environment.packages import list_local_files
+from ripieno.orchestrator.environment.package_installation import list_local_files
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.preflight.validate_spec import check, check_statically, read_source
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.environment import Environment
-from ripieno.orchestrator.storage.code_package import has_untracked_files, pack_folder
+from ripieno.orchestrator.spec.environment_section import Environment
+from ripieno.orchestrator.storage.user_code_archive import has_untracked_files, pack_folder
 from ripieno.orchestrator.tracking.git_commit import get_git_commit
 from ripieno.protos import controller_pb2 as pb
 

@@ -26,13 +26,13 @@ from sqlalchemy import (
     update,
 )
 
-from ripieno.cluster.certificates.pinned_key import remove_expiry
-from ripieno.cluster.sanitize_text import MAX_REASON_CHARS, sanitize_text
-from ripieno.cluster.sessions.self_signed_certificate import make_certificate
+from ripieno.cluster.certificates.public_key_pinning import remove_expiry
+from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
+from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 from ripieno.orchestrator.client.admin_calls import AuditEntry
-from ripieno.orchestrator.client.connection import SERVER_NAME
+from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
 from ripieno.orchestrator.controller.database import SafeString, lock_for_setup
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 
 CACHE_S = 10.0
 """Time for which a token is not looked up again. A revocation through this controller takes effect at once."""

@@ -14,28 +14,28 @@ from typing import NamedTuple, Protocol
 
 import psutil
 
-from ripieno.cluster.child_entry_points import make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import make_pythonpath_env
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
-from ripieno.orchestrator.client.access_file import ENGINE_VARIABLE, FILE
+from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, FILE
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
-from ripieno.orchestrator.controller.queue import Entry, Queue
-from ripieno.orchestrator.controller.submissions import make_submission_environment
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_submission import make_submission_environment
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
-from ripieno.orchestrator.spec.stored_specs import upgrade
+from ripieno.orchestrator.spec.stored_spec_loading import upgrade
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.storage.permissions import private_files
+from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
-from ripieno.orchestrator.workers.hash_seed import get_hash_seed
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES as WORKERS
 from ripieno.orchestrator.workers.ray_prestart import build_base_environment
-from ripieno.orchestrator.workers.resources import NODES_VARIABLE
+from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
 
 STARTED_S = 0.02  # tolerance when comparing process creation times
 
@@ -45,8 +45,8 @@ MODULES = (
     *WORKERS,
     "ripieno.orchestrator.cli.foreground_run",
     "ripieno.orchestrator.preflight.dry_run",
-    "ripieno.orchestrator.running.launch",
-    "ripieno.orchestrator.tracking.logged_model",
+    "ripieno.orchestrator.running.start_and_resume",
+    "ripieno.orchestrator.tracking.mlflow_logged_model",
     "mlflow.store.tracking.sqlalchemy_store",
     "matplotlib.figure",
 )

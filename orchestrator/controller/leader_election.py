@@ -13,7 +13,7 @@ from sqlalchemy import Connection, func, select, text
 
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.orchestrator.controller.database import SILENCE_MS, QueueUnusable
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 
 LOCK_KEY = 0x72697069656E6F
 """Key of the PostgreSQL advisory lock. A database holds one queue."""

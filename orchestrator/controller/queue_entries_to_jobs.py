@@ -10,7 +10,7 @@ from msgspec import structs
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
 from ripieno.orchestrator.controller.node_pools import match_pools
-from ripieno.orchestrator.controller.queue import Entry
+from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Job
 from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
 

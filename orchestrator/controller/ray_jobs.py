@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from ripieno.cluster.child_entry_points import make_python_command
+from ripieno.cluster.child_process_entry_points import make_python_command
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import RayJobs
 from ripieno.orchestrator.controller.engine_processes import LocalEngines, Process, get_log_path
-from ripieno.orchestrator.controller.queue import Entry
+from ripieno.orchestrator.controller.run_queue import Entry
 
 MEMORY_BYTES = 1 << 30
 """Memory reserved per engine, which makes Ray spread them."""

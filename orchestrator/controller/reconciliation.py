@@ -12,7 +12,7 @@ from typing import NamedTuple
 import structlog
 from msgspec import structs
 
-from ripieno.cluster.sanitize_text import MAX_REASON_CHARS, sanitize_text
+from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.account_limits import MONTH_S, NO_LIMITS, Limits, apply_guarantees
@@ -28,7 +28,7 @@ from ripieno.orchestrator.controller.node_pools import (
     get_resource_kind,
     match_pools,
 )
-from ripieno.orchestrator.controller.queue import Entry, Queue
+from ripieno.orchestrator.controller.operator_settings import Maintenance, TeamPolicy, load_setting
 from ripieno.orchestrator.controller.queue_entries_to_jobs import (
     FreeCapacity,
     JobFactory,
@@ -39,9 +39,9 @@ from ripieno.orchestrator.controller.queue_entries_to_jobs import (
     limit_job,
     list_size_options,
 )
+from ripieno.orchestrator.controller.resource_usage_accounting import build_usage_record, sum_usage_h
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
-from ripieno.orchestrator.controller.team_policy import Maintenance, TeamPolicy, load_setting
-from ripieno.orchestrator.controller.usage import build_usage_record, sum_usage_h
 from ripieno.orchestrator.controller.waiting_reasons import explain_wait
 from ripieno.orchestrator.controller.webhooks import build_notifications
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Policy, State, apply_quotas, sort_by_precedence

@@ -8,8 +8,12 @@ from typing import NamedTuple
 
 from ripieno.orchestrator.controller.node_pools import get_cpu_pool, make_pool_name
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stages import extract_stage
-from ripieno.orchestrator.workers.resources import AGGREGATOR_NEEDS, get_worker_resources, list_initial_resources
+from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
+from ripieno.orchestrator.workers.resource_reservations import (
+    AGGREGATOR_NEEDS,
+    get_worker_resources,
+    list_initial_resources,
+)
 
 
 @lru_cache(maxsize=1024)

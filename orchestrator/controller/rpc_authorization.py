@@ -15,13 +15,13 @@ from urllib.parse import unquote
 import grpc
 import structlog
 
-from ripieno.cluster.sanitize_text import sanitize_text
-from ripieno.orchestrator.client.connection import PROTOCOL, PROTOCOL_KEY, RATE_LIMIT_KEY, USER
+from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.errors import NotSubmitted, Refused
+from ripieno.orchestrator.client.grpc_connection import PROTOCOL, PROTOCOL_KEY, RATE_LIMIT_KEY, USER
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue import Entry, Queue
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.protos.controller_pb2_grpc import ControllerServicer
 

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import structlog
 
-from ripieno.orchestrator.client.access_file import FILE
+from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.controller.auth import UserStore
-from ripieno.orchestrator.controller.code_packages import NAME, PACKAGES, Packages
 from ripieno.orchestrator.controller.engine_processes import get_log_path, get_refusal_path, get_spec_path
-from ripieno.orchestrator.controller.queue import Entry, Queue
-from ripieno.orchestrator.controller.submissions import get_submission_path
-from ripieno.orchestrator.controller.team_policy import TeamPolicy, load_setting
-from ripieno.orchestrator.deletion import KnownRun, RunGraph, empty_trash, find_obstacles, move_to_trash
+from ripieno.orchestrator.controller.operator_settings import TeamPolicy, load_setting
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_submission import get_submission_path
+from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
 from ripieno.orchestrator.errors import RipienoError
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.run_deletion import KnownRun, RunGraph, empty_trash, find_obstacles, move_to_trash
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
 DAY_S = 24 * 3600.0

@@ -10,7 +10,7 @@ from zlib import compress, decompress
 import msgspec
 from sqlalchemy import Column, Double, Integer, LargeBinary, MetaData, String, Table, delete, func, insert, select
 
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.scheduling import POLICIES, Gpus, Policy, State
 
 MAX_DECISIONS = 10_000

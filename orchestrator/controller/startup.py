@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
 from ripieno.orchestrator.controller.account_limits import Limits
-from ripieno.orchestrator.controller.admission import AdmissionRules
+from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.cluster_capacity import (
     Capacity,
     check_ray_reachable,
@@ -22,9 +22,9 @@ from ripieno.orchestrator.controller.engine_processes import LocalEngines, start
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import serve
-from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.controller.ray_jobs import RayJobEngines
 from ripieno.orchestrator.controller.reconciliation import Controller
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.scheduling import POLICIES
 

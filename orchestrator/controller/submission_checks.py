@@ -13,10 +13,10 @@ from typing import Any
 
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.errors import RunExists
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stages import list_stage_names
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ripieno.orchestrator.controller.node_pools import describe_pool
-from ripieno.orchestrator.controller.queue import Entry
+from ripieno.orchestrator.controller.run_queue import Entry
 
 EXACT_POSITIONS = 100
 """Queue positions beyond this are not shown, or every start would rewrite the reason of every waiting run."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import ANY, CONTROL, OPTIONAL, PREPARE, Cause, Counts, Failure
+from ripieno.orchestrator.core.event_and_action_types import ANY, CONTROL, OPTIONAL, PREPARE, Cause, Counts, Failure
 from ripieno.orchestrator.core.work_placement import Attempt
 
 

@@ -8,8 +8,8 @@ from math import inf
 
 import msgspec
 
-from ripieno.orchestrator.core.interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.core.event_and_action_types import (
     ANY,
     CONTROL,
     NO_ACTIONS,
@@ -24,12 +24,12 @@ from ripieno.orchestrator.core.records import (
     Work,
     WorkerAvailability,
 )
-from ripieno.orchestrator.core.result_handling import fail_unplaceable, handle_result
 from ripieno.orchestrator.core.retry_policy import FailureTracker
-from ripieno.orchestrator.core.rounds import accept_work, close, settle_rounds
-from ripieno.orchestrator.core.state import State
+from ripieno.orchestrator.core.round_lifecycle import accept_work, close, settle_rounds
+from ripieno.orchestrator.core.state_machine_state import State
 from ripieno.orchestrator.core.work_placement import Attempt
 from ripieno.orchestrator.core.worker_membership import check_missing_workers, join, leave
+from ripieno.orchestrator.core.worker_result_handling import fail_unplaceable, handle_result
 
 STALLED = "the run is stalled: it is unfinished, but no work is running and its algorithm requests no more"
 DIGITS = 16  # hex digits of the decision hash

@@ -7,7 +7,17 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.records import ANY, CONTROL, PREPARE, WORKER, Assignment, Joined, Late, Place, Work
+from ripieno.orchestrator.core.event_and_action_types import (
+    ANY,
+    CONTROL,
+    PREPARE,
+    WORKER,
+    Assignment,
+    Joined,
+    Late,
+    Place,
+    Work,
+)
 
 PINNED = ""  # key of the queue for work pinned to one worker
 

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Mapping
 from math import inf
 
-from ripieno.orchestrator.core.records import PREPARE, WORKER, Counts, Joined, Json, Left, Place, Work
-from ripieno.orchestrator.core.state import ROUND_TRIPS, State
+from ripieno.orchestrator.core.event_and_action_types import PREPARE, WORKER, Counts, Joined, Json, Left, Place, Work
+from ripieno.orchestrator.core.state_machine_state import ROUND_TRIPS, State
 from ripieno.orchestrator.core.work_placement import Attempt
 
 GRACE_S = 30.0  # how long to wait for all expected workers after the first is ready

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ripieno.cluster.redaction import SECRETS_ENV
+from ripieno.cluster.secret_redaction import SECRETS_ENV
 from ripieno.orchestrator.errors import BadInput
 
 SECRETS_FILE_ENV = "RIPIENO_SECRETS_FILE"
@@ -49,7 +49,7 @@ def _list_values(data: object) -> Sequence[str]:
 def load_secrets_file() -> None:
     """Move the secrets that a controller stored for this process into its environment, and hide them in its output."""
     if file := os.environ.pop(SECRETS_FILE_ENV, ""):
-        from ripieno.cluster.output import redact_own_output
+        from ripieno.cluster.log_streaming import redact_own_output
 
         secrets = json.loads(Path(file).read_bytes())["secrets"]
         os.environ.update({**secrets, SECRETS_ENV: ",".join(secrets)})

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.records import CONTROL, WORKER, Actions, Counts, EventBatch, Joined, Left
+from ripieno.orchestrator.core.event_and_action_types import CONTROL, WORKER, Actions, Counts, EventBatch, Joined, Left
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
-from ripieno.orchestrator.strategies.worker_metrics import HOOK_PREFIXES
-from ripieno.orchestrator.summary.result_classifier import ResultClassifier, Verdict
+from ripieno.orchestrator.strategies.worker_metric_aggregation import HOOK_PREFIXES
+from ripieno.orchestrator.summary.late_result_detection import ResultClassifier, Verdict
 
 CELLS = 240
 """Maximum number of cells. After a few seconds, more than half of them are in use."""

@@ -12,7 +12,7 @@ from markupsafe import Markup
 from ripieno.orchestrator.html_report.chart_data import read_history
 from ripieno.orchestrator.html_report.html_templates import HERE, encode_script_json, load_templates
 from ripieno.orchestrator.html_report.plotly_figure import convert_chart
-from ripieno.orchestrator.html_report.run_content import (
+from ripieno.orchestrator.html_report.run_charts_and_metrics import (
     build_run_charts,
     chart_learning,
     collect_details,

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import structlog
 
-from ripieno.cluster.sanitize_text import sanitize_text
+from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.file_store import Storage

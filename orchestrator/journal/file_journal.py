@@ -13,11 +13,11 @@ from typing import NamedTuple
 import structlog
 
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.codec import encode
 from ripieno.orchestrator.journal.lock import JournalLock, Lease
 from ripieno.orchestrator.journal.reader import JournalReader, get_compressed_path, get_segment_path, list_segments
+from ripieno.orchestrator.journal.record_serialization import encode
 from ripieno.orchestrator.journal.records import Record
-from ripieno.orchestrator.journal.segment_format import Header, SegmentReader, encode_frame, encode_header
+from ripieno.orchestrator.journal.segment_file_format import Header, SegmentReader, encode_frame, encode_header
 from ripieno.orchestrator.storage.atomic_write import write_durably
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 
 from ripieno.orchestrator.errors import JournalDamaged
-from ripieno.orchestrator.journal.codec import decode
+from ripieno.orchestrator.journal.record_serialization import decode
 from ripieno.orchestrator.journal.records import Record, Started
-from ripieno.orchestrator.journal.segment_format import (
+from ripieno.orchestrator.journal.segment_file_format import (
     FIRST_RELEASE,
     MAX_HEADER_BYTES,
     Header,

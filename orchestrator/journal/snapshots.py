@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 import structlog
 
-from ripieno.orchestrator.core.interfaces import Journal
-from ripieno.orchestrator.core.records import Json, Ref, RoundTrip
-from ripieno.orchestrator.core.state import ROUND_TRIPS
+from ripieno.orchestrator.core.engine_interfaces import Journal
+from ripieno.orchestrator.core.event_and_action_types import Json, Ref, RoundTrip
+from ripieno.orchestrator.core.state_machine_state import ROUND_TRIPS
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Snapshot

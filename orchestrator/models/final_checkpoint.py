@@ -5,15 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ripieno.orchestrator.core.records import Ref
+from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import ValueMissing
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.snapshots import Snapshots
-from ripieno.orchestrator.models.model_references import SourceMissing
+from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
-from ripieno.orchestrator.values.persistent_store import PersistedValues
+from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.trainers import Tensors, decode
 
 

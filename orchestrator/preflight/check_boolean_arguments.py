@@ -12,18 +12,18 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from ripieno.orchestrator.searching.space import Choice
+from ripieno.orchestrator.searching.search_space import Choice
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
-from ripieno.orchestrator.spec.merge import SourceFile
-from ripieno.orchestrator.spec.search import Search
+from ripieno.orchestrator.spec.merge_section import SourceFile
+from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import Optimizer, Section
 from ripieno.orchestrator.spec.top_level import Spec
-from ripieno.orchestrator.spec.train import Schedule
+from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, format_value, reject
 from ripieno.trainers import Task
 from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.optimizing.lr_schedules import NESTED_OPTION, resolve_scheduler
-from ripieno.trainers.optimizing.optimizers import resolve_class
+from ripieno.trainers.optimizing.optimizer_construction import resolve_class
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.lightning import LightningTask
 

@@ -15,13 +15,13 @@ from msgspec import structs
 from pydantic import ValidationError
 
 from ripieno.orchestrator.errors import BadInput, StorageInvalid
-from ripieno.orchestrator.formatting import did_you_mean
-from ripieno.orchestrator.preflight.unexpected_errors import run_guarded
-from ripieno.orchestrator.spec.stages import UNFINISHED, extract_stage, preview_stage, resolve_stage
+from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
+from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, extract_stage, preview_stage, resolve_stage
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.storage.run_folder import MAX_SHARED_ROOT_BYTES, SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store
 from ripieno.orchestrator.user_code.callback_loading import check_callbacks
 from ripieno.orchestrator.verbs.registry import get_verb
@@ -80,7 +80,7 @@ def check_without_task(spec: Spec) -> Sequence[Violation]:
 
 def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True) -> Iterator[Violation]:
     """Check every stage. The dry run follows only if all tasks load and accept their model arguments."""
-    from ripieno.orchestrator.models.previous_stage import map_previous_files
+    from ripieno.orchestrator.models.previous_stage_files import map_previous_files
     from ripieno.orchestrator.preflight.check_boolean_arguments import check_booleans
     from ripieno.orchestrator.preflight.check_step_hooks import check_sparse_sources
     from ripieno.orchestrator.preflight.dry_run import dry_run_stages
@@ -151,7 +151,7 @@ def _check_merge_inputs(spec: Spec, number: int) -> Iterator[Violation]:
         return
     if not number or (merge := extract_stage(spec, number).merge) is None or merge.sources or merge.parents is not None:
         return
-    from ripieno.orchestrator.models.merge_inputs import validate_source_count
+    from ripieno.orchestrator.models.merge_input_validation import validate_source_count
 
     after = resolve_stage(spec, number, "", {}).merge
     assert after is not None
@@ -259,7 +259,7 @@ def check_serve(spec: Spec) -> Iterator[Violation]:
     """Check the server's configuration. Binding the address is checked separately."""
     from ripieno.cluster.certificates import CertificateInvalid, load_server
     from ripieno.cluster.certificates.name_validation import check_site_name
-    from ripieno.cluster.sessions.address import Address, AddressInvalid
+    from ripieno.cluster.worker_connections.address_parsing import Address, AddressInvalid
 
     serve = spec.serve
     if serve is None:
@@ -289,7 +289,7 @@ def check_deepspeed_config(spec: Spec) -> Iterator[Violation]:
         yield reject((*keys, "zero_optimization"), "must be a mapping, such as {stage: 2}.")
         return
     with redirect_stdout(io.StringIO()):  # DeepSpeed logs its choice of accelerator
-        from ripieno.trainers.distributed.deepspeed_import import deepspeed
+        from ripieno.trainers.distributed.deepspeed_import_without_mlflow import deepspeed
 
     config = build_deepspeed_config(options.model_dump(), None, "")
     zero = deepspeed.runtime.zero.config.DeepSpeedZeroConfig.__name__

@@ -5,16 +5,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
-from ripieno.orchestrator.models.merge_inputs import find_merge_inputs, get_common_arguments
-from ripieno.orchestrator.spec.gradient_exchange import choose_exchange
+from ripieno.orchestrator.models.merge_input_validation import find_merge_inputs, get_common_arguments
+from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
 from ripieno.orchestrator.spec.top_level import Spec, Stage
 from ripieno.orchestrator.spec.validation.performance_options import find_hook_conflict
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.trainers import Context, Task
 from ripieno.trainers.errors import HookInvalid
-from ripieno.trainers.hooks.parameter_selection import select_parameters
+from ripieno.trainers.hooks.hook_parameter_selection import select_parameters
 from ripieno.trainers.hooks.task_hooks import has_hook, overrides
-from ripieno.trainers.tasks.step import HOOK_ARGUMENTS
+from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS
 
 DENSE = 0.99
 """A tensor with a larger fraction of nonzero elements has not been pruned."""

@@ -10,21 +10,21 @@ from typing import NamedTuple
 
 import torch
 
-from ripieno.orchestrator.formatting import did_you_mean
 from ripieno.orchestrator.preflight.check_step_hooks import check_hook_support
 from ripieno.orchestrator.searching.trial_score import infer_direction
-from ripieno.orchestrator.spec.stages import UNFINISHED, fill_stage_inputs, preview_stage
+from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, fill_stage_inputs, preview_stage
 from ripieno.orchestrator.spec.top_level import Spec
-from ripieno.orchestrator.spec.validation.stages import infer_output_model
+from ripieno.orchestrator.spec.validation.multi_stage_rules import infer_output_model
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
+from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.verbs.common.check_optimizer import find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
 from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import COSTS, SECONDS
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import COSTS, SECONDS
 from ripieno.trainers import Context, Split
 from ripieno.trainers.dry_run import DryRunPlan, Finding, FindingTopic, describe_user_error, run_dry_run
 from ripieno.trainers.errors import WeightsMismatch
-from ripieno.trainers.training.pretrained import load_pretrained
+from ripieno.trainers.training.pretrained_weight_loading import load_pretrained
 
 TASK: Keys = ("task",)
 
@@ -51,7 +51,7 @@ def dry_run_stages(spec: Spec, contexts: Mapping[str, Context], gpu: torch.devic
 
     A stage whose workers have GPUs uses `gpu`. Without one, its exceptions are only logged as warnings.
 
-    Cost: see `trainers.dry_run.run`.
+    Cost: see `trainers.dry_run.dry_run_driver`.
     """
     faulty: set[str] = set()
     for number in range(len(spec.then) + 1):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ripieno.orchestrator.spec.stages import resolve_stage
+from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.top_level import VERBS, Spec
+from ripieno.orchestrator.spec.validation.multi_stage_rules import validate_chain, validate_previous
 from ripieno.orchestrator.spec.validation.performance_options import validate_compute
-from ripieno.orchestrator.spec.validation.shared_sections import (
+from ripieno.orchestrator.spec.validation.shared_section_rules import (
     locate_max_workers,
     validate_environment,
     validate_registered_name,
@@ -15,7 +16,6 @@ from ripieno.orchestrator.spec.validation.shared_sections import (
     validate_serve,
     validate_workers,
 )
-from ripieno.orchestrator.spec.validation.stages import validate_chain, validate_previous
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.verbs.registry import get_verb
 

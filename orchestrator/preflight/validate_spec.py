@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.environment.activation import activate_environment
+from ripieno.orchestrator.environment.environment_activation import activate_environment
 from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code
-from ripieno.orchestrator.preflight.check_in_other_process import check_in_child, check_on_worker
+from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
-from ripieno.orchestrator.preflight.unexpected_errors import run_guarded
-from ripieno.orchestrator.spec.field_errors import validate_fields
+from ripieno.orchestrator.preflight.user_code_checks import check_in_child, check_on_worker
+from ripieno.orchestrator.spec.field_error_messages import validate_fields
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, Violation, collapse_lines
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file

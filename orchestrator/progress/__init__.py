@@ -10,10 +10,10 @@ from typing import TextIO
 from rich.console import Console, RenderableType
 from rich.live import Live
 
-from ripieno.orchestrator.progress import jsonl, plain_log, terminal
+from ripieno.orchestrator.progress import json_lines_output, plain_text_output, terminal_display
 from ripieno.orchestrator.progress.live_view import ProgressUpdate, View
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker, WorkerStatus
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 
 __all__ = [
     "Frame",
@@ -37,7 +37,7 @@ def open_terminal_view(console: Console, title: Callable[[], str], goal: Goal) -
     with open_block_view(console) as show:
 
         def draw(frame: Frame, updates: Sequence[ProgressUpdate]) -> None:
-            show(terminal.render_frame(title(), frame))
+            show(terminal_display.render_frame(title(), frame))
 
         with View(goal, draw, TERMINAL_EVERY_S) as view:
             yield view
@@ -57,8 +57,8 @@ def open_plain_view(out: TextIO, goal: Goal) -> Iterator[View]:
 
     def draw(frame: Frame, updates: Sequence[ProgressUpdate]) -> None:
         nonlocal previous
-        if (state := plain_log.format_state(frame)) != previous:
-            print(plain_log.format_line(frame), file=out, flush=True)
+        if (state := plain_text_output.format_state(frame)) != previous:
+            print(plain_text_output.format_line(frame), file=out, flush=True)
             previous = state
 
     with View(goal, draw, PLAIN_EVERY_S) as view:
@@ -70,7 +70,7 @@ def open_json_view(out: TextIO, goal: Goal) -> Iterator[View]:
     """Print a JSON object for each metrics row and each quorum decision."""
 
     def draw(frame: Frame, updates: Sequence[ProgressUpdate]) -> None:
-        out.writelines(f"{line}\n" for line in jsonl.encode_events(updates))
+        out.writelines(f"{line}\n" for line in json_lines_output.encode_events(updates))
         out.flush()
 
     with View(goal, draw, JSON_EVERY_S) as view:

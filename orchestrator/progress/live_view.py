@@ -11,9 +11,9 @@ from typing import Self, TypeAlias
 
 import structlog
 
-from ripieno.orchestrator.core.records import Actions, DecisionRecord, EventBatch, Row
+from ripieno.orchestrator.core.event_and_action_types import Actions, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 
 ProgressUpdate: TypeAlias = Row | DecisionRecord
 Draw: TypeAlias = Callable[[Frame, Sequence[ProgressUpdate]], None]

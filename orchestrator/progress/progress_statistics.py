@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     HOST,
     NO_ACTIONS,
     WORKER,
@@ -19,9 +19,9 @@ from ripieno.orchestrator.core.records import (
     Left,
     Row,
 )
-from ripieno.orchestrator.strategies.progress_target import Goal
-from ripieno.orchestrator.summary.outcome import MAX_WORKERS_SHOWN
-from ripieno.orchestrator.summary.result_classifier import Answer, ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.summary.late_result_detection import Answer, ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 
 WINDOW_S = 10.0
 """Averaging window for rates. It covers at least one round or, without rounds, one result per worker."""

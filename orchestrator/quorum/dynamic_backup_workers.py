@@ -13,13 +13,13 @@ from typing import Annotated, Any, ClassVar, Literal, NamedTuple, cast
 
 from msgspec import Meta
 
-from ripieno.orchestrator.core.records import Decision, Evidence, Json
-from ripieno.orchestrator.quorum.contention_detection import Contention
-from ripieno.orchestrator.quorum.gradient_noise import estimate_variance
-from ripieno.orchestrator.quorum.requirements import Need
+from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence, Json
+from ripieno.orchestrator.quorum.gradient_noise_estimation import estimate_variance
+from ripieno.orchestrator.quorum.gradient_step_statistics import Step, read_step
+from ripieno.orchestrator.quorum.quorum_config_requirements import Need
+from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 from ripieno.orchestrator.quorum.round_time_monte_carlo import estimate_round_times
-from ripieno.orchestrator.quorum.round_times import RoundTimes
-from ripieno.orchestrator.quorum.step_statistics import Step, read_step
+from ripieno.orchestrator.quorum.worker_contention_detection import Contention
 
 SMOOTHED = 30
 PLATEAU = 60

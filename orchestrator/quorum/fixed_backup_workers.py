@@ -7,8 +7,8 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.orchestrator.core.records import Decision, Evidence
-from ripieno.orchestrator.quorum.requirements import Need
+from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence
+from ripieno.orchestrator.quorum.quorum_config_requirements import Need
 
 
 @dataclass(frozen=True, slots=True)

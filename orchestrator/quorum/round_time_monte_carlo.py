@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ripieno.orchestrator.core.records import Evidence, RoundTrip
-from ripieno.orchestrator.quorum.round_times import NO_TAIL, RoundTimes, Tail, choose_k_grid, estimate_tail
+from ripieno.orchestrator.core.event_and_action_types import Evidence, RoundTrip
+from ripieno.orchestrator.quorum.round_time_estimates import NO_TAIL, RoundTimes, Tail, choose_k_grid, estimate_tail
 
 EVERY_K_UP_TO = 64
 GRID = 16

@@ -6,7 +6,7 @@ from math import isclose
 
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.retry_policy import FINGERPRINT, FINGERPRINT_TOLERANCE
-from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Split
 
 

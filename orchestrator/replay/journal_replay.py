@@ -7,16 +7,24 @@ from contextlib import suppress
 from pathlib import Path
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.interfaces import Journal, Observer, Values
-from ripieno.orchestrator.core.records import NO_ACTIONS, Actions, ClosedRound, DecisionRecord, EventBatch, Json, Row
+from ripieno.orchestrator.core.engine_interfaces import Journal, Observer, Values
+from ripieno.orchestrator.core.event_and_action_types import (
+    NO_ACTIONS,
+    Actions,
+    ClosedRound,
+    DecisionRecord,
+    EventBatch,
+    Json,
+    Row,
+)
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.journal.snapshots import RestorePoint, from_json
-from ripieno.orchestrator.replay.recompute_lost_values import Lineage
-from ripieno.orchestrator.replay.recorded_run import read_replayable
+from ripieno.orchestrator.replay.lost_tensor_recomputation import Lineage
+from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.values.garbage_collection_roots import iter_unfinished_work
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import iter_unfinished_work
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 

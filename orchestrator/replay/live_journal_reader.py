@@ -8,12 +8,12 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from ripieno.orchestrator.core.interfaces import Observer
-from ripieno.orchestrator.core.records import Actions, EventBatch, Result, Row
+from ripieno.orchestrator.core.engine_interfaces import Observer
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Result, Row
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.replay.journal_replay import replay_batch
-from ripieno.orchestrator.replay.recorded_run import RecordedRun
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 

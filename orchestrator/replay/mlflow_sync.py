@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from ripieno.orchestrator.environment.activation import activate_for_reading
+from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
-from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_run
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.permissions import private_files
+from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport, load_final
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.user_code.working_folder import use_original_directory

@@ -9,11 +9,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.replay.recorded_run import find_model_folder, list_stage_folders
+from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, list_stage_folders
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
-from ripieno.orchestrator.summary.model_integrity import verify_model_file
+from ripieno.orchestrator.summary.model_hash_verification import verify_model_file
 
 
 class NotDownloaded(BadInput):
@@ -50,7 +50,7 @@ def download(source: str, state: Path, folder: Path, *, link: bool = False) -> N
 
 
 def _fetch_model(source: str, state: Path) -> Mapping[Path, Path]:
-    from ripieno.orchestrator.models.model_references import find_models  # imports torch
+    from ripieno.orchestrator.models.model_reference_resolution import find_models  # imports torch
 
     uri = os.environ.get("MLFLOW_TRACKING_URI") or Spec().tracking_uri(state)
     return {RunFolder(Path()).model: find_models(source, state, uri)[0].path}

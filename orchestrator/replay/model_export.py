@@ -7,13 +7,13 @@ from shutil import move, rmtree
 
 from torch import nn
 
-from ripieno.orchestrator.environment.activation import activate_for_reading
+from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.models.model_references import find_models
-from ripieno.orchestrator.replay.recorded_run import find_model_folder, list_stage_folders, read_run
+from ripieno.orchestrator.models.model_reference_resolution import find_models
+from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, list_stage_folders, read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Task
 from ripieno.trainers.tasks.huggingface_export import save_pretrained

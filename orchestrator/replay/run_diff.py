@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.records import Json
+from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.replay.run_status import read_status
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 
 
 class Difference(NamedTuple):

@@ -17,9 +17,9 @@ from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import get_start_time_s, list_run_folders
 from ripieno.orchestrator.storage.uris import redact_credentials, redact_spec
-from ripieno.orchestrator.summary.model_integrity import are_models_unchanged, read_end_record
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.summary.outcome_file import load_outcome_at
+from ripieno.orchestrator.summary.model_hash_verification import are_models_unchanged, read_end_record
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome_at
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 
 
 @dataclass(frozen=True, slots=True)

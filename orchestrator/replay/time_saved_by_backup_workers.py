@@ -7,19 +7,19 @@ from dataclasses import dataclass
 from math import ceil
 from statistics import median
 
-from ripieno.orchestrator.core.interfaces import Quorum
-from ripieno.orchestrator.core.records import Decision, Evidence, Ref, Work
-from ripieno.orchestrator.pools.event_loop import run_event_loop
-from ripieno.orchestrator.pools.executor_interface import Execute
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, Trace
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.core.engine_interfaces import Quorum
+from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence, Ref, Work
 from ripieno.orchestrator.quorum import Need, make_quorum
-from ripieno.orchestrator.quorum.round_times import Tail, read_overlap
+from ripieno.orchestrator.quorum.round_time_estimates import Tail, read_overlap
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.simulation_variants import replace_train_options, strip_metric_options
-from ripieno.orchestrator.summary.outcome import TimeSaved
+from ripieno.orchestrator.spec.specs_for_simulation import replace_train_options, strip_metric_options
+from ripieno.orchestrator.summary.run_outcome_types import TimeSaved
 from ripieno.orchestrator.summary.worker_timings import Timings
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, Trace
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 
 MAX_SIMULATED_STEPS = 10_000
 

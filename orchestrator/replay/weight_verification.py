@@ -15,39 +15,39 @@ from tempfile import TemporaryDirectory
 
 from ripieno.cluster.gpus_and_address import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.interfaces import Values
-from ripieno.orchestrator.core.records import DEVICE, WORKER, Actions, EventBatch, Joined, Ref, Work
-from ripieno.orchestrator.environment.activation import activate_for_reading
+from ripieno.orchestrator.core.engine_interfaces import Values
+from ripieno.orchestrator.core.event_and_action_types import DEVICE, WORKER, Actions, EventBatch, Joined, Ref, Work
+from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import NoPlace, RipienoError
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.models.streaming_merge import build_merge_plan, compute_merge_digest
-from ripieno.orchestrator.pools.executor_interface import Execute
+from ripieno.orchestrator.models.streaming_merge_plan import build_merge_plan, compute_merge_digest
 from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, register_checksums
-from ripieno.orchestrator.replay.recompute_lost_values import Lineage
-from ripieno.orchestrator.replay.recorded_run import (
+from ripieno.orchestrator.replay.lost_tensor_recomputation import Lineage
+from ripieno.orchestrator.replay.stored_run_reader import (
     find_model_folder,
     list_stage_folders,
     read_replayable,
     require_folders,
 )
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_specs import parse_stored
-from ripieno.orchestrator.spec.trainer import count_ranks
+from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
-from ripieno.orchestrator.summary.outcome import Replayed
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_types import Replayed
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.user_code.working_folder import use_original_directory
-from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.values.persistent_store import PersistedValues
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.predict.strategy import Prediction
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.hash_seed import ensure_hash_seed
-from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.orchestrator.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.workers.python_hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.trainers import find_changed_sources, fingerprint
 from ripieno.trainers.devices import find_accelerator, get_device_name

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
 
-from ripieno.orchestrator.models.model_references import MLFLOW
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun
+from ripieno.orchestrator.models.model_reference_resolution import MLFLOW
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking import ParentRun

@@ -12,7 +12,7 @@ import pyarrow as pa
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.chart_types import TIME, Chart, Series, build_band, classify_values
 from ripieno.orchestrator.result_files.png_charts import draw_charts
-from ripieno.orchestrator.summary.outcome import WorkerStats
+from ripieno.orchestrator.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.summary.run_statistics import Summary
 
 MAX_POINTS, MAX_WORKERS = 400, 24

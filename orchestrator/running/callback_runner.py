@@ -7,11 +7,11 @@ import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from ripieno.cluster.sanitize_text import MAX_REASON_CHARS, sanitize_text
-from ripieno.orchestrator.core.records import Actions, EventBatch
-from ripieno.orchestrator.running.open_run_storage import OpenRun
-from ripieno.orchestrator.running.outcome_reporting import RunEnd
-from ripieno.orchestrator.storage.user_log import UserLog
+from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.running.final_status_reporting import RunEnd
+from ripieno.orchestrator.running.run_storage_handles import OpenRun
+from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle
 from ripieno.orchestrator.user_code.callback_loading import load_callback

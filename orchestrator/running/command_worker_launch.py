@@ -11,15 +11,15 @@ import msgspec
 import structlog
 
 from ripieno.cluster.launchers import Member
-from ripieno.cluster.sessions import SessionCredentials
-from ripieno.orchestrator.core.records import WORKER
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.orchestrator.core.event_and_action_types import WORKER
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from ripieno.orchestrator.workers.command_environment import SQLITE, CommandSettings
 from ripieno.orchestrator.workers.command_worker import ENTRY
-from ripieno.orchestrator.workers.resources import get_worker_resources
+from ripieno.orchestrator.workers.resource_reservations import get_worker_resources
 
 MLFLOW_WAIT_S = 45.0
 """Longest wait for the MLflow run, whose ID the command needs when it starts."""

@@ -16,39 +16,39 @@ from unittest.mock import patch
 
 import msgspec
 
-from ripieno.cluster.sessions import SessionCredentials
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.interfaces import Observer, Pool
-from ripieno.orchestrator.core.records import ADDRESS, FIND_PORT, PREPARE, Cause, Failure, Ref, Work
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.orchestrator.core.engine_interfaces import Observer, Pool
+from ripieno.orchestrator.core.event_and_action_types import ADDRESS, FIND_PORT, PREPARE, Cause, Failure, Ref, Work
 from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.pools.executor_interface import Execute, WorkFailed
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
 from ripieno.orchestrator.preflight.validate_spec import SpecInput
-from ripieno.orchestrator.running import lifecycle
+from ripieno.orchestrator.running import run_lifecycle
 from ripieno.orchestrator.running.command_worker_launch import describe_command_members
-from ripieno.orchestrator.running.existing_run import find_existing_run, has_started
-from ripieno.orchestrator.running.launch import RunWrapper, run_unobserved
+from ripieno.orchestrator.running.existing_run_detection import find_existing_run, has_started
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
+from ripieno.orchestrator.running.start_and_resume import RunWrapper, run_unobserved
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stages import preview_stage
+from ripieno.orchestrator.spec.multi_stage_specs import preview_stage
 from ripieno.orchestrator.spec.top_level import OneVerb
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.storage.user_log import UserLog
-from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.storage.user_logged_data import UserLog
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
 from ripieno.orchestrator.user_code.callback_api import Callback
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.workers.command_environment import CommandSettings, build_environments, expand_arguments
-from ripieno.orchestrator.workers.in_process_task import LocalTask
-from ripieno.orchestrator.workers.objective_worker import make_debug_executor
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.workers.task_settings import GPU
-from ripieno.orchestrator.workers.work_execution import classify_error
+from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.run_logging import log_to
 
 _Stage = TypeVar("_Stage", bound=OneVerb)
@@ -133,9 +133,9 @@ def debug_run(
     def run_stage(spec: Spec, run: str | None, parent: str = "") -> Outcome:
         files = RunFolder(Path(spec.state).resolve() / (run or ""))
         if run and (resume or parent) and has_started(files):
-            execute = partial(lifecycle.resume, files.path, spec.resources)
+            execute = partial(run_lifecycle.resume, files.path, spec.resources)
         else:
-            execute = partial(lifecycle.start, spec, name=run, parent=parent)
+            execute = partial(run_lifecycle.start, spec, name=run, parent=parent)
         workers = _InlineWorkers()
 
         def go(observers: Sequence[Observer], stop: Stop) -> Outcome:

@@ -7,21 +7,21 @@ from collections import deque
 from collections.abc import Sequence
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.interfaces import Strategy
-from ripieno.orchestrator.core.records import Row
+from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.errors import RipienoError, RunFailed
 from ripieno.orchestrator.journal.snapshots import RUN_START
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.replay.journal_replay import register_checksums, replay_metric_rows
 from ripieno.orchestrator.result_files.timing_charts import write_timing
+from ripieno.orchestrator.running.final_status_reporting import RunEnd
 from ripieno.orchestrator.running.model_writer import ModelWriter, iter_tensor_pieces
-from ripieno.orchestrator.running.open_run_storage import OpenRun
-from ripieno.orchestrator.running.outcome_reporting import RunEnd
+from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.privacy_report import record_privacy
+from ripieno.orchestrator.verbs.predict.parquet_output import write_predictions
 from ripieno.orchestrator.verbs.predict.strategy import Prediction
-from ripieno.orchestrator.verbs.predict.table import write_predictions
 from ripieno.orchestrator.verbs.registry import FinishedRun
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.trainers import fingerprint
 
 MODEL_SAVED_NOTE = (

@@ -15,21 +15,21 @@ import structlog
 import torch
 from safetensors.torch import save_model
 
-from ripieno.orchestrator.core.records import Ref
+from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import UnsupportedRelease, ValueMissing
 from ripieno.orchestrator.journal.snapshots import Snapshots
-from ripieno.orchestrator.replay.recorded_run import RecordedRun, read_run
-from ripieno.orchestrator.running.existing_run import has_started
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stages import list_stage_names, resolve_stage
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.top_level import BEHAVIOR
+from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.orchestrator.values.persistent_store import PersistedValues
-from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK, read_model_arguments
+from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK, read_model_arguments
 from ripieno.trainers import Tensors, build_model, decode, load_task
 
 WEIGHTS = "last-snapshot.safetensors"

@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
-from ripieno.orchestrator.core.records import AGGREGATOR, PREVIOUS, WORKER, Place, Ref, Work
-from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
-from ripieno.orchestrator.spec.gradient_exchange import has_single_worker
+from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, PREVIOUS, WORKER, Place, Ref, Work
+from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
+from ripieno.orchestrator.spec.gradient_exchange_selection import has_single_worker
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK
+from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
 from ripieno.trainers import Tensors
-from ripieno.trainers.models.reserved_arguments import strip_freeze_patterns
-from ripieno.trainers.operations.model_file import describe_weights, fill_template
+from ripieno.trainers.models.reserved_model_arguments import strip_freeze_patterns
+from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 
 FIRST_WORK_ID = 1 << 40  # beyond those of any strategy

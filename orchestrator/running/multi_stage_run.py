@@ -8,14 +8,13 @@ from pathlib import Path
 from typing import Protocol
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.formatting import format_metric
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.models.previous_stage import resolve_previous
-from ripieno.orchestrator.replay.recorded_run import read_replayable
-from ripieno.orchestrator.running.existing_run import clean_up_failed_start
-from ripieno.orchestrator.running.last_run_reference import resolve_last
-from ripieno.orchestrator.running.outcome_reporting import TRACKER_TIMEOUT_S
+from ripieno.orchestrator.models.previous_stage_files import resolve_previous
+from ripieno.orchestrator.replay.stored_run_reader import read_replayable
+from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
+from ripieno.orchestrator.running.final_status_reporting import TRACKER_TIMEOUT_S
+from ripieno.orchestrator.running.last_run_lookup import resolve_last
 from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
     create_run_folder,
@@ -24,19 +23,20 @@ from ripieno.orchestrator.running.run_folder_creation import (
     get_model_files,
 )
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
-from ripieno.orchestrator.spec.stages import find_model_stage, list_stage_names, resolve_stage
-from ripieno.orchestrator.spec.stored_specs import parse_stored
-from ripieno.orchestrator.storage.permissions import private_files
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.summary.outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.user_code.working_folder import use_original_directory
 from ripieno.orchestrator.verbs.registry import list_used_splits
-from ripieno.orchestrator.workers.in_process_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 
 
 class StageRunner(Protocol):

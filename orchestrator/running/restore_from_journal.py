@@ -8,21 +8,21 @@ from itertools import islice
 import structlog
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import DEVICE, WORKER, Ref, is_resident
+from ripieno.orchestrator.core.event_and_action_types import DEVICE, WORKER, Ref, is_resident
 from ripieno.orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.records import Ended
 from ripieno.orchestrator.journal.snapshots import RestorePoint
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.replay.journal_replay import register_checksums, require_same_decisions, restore
-from ripieno.orchestrator.replay.recompute_lost_values import Recomputation
-from ripieno.orchestrator.running.open_run_storage import OpenRun
+from ripieno.orchestrator.replay.lost_tensor_recomputation import Recomputation
+from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine, end_journal
-from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
+from ripieno.orchestrator.running.run_storage_handles import OpenRun
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.tracking import Tracker
-from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.trainers import find_changed_sources
 

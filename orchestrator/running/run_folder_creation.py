@@ -9,25 +9,25 @@ from pathlib import Path
 import msgspec
 import torch
 
-from ripieno.orchestrator.core.records import Json
+from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
-from ripieno.orchestrator.running.existing_run import clean_up_failed_start, has_started
+from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start, has_started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.uris import join_uri, redact_credentials
-from ripieno.orchestrator.summary.model_integrity import are_models_unchanged
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.model_hash_verification import are_models_unchanged
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking import ModelFiles
 from ripieno.orchestrator.tracking.git_commit import get_code_commit
 from ripieno.orchestrator.user_code.import_path import list_user_folders
-from ripieno.orchestrator.workers.hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.in_process_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.trainers import hash_sources, machine
 

@@ -6,14 +6,14 @@ import json
 import time
 from collections.abc import Mapping, Sequence
 
-from ripieno.orchestrator.core.interfaces import Observer
-from ripieno.orchestrator.core.records import Actions, EventBatch, Row
-from ripieno.orchestrator.models.streaming_merge import build_merge_plan, compute_merge_digest, get_file_digests
-from ripieno.orchestrator.running.open_run_storage import OpenRun
-from ripieno.orchestrator.running.outcome_reporting import RunEnd
+from ripieno.orchestrator.core.engine_interfaces import Observer
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Row
+from ripieno.orchestrator.models.streaming_merge_plan import build_merge_plan, compute_merge_digest, get_file_digests
+from ripieno.orchestrator.running.final_status_reporting import RunEnd
+from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.verbs.merge.results.tables import find_source_lineage
 from ripieno.orchestrator.verbs.registry import Results, get_verb
 from ripieno.trainers.errors import TrainersError

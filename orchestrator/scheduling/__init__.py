@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from ripieno.orchestrator.scheduling.backfill import Backfill
 from ripieno.orchestrator.scheduling.fair_share import apply_quotas, sort_by_precedence
 from ripieno.orchestrator.scheduling.fifo import Fifo
-from ripieno.orchestrator.scheduling.goodput import Goodput
+from ripieno.orchestrator.scheduling.goodput_policy import Goodput
 from ripieno.orchestrator.scheduling.least_attained_service import Las
-from ripieno.orchestrator.scheduling.policy_types import LONG_GPU_S, Gpus, Job, Policy, State
+from ripieno.orchestrator.scheduling.policy_interface import LONG_GPU_S, Gpus, Job, Policy, State
 from ripieno.plugins import Registry
 
 __all__ = [

@@ -12,8 +12,8 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from ripieno.orchestrator.scheduling.fair_share import sort_by_precedence
-from ripieno.orchestrator.scheduling.free_gpus import FreeGpus
-from ripieno.orchestrator.scheduling.policy_types import Gpus, Job, State
+from ripieno.orchestrator.scheduling.free_gpu_allocation import FreeGpus
+from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, State
 
 CYCLE_S = 60.0
 UNIFORM_STEPS = 60  # time grid steps of length CYCLE_S; each later step grows by the factor below

@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from ripieno.orchestrator.scheduling.policy_types import Job, State
+from ripieno.orchestrator.scheduling.policy_interface import Job, State
 
 Ints = NDArray[np.int64]
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ripieno.orchestrator.scheduling.fair_share import sort_by_precedence
-from ripieno.orchestrator.scheduling.free_gpus import FreeGpus
-from ripieno.orchestrator.scheduling.policy_types import Gpus, Job, State
+from ripieno.orchestrator.scheduling.free_gpu_allocation import FreeGpus
+from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, State
 
 
 @dataclass(frozen=True, slots=True)

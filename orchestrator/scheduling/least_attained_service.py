@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from ripieno.orchestrator.scheduling.fair_share import Ints, Precedence
-from ripieno.orchestrator.scheduling.free_gpus import FreeGpus
-from ripieno.orchestrator.scheduling.policy_types import Gpus, Job, State
+from ripieno.orchestrator.scheduling.free_gpu_allocation import FreeGpus
+from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, State
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from random import Random
 from typing import NamedTuple
 
 from ripieno.orchestrator.scheduling.fair_share import compute_fair_shares
-from ripieno.orchestrator.scheduling.policy_types import LONG_GPU_S, Gpus, Job, Policy, State
+from ripieno.orchestrator.scheduling.policy_interface import LONG_GPU_S, Gpus, Job, Policy, State
 
 CYCLE_S = 60.0  # between decisions while jobs are waiting
 START_S = 30.0  # start-up time without progress

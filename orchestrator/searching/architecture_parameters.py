@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from ripieno.orchestrator.core.records import Json
+from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.searching.space_discretization import Category, build_config, cover_options
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 

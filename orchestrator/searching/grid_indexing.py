@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.space import Choice, Domain, Int, Parameter
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Choice, Domain, Int, Parameter
 
 
 def count_combinations(parameters: Sequence[Parameter], values: int) -> int:

@@ -9,9 +9,9 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
-from ripieno.orchestrator.searching.distinct_configurations import sample_uniform
-from ripieno.orchestrator.searching.searcher import Scope, TrialRecord
-from ripieno.orchestrator.searching.space import Config, Space
+from ripieno.orchestrator.searching.duplicate_trial_avoidance import sample_uniform
+from ripieno.orchestrator.searching.search_space import Config, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.trial_score import compute_pareto_front
 
 Startup: TypeAlias = Annotated[

@@ -15,9 +15,9 @@ from optuna.storages import InMemoryStorage
 from optuna.trial import FrozenTrial, Trial, TrialState
 from scipy.special import log_ndtr, ndtr
 
-from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.searcher import TrialRecord
-from ripieno.orchestrator.searching.space import Choice, Config, Float, Parameter, Space
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Choice, Config, Float, Parameter, Space
+from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
 
 optuna.logging.set_verbosity(optuna.logging.ERROR)

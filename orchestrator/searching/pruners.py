@@ -81,7 +81,7 @@ class HalvingPruner:
 
 
 class MedianPruner:
-    """The rule of `searchers.median.Median`, with `interval` and `max_step` in steps."""
+    """The rule of `searchers.median_stopping.Median`, with `interval` and `max_step` in steps."""
 
     def __init__(self, interval: float, compared: int, max_step: float) -> None:
         self._interval, self._compared, self._max_step = interval, compared, max_step

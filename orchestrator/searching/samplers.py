@@ -18,10 +18,10 @@ from ripieno.orchestrator.searching.autohas_policy import (
     Sample,
     is_decision_active,
 )
-from ripieno.orchestrator.searching.distinct_configurations import Sampler, sample_uniform
+from ripieno.orchestrator.searching.duplicate_trial_avoidance import Sampler, sample_uniform
 from ripieno.orchestrator.searching.model_based_sampler import ModelBasedSampler
-from ripieno.orchestrator.searching.searcher import Scope, TrialRecord
-from ripieno.orchestrator.searching.space import Config, Space
+from ripieno.orchestrator.searching.search_space import Config, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.space_discretization import Category, discretize
 from ripieno.orchestrator.searching.unit_cube_encoding import MIDDLE, count_dimensions, decode_point, encode_config
 

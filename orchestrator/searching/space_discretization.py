@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import ceil, log10
 
-from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.space import Choice, Config, Domain, Parameter, Space
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Choice, Config, Domain, Parameter, Space
 
 MIN_GRID_POINTS, POINTS_PER_DECADE = 5, 2  # grid points per range: the minimum, and per decade of a log range
 

@@ -18,9 +18,9 @@ from itertools import combinations
 from math import isfinite
 from typing import Any, NamedTuple, TypeAlias
 
-from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.formatting import did_you_mean
-from ripieno.orchestrator.searching.space import Choice, Domain, Float, Int, Option, Parameter, Space
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Choice, Domain, Float, Int, Option, Parameter, Space
+from ripieno.orchestrator.text_formatting import did_you_mean
 
 Keys: TypeAlias = tuple[str | int, ...]
 """Path to a value in the declaration, such as ("optimizer.lr", "log")."""

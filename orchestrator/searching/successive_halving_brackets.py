@@ -13,8 +13,8 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
-from ripieno.orchestrator.searching.distinct_configurations import Configs, Proposals, Sampler, sample_uniform
-from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment, TrialRecord
+from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals, Sampler, sample_uniform
+from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment, TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
 
 Eta: TypeAlias = Annotated[

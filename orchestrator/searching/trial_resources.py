@@ -8,8 +8,8 @@ from math import ceil
 
 from msgspec import Struct
 
-from ripieno.orchestrator.searching.constraints import evaluate_expression
-from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.searching.search_space_constraints import evaluate_expression
 
 TOLERANCE = 1e-9
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Config
 
 PLAIN = ("batch_size", "clip_norm")
 GROUPS = ("model", "optimizer")

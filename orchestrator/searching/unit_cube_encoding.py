@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.searching.space import Choice, Config, Option, Parameter
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Choice, Config, Option, Parameter
 
 MIDDLE = 0.5
 

@@ -15,8 +15,8 @@ from unicodedata import normalize
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.scheduling.trace_simulation import Arrival
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.tables.column_types import get_problem
-from ripieno.trainers.tables.csv_reader import read_delimited
+from ripieno.trainers.tabular_files.column_types import get_problem
+from ripieno.trainers.tabular_files.csv_reader import read_delimited
 
 T = TypeVar("T")
 

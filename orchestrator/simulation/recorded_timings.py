@@ -5,16 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.pools.latency_models import Latency, Model, Trace
 from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.recorded_run import read_replayable
-from ripieno.orchestrator.simulation.assumptions import CannotSimulate
-from ripieno.orchestrator.simulation.observed_steps import Step, StepRecorder
+from ripieno.orchestrator.replay.stored_run_reader import read_replayable
+from ripieno.orchestrator.simulation.cluster_assumptions import CannotSimulate
+from ripieno.orchestrator.simulation.measured_losses_and_gradients import Step, StepRecorder
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.worker_pools.latency_models import Latency, Model, Trace
 from ripieno.trainers.training.options import StepOptions, encode_options
 
 

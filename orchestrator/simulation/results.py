@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ripieno.orchestrator.simulation.virtual_run import Point, VirtualRun, subsample_points
+from ripieno.orchestrator.simulation.simulated_training_run import Point, VirtualRun, subsample_points
 
 MAX_POINTS = 600  # per row
 

@@ -9,8 +9,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from ripieno.orchestrator.formatting import format_duration, format_metric
 from ripieno.orchestrator.simulation.results import Row, Simulated
+from ripieno.orchestrator.text_formatting import format_duration, format_metric
 
 BARS = "▁▂▃▄▅▆▇█"
 SPARKLINE_WIDTH = 10  # characters in the sparkline of k

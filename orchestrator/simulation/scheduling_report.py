@@ -9,9 +9,9 @@ import numpy as np
 from matplotlib.figure import Figure
 from rich.table import Table
 
-from ripieno.orchestrator.formatting import format_duration
 from ripieno.orchestrator.result_files.chart_types import SERIES
 from ripieno.orchestrator.scheduling.trace_simulation import TraceResult
+from ripieno.orchestrator.text_formatting import format_duration
 
 WIDTH = 110  # table width
 

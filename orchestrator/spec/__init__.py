@@ -1,11 +1,12 @@
 """The spec: its schema, its parser and its validation rules."""
 
-from ripieno.orchestrator.spec.federate import Federate
+from ripieno.orchestrator.spec.federate_section import Federate
+from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.json_schema_lookup import json_schema
-from ripieno.orchestrator.spec.merge import Merge
-from ripieno.orchestrator.spec.predict import Predict
-from ripieno.orchestrator.spec.quorum import Quorum
-from ripieno.orchestrator.spec.search import Search
+from ripieno.orchestrator.spec.merge_section import Merge
+from ripieno.orchestrator.spec.predict_section import Predict
+from ripieno.orchestrator.spec.quorum_options import Quorum
+from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import (
     EveryEpochs,
     EveryRounds,
@@ -20,10 +21,9 @@ from ripieno.orchestrator.spec.shared_sections import (
     Tracking,
     VerbSection,
 )
-from ripieno.orchestrator.spec.site_server import Serve
-from ripieno.orchestrator.spec.stored_specs import load
+from ripieno.orchestrator.spec.stored_spec_loading import load
 from ripieno.orchestrator.spec.top_level import SECTIONS, VERBS, Spec, Stage
-from ripieno.orchestrator.spec.train import Train
+from ripieno.orchestrator.spec.train_section import Train
 from ripieno.orchestrator.spec.validation_errors import Problem, SpecInvalid
 
 __all__ = [

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ripieno.orchestrator.core.records import Json
-from ripieno.orchestrator.spec.sections_from_registries import add_choices
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.spec.generated_component_options import add_choices
 from ripieno.orchestrator.spec.shared_sections import OneOf
-from ripieno.trainers.compression import CODECS
+from ripieno.trainers.gradient_compression import CODECS
 
 
 @add_choices(CODECS)
@@ -14,10 +14,10 @@ class Compression(OneOf):
 
     @property
     def delays(self) -> bool:
-        """See `trainers.compression.codec.Codec`."""
+        """See `trainers.gradient_compression.codec_interface.Codec`."""
         return CODECS[self.name].delays
 
     @property
     def settings(self) -> dict[str, Json]:
-        """Name and options, as `trainers.compression.make_codec` takes them."""
+        """Name and options, as `trainers.gradient_compression.make_codec` takes them."""
         return {"name": self.name, **self.options.model_dump()}

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any
 
-from ripieno.orchestrator.formatting import find_nearest
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, format_keys
+from ripieno.orchestrator.text_formatting import find_nearest
 
 LARGE_BOUND = 1024
 """Upper bounds of at least this size are mentioned only when they are exceeded."""

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from pydantic import Field
 
-from ripieno.orchestrator.spec.sections_from_registries import build_options_section
+from ripieno.orchestrator.spec.generated_component_options import build_options_section
 from ripieno.orchestrator.spec.shared_sections import Section
-from ripieno.trainers.compute_options import (
+from ripieno.trainers.model_execution_options import (
     CompileOptions,
     LoaderOptions,
     Precision,

@@ -15,19 +15,19 @@ import msgspec
 from pydantic import BeforeValidator, Field
 from pydantic.json_schema import SkipJsonSchema
 
-from ripieno.orchestrator.spec.command import Command
-from ripieno.orchestrator.spec.compress import Compress
-from ripieno.orchestrator.spec.environment import Environment
-from ripieno.orchestrator.spec.federate import Federate
-from ripieno.orchestrator.spec.merge import Merge
+from ripieno.orchestrator.spec.command_section import Command
+from ripieno.orchestrator.spec.compress_section import Compress
+from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
+from ripieno.orchestrator.spec.environment_section import Environment
+from ripieno.orchestrator.spec.federate_section import Federate
+from ripieno.orchestrator.spec.federated_server_section import Serve
+from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
-from ripieno.orchestrator.spec.predict import Predict
-from ripieno.orchestrator.spec.search import Search
+from ripieno.orchestrator.spec.predict_section import Predict
+from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import Inject, Resources, Schedule, Section, Times, Tracking, VerbSection
-from ripieno.orchestrator.spec.site_server import Serve
-from ripieno.orchestrator.spec.train import Train
-from ripieno.orchestrator.spec.trainer import Trainer, count_ranks
-from ripieno.trainers.compute_options import ComputeOptions
+from ripieno.orchestrator.spec.train_section import Train
+from ripieno.trainers.model_execution_options import ComputeOptions
 
 VERBS = ("train", "federate", "search", "merge", "compress", "predict")
 """Names of the verbs that can be stages of a chain."""

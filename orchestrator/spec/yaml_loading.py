@@ -9,7 +9,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from ripieno.orchestrator.formatting import did_you_mean
 from ripieno.orchestrator.spec.validation_errors import (
     Keys,
     Problem,
@@ -19,6 +18,7 @@ from ripieno.orchestrator.spec.validation_errors import (
     format_value,
     truncate_text,
 )
+from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml, read_text
 
 MAX_DEPTH = 50

@@ -9,10 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.formatting import did_you_mean
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.storage.permissions import private_files
+from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.text_formatting import did_you_mean
 
 LAST = "last"
 """Alias for the most recently started run."""

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from ripieno.cluster.redaction import redact
-from ripieno.orchestrator.core.records import Json
+from ripieno.cluster.secret_redaction import redact
+from ripieno.orchestrator.core.event_and_action_types import Json
 
 
 def redact_credentials(text: str) -> str:

@@ -9,10 +9,19 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from statistics import fmean
 
-from ripieno.orchestrator.core.records import WORKER, Actions, Cause, Counts, EventBatch, Joined, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import (
+    WORKER,
+    Actions,
+    Cause,
+    Counts,
+    EventBatch,
+    Joined,
+    Left,
+    Result,
+)
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Snapshot, Started
-from ripieno.orchestrator.summary.outcome import Faults, TimeSaved, WorkerStats
-from ripieno.orchestrator.summary.result_classifier import Answer, ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.summary.late_result_detection import Answer, ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.summary.run_outcome_types import Faults, TimeSaved, WorkerStats
 from ripieno.orchestrator.summary.worker_timings import Timings
 
 
@@ -115,7 +124,7 @@ class Throughput:
     open_s: float = 0.0
     worker_s: float = 0.0
     _closed_s: float | None = None
-    _flops: Mapping[str, float] = field(default_factory=dict)  # see `trainers.training.compute_costs`
+    _flops: Mapping[str, float] = field(default_factory=dict)  # see `trainers.training.flops_and_latency`
     _peaks: dict[str, float] = field(default_factory=dict)  # peak FLOP/s by worker
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:

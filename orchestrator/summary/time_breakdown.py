@@ -6,11 +6,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from ripieno.orchestrator.core.records import CONTROL, WORKER, Actions, Counts, EventBatch, Joined, Left, Result
-from ripieno.orchestrator.formatting import format_seconds
+from ripieno.orchestrator.core.event_and_action_types import (
+    CONTROL,
+    WORKER,
+    Actions,
+    Counts,
+    EventBatch,
+    Joined,
+    Left,
+    Result,
+)
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import WorkerStats
-from ripieno.orchestrator.summary.result_classifier import Answer, ResultClassifier, Verdict
+from ripieno.orchestrator.summary.late_result_detection import Answer, ResultClassifier, Verdict
+from ripieno.orchestrator.summary.run_outcome_types import WorkerStats
+from ripieno.orchestrator.text_formatting import format_seconds
 
 MIN_SHARE, MIN_SECONDS = 0.15, 1.0
 """A part gets a suggestion only if it takes at least this share of the wall time, and this many seconds."""

@@ -6,7 +6,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
 
-from ripieno.orchestrator.core.records import PREPARE, Actions, Assignment, Cause, ClosedRound, EventBatch, Result
+from ripieno.orchestrator.core.event_and_action_types import (
+    PREPARE,
+    Actions,
+    Assignment,
+    Cause,
+    ClosedRound,
+    EventBatch,
+    Result,
+)
 
 GRADIENTS = ("gradient", "local_steps")
 STOPPED = (Cause.CANCELLED, Cause.TIMEOUT)

@@ -20,8 +20,9 @@ from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_spec
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
-from ripieno.orchestrator.tracking.log_entries import Point
+from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_preflight import SQLITE, ExperimentDeleted
+from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import (
     VALUE_LENGTH,
@@ -33,7 +34,6 @@ from ripieno.orchestrator.tracking.params_and_tags import (
 )
 from ripieno.orchestrator.tracking.request_timeouts import UPLOAD_TIMEOUT_S, extend_timeout
 from ripieno.orchestrator.tracking.run_id_file import ParentMissing, load_identity, save_identity
-from ripieno.orchestrator.tracking.writer_connection import Hello
 
 # selects the experiment's default page in the MLflow UI
 TRAINING = {"mlflow.experimentKind": "custom_model_development"}

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from datetime import datetime
 
-from ripieno.orchestrator.core.records import Json
+from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 

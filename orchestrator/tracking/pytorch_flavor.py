@@ -22,8 +22,8 @@ from torch import Tensor, nn
 from torch.export import Dim, ShapesCollection
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from ripieno.trainers.randomness import seed_rngs
-from ripieno.trainers.tasks.example_inputs import Call
+from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.example_model_inputs import Call
 
 FLAVOR, DATA, GRAPH = "pytorch", "data", "model.pt2"
 REQUIREMENTS, VIRTUALENV, CONDA = "requirements.txt", "python_env.yaml", "conda.yaml"

@@ -12,7 +12,7 @@ from mlflow.system_metrics.metrics.disk_monitor import DiskMonitor
 from mlflow.system_metrics.metrics.gpu_monitor import GPUMonitor
 from mlflow.system_metrics.metrics.network_monitor import NetworkMonitor
 
-from ripieno.orchestrator.tracking.log_entries import Point
+from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
 
 

@@ -14,8 +14,8 @@ from mlflow.entities import Param, RunTag
 from mlflow.exceptions import MlflowException
 
 from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.storage.user_log import ARTIFACTS, read_records
-from ripieno.orchestrator.tracking.log_entries import Point
+from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS, read_records
+from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 

@@ -12,17 +12,17 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
-from ripieno.orchestrator.client.access_file import ControllerUnreachable, find_access_file, get_local_access_file
-from ripieno.orchestrator.client.client import Client
-from ripieno.orchestrator.client.records import Cluster, Submitted
-from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import ControllerUnreachable, find_access_file, get_local_access_file
+from ripieno.orchestrator.client.response_types import Cluster, Submitted
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.html_report.chart_data import History
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
+from ripieno.orchestrator.replay.federated_site_status import SiteTracker
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.replay.recorded_run import read_run
 from ripieno.orchestrator.replay.run_status import Run, read_status_or_damage
-from ripieno.orchestrator.replay.site_status import SiteTracker
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
 from ripieno.orchestrator.verbs.registry import get_verb

@@ -9,29 +9,29 @@ from typing import Any, NamedTuple, Protocol
 
 import yaml
 
-from ripieno.orchestrator.client.access_file import ControllerUnreachable
-from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.records import Submitted
+from ripieno.orchestrator.client.response_types import Submitted
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.errors import BadInput, RipienoError
-from ripieno.orchestrator.formatting import format_duration
-from ripieno.orchestrator.html_report.run_content import (
+from ripieno.orchestrator.html_report.run_charts_and_metrics import (
     build_run_charts,
     collect_details,
     load_tables,
     select_headline_metrics,
 )
 from ripieno.orchestrator.progress import Frame
-from ripieno.orchestrator.replay.recorded_run import list_stage_folders
+from ripieno.orchestrator.replay.federated_site_status import SiteStatus
 from ripieno.orchestrator.replay.run_status import Run
-from ripieno.orchestrator.replay.site_status import SiteStatus
+from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
 from ripieno.orchestrator.result_files.chart_types import Chart
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.text_formatting import format_duration
 from ripieno.orchestrator.ui import run_page
 from ripieno.orchestrator.ui.data_source import RunObserver, Source
 from ripieno.orchestrator.ui.overview import build_overview
-from ripieno.orchestrator.verbs.search.results.trial_rows import TRIALS
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import TRIALS
 
 READ_S = 0.3
 """Maximum time spent reading journals before a page shows what it has."""

@@ -8,9 +8,14 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ripieno.orchestrator.client.records import Submitted
+from ripieno.orchestrator.client.response_types import Submitted
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
-from ripieno.orchestrator.formatting import (
+from ripieno.orchestrator.progress import Frame, WorkerStatus
+from ripieno.orchestrator.progress.plain_text_output import SAVING as LEAVING
+from ripieno.orchestrator.progress.plain_text_output import format_connected, format_rates
+from ripieno.orchestrator.replay.federated_site_status import SiteStatus
+from ripieno.orchestrator.replay.run_status import Run
+from ripieno.orchestrator.text_formatting import (
     format_amount,
     format_duration,
     format_number,
@@ -18,11 +23,6 @@ from ripieno.orchestrator.formatting import (
     format_seconds,
     rank_metric,
 )
-from ripieno.orchestrator.progress import Frame, WorkerStatus
-from ripieno.orchestrator.progress.plain_log import SAVING as LEAVING
-from ripieno.orchestrator.progress.plain_log import format_connected, format_rates
-from ripieno.orchestrator.replay.run_status import Run
-from ripieno.orchestrator.replay.site_status import SiteStatus
 from ripieno.orchestrator.tracking.run_id_file import load_run_url, make_run_url
 from ripieno.orchestrator.verbs.search.results.charts import format_settings
 from ripieno.orchestrator.verbs.spec_summary import summarize_stored_spec

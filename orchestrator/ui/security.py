@@ -16,8 +16,8 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from ripieno.orchestrator.client.access_file import ControllerUnreachable
-from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 
 PLOTLY_STYLE_HASHES = (

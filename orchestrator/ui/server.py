@@ -18,9 +18,9 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response, Stream
 from starlette.routing import Route
 
 from ripieno.cluster.gpus_and_address import get_host_address
-from ripieno.cluster.sessions import Address
-from ripieno.orchestrator.client.access_file import ControllerUnreachable
-from ripieno.orchestrator.client.client import Client
+from ripieno.cluster.worker_connections import Address
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.html_report.html_templates import HERE as REPORT

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ripieno.orchestrator.formatting import did_you_mean
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
+from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.user_code.isolation import isolate_user_code
 
@@ -19,7 +19,7 @@ class CallbackInvalid(TypeError):
 
 def load_callback(path: str) -> Callback:
     """Import and instantiate `package.module:Class`. Raises CallbackInvalid; the user's errors pass through."""
-    from ripieno.trainers.tasks.import_by_name import ImportPathError, import_object
+    from ripieno.trainers.tasks.class_import_by_name import ImportPathError, import_object
 
     with isolate_user_code():
         try:

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ripieno.run_logging import contain_logging
-from ripieno.trainers.exit_guard import intercept_exits, is_shutdown_request
+from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
 
 _user_directories: dict[Path, Path] = {}
 """The working directory that user code last used, keyed by the caller's working directory."""

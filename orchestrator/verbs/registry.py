@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.command.verb import COMMAND
+from ripieno.orchestrator.verbs.command.verb_definition import COMMAND
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
-from ripieno.orchestrator.verbs.compress.verb import COMPRESS
-from ripieno.orchestrator.verbs.federate.verb import FEDERATE
-from ripieno.orchestrator.verbs.merge.verb import MERGE
-from ripieno.orchestrator.verbs.predict.verb import PREDICT
-from ripieno.orchestrator.verbs.search.objective_verb import OBJECTIVE_SEARCH
-from ripieno.orchestrator.verbs.search.verb import SEARCH
-from ripieno.orchestrator.verbs.train.verb import TRAIN
+from ripieno.orchestrator.verbs.compress.verb_definition import COMPRESS
+from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
+from ripieno.orchestrator.verbs.merge.verb_definition import MERGE
+from ripieno.orchestrator.verbs.predict.verb_definition import PREDICT
+from ripieno.orchestrator.verbs.search.function_search_verb import OBJECTIVE_SEARCH
+from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
+from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
 from ripieno.trainers.tasks.dataset_splits import Split
 
 __all__ = ["VERBS", "FinishedRun", "Pairs", "Results", "Verb", "get_verb", "list_used_splits"]

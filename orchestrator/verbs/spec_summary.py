@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ripieno.orchestrator.formatting import format_task
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_specs import parse_stored
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+from ripieno.orchestrator.text_formatting import format_task
 from ripieno.orchestrator.verbs.registry import get_verb
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.interfaces import Quorum
-from ripieno.orchestrator.core.records import PREVIOUS
+from ripieno.orchestrator.core.engine_interfaces import Quorum
+from ripieno.orchestrator.core.event_and_action_types import PREVIOUS
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.registry import get_verb
 

@@ -13,10 +13,10 @@ from typing import Any
 import msgspec
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.cluster.host_connections import PEER_HOSTS_ENV, find_interface
-from ripieno.cluster.output.connection import OUTPUT_ENV, SOURCE_ENV
+from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
+from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV, find_interface
 from ripieno.cluster.run_environment import ENVIRONMENT_ENV, RunEnvironment
-from ripieno.cluster.sessions import SessionCredentials
+from ripieno.cluster.worker_connections import SessionCredentials
 
 INTERNAL_VARIABLES = (
     FORK_SERVER_ENV,

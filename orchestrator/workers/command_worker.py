@@ -15,12 +15,12 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from ripieno.cluster.sanitize_text import sanitize_text
-from ripieno.cluster.sessions import WorkerSession
-from ripieno.cluster.sessions.outstanding_work import ReceivedWork
-from ripieno.cluster.supervised_command import CommandExit, SupervisedCommand
-from ripieno.orchestrator.core.records import ADDRESS, FIND_PORT, GRACE, HOST, Cause, Failure, Result
-from ripieno.orchestrator.pools.protobuf_conversion import assignment_from_proto, result_to_proto
+from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
+from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.cluster.worker_connections import WorkerSession
+from ripieno.cluster.worker_connections.unfinished_work_tracking import ReceivedWork
+from ripieno.orchestrator.core.event_and_action_types import ADDRESS, FIND_PORT, GRACE, HOST, Cause, Failure, Result
+from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.command_environment import (
     CommandSettings,
     build_environments,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
-from ripieno.orchestrator.core.records import STOP_AFTER, Ref, Work
-from ripieno.orchestrator.pools.executor_interface import Execute
+from ripieno.orchestrator.core.event_and_action_types import STOP_AFTER, Ref, Work
+from ripieno.orchestrator.worker_pools.executor_interface import Execute
 
 SLEEP_S = 0.01  # interval between checks for an interrupt
 

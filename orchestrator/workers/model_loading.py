@@ -14,7 +14,7 @@ from torch import nn
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.run_logging import mute_logging
 from ripieno.trainers import Task, Tensors, build_model, load_task
-from ripieno.trainers.tasks.previous_stage import Previous
+from ripieno.trainers.tasks.previous_stage_outputs import Previous
 from ripieno.trainers.weights.model_file import ARGUMENTS, TASK, load_model, restore_labels
 
 

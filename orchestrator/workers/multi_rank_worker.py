@@ -12,14 +12,14 @@ from weakref import finalize
 
 import msgspec
 
-from ripieno.cluster.host_connections import connect_to_peer, get_local_address, get_peer_hosts
+from ripieno.cluster.multi_host_worker_sockets import connect_to_peer, get_local_address, get_peer_hosts
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.interfaces import Values
-from ripieno.orchestrator.core.records import Cause, Ref, Work
-from ripieno.orchestrator.pools.executor_interface import Execute, WorkFailed
+from ripieno.orchestrator.core.engine_interfaces import Values
+from ripieno.orchestrator.core.event_and_action_types import Cause, Ref, Work
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_ranks import MIN_TIMEOUT_S, GangEnded, LocalRanks
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
+from ripieno.orchestrator.workers.local_rank_supervision import MIN_TIMEOUT_S, GangEnded, LocalRanks
 from ripieno.orchestrator.workers.rank_messages import LOOPBACK, HostSettings, RankRequest, Rendezvous, select_reply
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers.distributed import RANKS, SHARDED, TRAINER

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
-from ripieno.cluster.host_connections import find_interface
-from ripieno.cluster.sessions import SessionCredentials
-from ripieno.cluster.sessions.address import Address
+from ripieno.cluster.multi_host_worker_sockets import find_interface
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.cluster.worker_connections.address_parsing import Address
 
 NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
 
@@ -16,7 +16,7 @@ def select_nccl_interface(endpoint: SessionCredentials) -> None:
 
     NCCL reads the variable once, so a gang's ranks inherit it: they also connect to the ranks of other workers.
     """
-    from ripieno.trainers.exchange.rendezvous import INTERFACE, find_own_address
+    from ripieno.trainers.gradient_exchange.rendezvous import INTERFACE, find_own_address
 
     if NCCL_INTERFACE not in os.environ:
         engine = Address.from_text(endpoint.address or "127.0.0.1:0").host

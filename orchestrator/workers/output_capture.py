@@ -13,8 +13,8 @@ from functools import cache, partial
 from threading import Lock
 from typing import IO, Any
 
-from ripieno.cluster.output import OUTPUT_ENV, SOURCE_ENV, OutputConnection
-from ripieno.cluster.output.connection import DATA, MAX_FRAME_BYTES, RECORD
+from ripieno.cluster.log_streaming import OUTPUT_ENV, SOURCE_ENV, OutputConnection
+from ripieno.cluster.log_streaming.log_sender import DATA, MAX_FRAME_BYTES, RECORD
 from ripieno.run_logging import log_to
 
 _attached = ExitStack()

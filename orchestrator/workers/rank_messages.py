@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.orchestrator.core.records import Cause, Failure, Ref
+from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 
 ENTRY = "ripieno.orchestrator.workers.rank_process:serve"

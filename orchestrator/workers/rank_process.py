@@ -16,22 +16,22 @@ import torch
 import torch.distributed as dist
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.records import Json, Ref, Work
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.values.tiered_store import PreallocatedTensors
+from ripieno.orchestrator.core.event_and_action_types import Json, Ref, Work
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.tensor_store.tiered_store import PreallocatedTensors
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.hang_detection import enable_dumps
 from ripieno.orchestrator.workers.injected_slowdown import Slowdown
 from ripieno.orchestrator.workers.rank_messages import RankReply, RankRequest, RankSettings
 from ripieno.orchestrator.workers.task_settings import init_worker_context, resolve_device
-from ripieno.orchestrator.workers.work_execution import make_executor
+from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Tensors, decode
 from ripieno.trainers.distributed import SHARDED
 from ripieno.trainers.distributed.distributed_model import Gang
 from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.sharded_replica import ShardedReplica
-from ripieno.trainers.operations.operation_type import Outputs
+from ripieno.trainers.distributed.sharded_model_all_reduce import ShardedReplica
+from ripieno.trainers.operations.operation_interface import Outputs
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header
 
 

@@ -18,24 +18,24 @@ import structlog
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.cluster.run_environment import ENVIRONMENT_ENV
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stages import extract_stage
-from ripieno.orchestrator.workers.hash_seed import HASH_SEED, forget_command, get_hash_seed, is_command
+from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
+from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED, forget_command, get_hash_seed, is_command
 
 WORKER_MODULES = (
     "torch",
-    "ripieno.trainers.exports",
-    "ripieno.orchestrator.workers.work_execution",
-    "ripieno.orchestrator.values.shared_memory_store",
+    "ripieno.trainers.public_names",
+    "ripieno.orchestrator.workers.work_item_execution",
+    "ripieno.orchestrator.tensor_store.shared_memory_store",
 )
 """Modules that every worker imports."""
 
-GANG_MODULES = ("ripieno.trainers.distributed.sharded_replica", "torch._dynamo")
+GANG_MODULES = ("ripieno.trainers.distributed.sharded_model_all_reduce", "torch._dynamo")
 """Extra modules for gangs. Every trainer imports torch's compiler, which would take 0.8 s in each process."""
 
 TRAINER_MODULES: Mapping[str, Sequence[str]] = {
     "ddp": GANG_MODULES,
     "fsdp": (*GANG_MODULES, "torch.distributed.fsdp"),
-    "deepspeed": (*GANG_MODULES, "ripieno.trainers.distributed.deepspeed_import"),
+    "deepspeed": (*GANG_MODULES, "ripieno.trainers.distributed.deepspeed_import_without_mlflow"),
 }
 
 
@@ -174,7 +174,11 @@ def _size_local_ray(spec: Spec) -> Mapping[str, int]:
 
     Workers that can share an actor count once; see `cluster.launchers.ray_launcher.can_share_actor`.
     """
-    from ripieno.orchestrator.workers.resources import count_worker_hosts, get_worker_resources, list_max_resources
+    from ripieno.orchestrator.workers.resource_reservations import (
+        count_worker_hosts,
+        get_worker_resources,
+        list_max_resources,
+    )
 
     stages = [
         list_max_resources(stage)

@@ -8,13 +8,13 @@ from typing import Any
 
 from torch._C._distributed_c10d import TCPStore  # as in torch.distributed, which hides it from mypy
 
-from ripieno.orchestrator.core.records import RESIDENT, Cause, Failure, Json, Work
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.all_reduce_member import ABORTED, Member, Outcome
-from ripieno.orchestrator.workers.local_ranks import GangEnded
+from ripieno.orchestrator.core.event_and_action_types import RESIDENT, Cause, Failure, Json, Work
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.workers.all_reduce_participant import ABORTED, Member, Outcome
+from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.trainers.distributed import RANKS, SHARDED, TRAINER
-from ripieno.trainers.exchange.rendezvous import listen
+from ripieno.trainers.gradient_exchange.rendezvous import listen
 
 
 class GangMember(Member):

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 import msgspec
 
-from ripieno.orchestrator.core.records import WORKER
+from ripieno.orchestrator.core.event_and_action_types import WORKER
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.workers.output_capture import attach_to_run
-from ripieno.trainers.compute_options import ComputeOptions
+from ripieno.trainers.model_execution_options import ComputeOptions
 
 if TYPE_CHECKING:
     import torch

@@ -17,28 +17,28 @@ import msgspec
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import READY_S, ClusterError, Member, RayLauncher, check_fits, has_other_hosts
-from ripieno.cluster.sessions import WorkerSession
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.records import DEVICE, WORKER, Cause, Failure, Json, Ref, Work
+from ripieno.cluster.worker_connections import WorkerSession
+from ripieno.orchestrator.core.event_and_action_types import DEVICE, WORKER, Cause, Failure, Json, Ref, Work
 from ripieno.orchestrator.errors import NoPlace
-from ripieno.orchestrator.pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
-from ripieno.orchestrator.pools.remote_pool import RemotePool
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.user_code.import_path import add_import_paths, list_user_folders
-from ripieno.orchestrator.workers.hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.json_function_calls import (
+from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
+from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.workers.json_remote_calls import (
     decode_arguments,
     decode_result,
     encode_value,
     import_function,
     name_function,
 )
-from ripieno.orchestrator.workers.launch import find_own_host, pack_code
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
-from ripieno.orchestrator.workers.resources import NODES_VARIABLE, get_worker_resources
+from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, get_worker_resources
 from ripieno.orchestrator.workers.task_settings import GPU, TaskSettings
-from ripieno.orchestrator.workers.worker import WorkerSettings, describe_device, work_for_engine
+from ripieno.orchestrator.workers.worker_launch import find_own_host, pack_code
+from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, describe_device, work_for_engine
 
 T = TypeVar("T")
 
@@ -180,7 +180,7 @@ def _make_executor(session: WorkerSession) -> Execute:
 
 
 def _execute_call(folder: SharedFolder, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
-    from ripieno.orchestrator.workers.work_execution import classify_error
+    from ripieno.orchestrator.workers.work_item_execution import classify_error
     from ripieno.run_logging import mute_logging
 
     output = io.TextIOWrapper(io.BytesIO(), "utf-8", "backslashreplace")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.strategies import DrawFn, SearchStrategy
 
-from ripieno.orchestrator.searching.space import Choice, Domain, Float, Int, Option, Parameter, Space
+from ripieno.orchestrator.searching.search_space import Choice, Domain, Float, Int, Option, Parameter, Space
 from ripieno.orchestrator.searching.space_parsing import read_space
 
 real = st.floats(-1e3, 1e3)

@@ -9,8 +9,8 @@ from random import Random
 from typing import TypeAlias
 
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Searcher, Segment
-from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Searcher, Segment
 from ripieno.orchestrator.searching.trial_score import WORST
 
 Value: TypeAlias = Callable[[Config, float], float]

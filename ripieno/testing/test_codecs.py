@@ -13,10 +13,10 @@ from torch import Tensor
 from ripieno.testing.example_tasks import Training
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Tensors, fingerprint
-from ripieno.trainers.compression import CODECS, Codec, make_codec
-from ripieno.trainers.compression.chunked_encoding import decode, describe_codes, encode
 from ripieno.trainers.errors import Overflowed, WeightsMismatch
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.gradient_compression import CODECS, Codec, make_codec
+from ripieno.trainers.gradient_compression.chunked_encoding import decode, describe_codes, encode
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
 @pytest.fixture(params=sorted(CODECS))

@@ -17,7 +17,7 @@ from ripieno.trainers.merging import METHODS, MergeMethod
 from ripieno.trainers.merging.errors import MethodNeeds, MethodUnknown, OptionInvalid
 from ripieno.trainers.merging.method_interface import Options
 from ripieno.trainers.merging.methods import method_of
-from ripieno.trainers.merging.tensor_merge import TensorOrigin, merge_tensor
+from ripieno.trainers.merging.single_tensor_merge import TensorOrigin, merge_tensor
 
 ORDERED = {"slerp", "nuslerp", "lawa", "ema"}
 """Methods that depend on the order of their sources."""

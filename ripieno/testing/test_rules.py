@@ -14,7 +14,7 @@ from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Tensors, decode, encode, fingerprint
 from ripieno.trainers.aggregation import RULES, make_rule
 from ripieno.trainers.errors import RuleUnknown, WeightsMismatch
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 WITHOUT_LEARNING: Mapping[str, Mapping[str, Any]] = {"fedlaw": {"epochs": 0}, "fine_tuning": {"epochs": 0}}
 """Options that reduce a rule that learns on the proxy set to plain averaging."""

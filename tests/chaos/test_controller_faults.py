@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from tests.support.controller_chaos import ClusterSimulation
 
 SOAK = os.environ.get("SOAK", "")

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from ripieno import Client
-from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running import lifecycle, multi_stage_run
+from ripieno.orchestrator.running import multi_stage_run, run_lifecycle
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from tests.support.digits_runs import make_virtual_opener
 
 RUNS, KILLED = Path("runs"), Path("killed")
@@ -94,7 +94,7 @@ def run_virtually() -> None:
 
     def start(spec: Any, name: str, counter: Counter, parent: str = "") -> Any:
         pool = make_virtual_opener(faults if name == "faults" else None)
-        return lifecycle.start(spec, open_pool=pool, name=name, observers=[counter], stop=counter, parent=parent)
+        return run_lifecycle.start(spec, open_pool=pool, name=name, observers=[counter], stop=counter, parent=parent)
 
     for name, sections in (FINISHED | INTERRUPTED).items():
         spec, whole = check(complete(sections)), Counter()
@@ -103,7 +103,7 @@ def run_virtually() -> None:
             assert start(spec, f"{name}-stopped", Counter(whole.wakes // 2)).outcome == "interrupted", name
             killed = Counter(copy_at=max(2, whole.wakes // 5), run=f"{name}-killed")
             start(spec, killed.run, Counter(whole.wakes // 2))
-            lifecycle.resume(RUNS / killed.run, open_pool=make_virtual_opener(), observers=[killed])
+            run_lifecycle.resume(RUNS / killed.run, open_pool=make_virtual_opener(), observers=[killed])
             shutil.rmtree(RUNS / killed.run)
             (KILLED / killed.run).rename(RUNS / killed.run)
 

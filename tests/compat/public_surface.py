@@ -153,7 +153,7 @@ def list_outputs(specs: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
     for verb, spec in specs.items():
         Path("spec.json").write_text(json.dumps(spec))
         yield from _list_json_keys(f"{verb}: run --check", "run", "spec.json", "--check")
-        with patch("ripieno.orchestrator.running.launch.make_ray_pool_opener", return_value=pool):
+        with patch("ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener", return_value=pool):
             yield from _list_json_keys(f"{verb}: run", "run", "spec.json", "--name", verb)
         if verb == "train":
             yield from _list_json_keys("simulate", "simulate", "spec.json", "--latency", "pareto:1.5")

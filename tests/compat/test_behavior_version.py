@@ -11,12 +11,12 @@ import pytest
 from ripieno.orchestrator.errors import UnsupportedRelease
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.recorded_run import read_run
-from ripieno.orchestrator.running.existing_run import find_existing_run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.running.existing_run_detection import find_existing_run
 from ripieno.orchestrator.running.run_folder_creation import build_start_record, create_run_folder
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.spec.stages import resolve_stage
-from ripieno.orchestrator.spec.stored_specs import parse_stored, read_stored
+from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, read_stored
 from ripieno.orchestrator.spec.top_level import BEHAVIOR
 from tests.support.digits_runs import digits_spec
 

@@ -16,8 +16,8 @@ from msgspec import structs
 
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.engine_processes import LocalEngines
-from ripieno.orchestrator.controller.queue import Queue
-from ripieno.orchestrator.replay.recorded_run import list_stage_folders, read_run
+from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine
 from ripieno.orchestrator.spec.top_level import BEHAVIOR

@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from ripieno.orchestrator.controller.engine_processes import Engines, LocalEngines
-from ripieno.orchestrator.controller.queue import Entry
+from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.support.blocking_task import BLOCKING_TASK, write_blocking_task
 from tests.support.fork_server import get_fork_server

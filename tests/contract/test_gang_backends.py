@@ -12,12 +12,12 @@ import pytest
 import torch
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
-from ripieno.cluster.host_connections import PEER_HOSTS_ENV
-from ripieno.orchestrator.core.records import Ref, Work
-from ripieno.orchestrator.pools.executor_interface import Execute
-from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.workers.hash_seed import HASH_SEED
+from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
+from ripieno.orchestrator.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
+from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
 from ripieno.orchestrator.workers.ray_prestart import TRAINER_MODULES, WORKER_MODULES
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, Tensors, run_kind

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core.records import Cause, EventBatch, Failure, Joined, Left, Ref, Result
+from ripieno.orchestrator.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Ref, Result
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.memory_journal import MemoryJournal
+from ripieno.orchestrator.journal.in_memory_journal import MemoryJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Snapshot, Started
 
 RUN = "r-7f3"

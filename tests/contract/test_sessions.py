@@ -11,11 +11,11 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from ripieno.cluster.sessions import ReceivedWork, SessionCredentials, WorkerSession
-from ripieno.cluster.sessions.chunked_transfer import CHUNK_BYTES
-from ripieno.cluster.sessions.server import SessionServer
-from ripieno.cluster.sessions.site_authentication import Sites
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections import ReceivedWork, SessionCredentials, WorkerSession
+from ripieno.cluster.worker_connections.chunked_tensor_transfer import CHUNK_BYTES
+from ripieno.cluster.worker_connections.federated_site_authentication import Sites
+from ripieno.cluster.worker_connections.grpc_server import SessionServer
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.remote_worker import wait_until
 from tests.support.sessions import PeerAnswered, PeerJoined, PeerLeft, Recorder, assignment

@@ -14,7 +14,7 @@ from mlflow import MlflowClient
 
 from benchmarks.testbed import Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import ROOT, RayCluster
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 

@@ -18,12 +18,12 @@ import psutil
 import pytest
 from msgspec import structs
 
-from ripieno.cluster.child_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.cli import forkserver_entry_point
-from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller import engine_processes
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path

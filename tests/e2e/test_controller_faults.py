@@ -13,9 +13,9 @@ import pytest
 import ray
 
 from ripieno.cluster.launchers import connect_to_ray
-from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.run_status import Status
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path

@@ -6,7 +6,7 @@ import signal
 import psutil
 import pytest
 
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Snapshot
 from tests.support.forked_command import Command, start_command

@@ -15,13 +15,13 @@ from textwrap import dedent
 import psutil
 import pytest
 
-from ripieno.orchestrator.core.records import EventBatch, Result
+from ripieno.orchestrator.core.event_and_action_types import EventBatch, Result
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume
+from ripieno.orchestrator.running.run_lifecycle import resume
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import open_inline_pool
 from tests.support.forked_command import Command
 from tests.support.throttled_task import PACE

@@ -15,9 +15,9 @@ from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.launchers import RayJobs
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.ray_jobs import RayJobEngines
-from ripieno.orchestrator.running.lifecycle import resume
+from ripieno.orchestrator.running.run_lifecycle import resume
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from tests.contract.test_engine_launchers import EnginesContract
 from tests.e2e.test_kill_and_resume import RUN, have_exited, require_ended_as_its_replay, results, ripieno, until
 from tests.support.digits_runs import open_inline_pool

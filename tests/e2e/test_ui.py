@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import yaml
 
-from ripieno.orchestrator.client.access_file import FILE
+from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import DesiredState
-from ripieno.orchestrator.controller.admission import AdmissionRules
+from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue import Entry, Queue
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 

@@ -11,9 +11,9 @@ import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec.shared_sections import Resources
-from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from tests.integration.test_collective_processes import StopAfterRounds, Watcher, require_replay
 from tests.integration.test_gangs import forked, make_spec
 from tests.support.digits_runs import open_inline_pool

@@ -15,15 +15,15 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.core.records import RESIDENT, Cause, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import RESIDENT, Cause, Left, Result
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
-from ripieno.orchestrator.workers.launch import open_remote_pool
-from ripieno.orchestrator.workers.worker import WorkerSettings
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
 from ripieno.trainers import Context, Split
 from ripieno.trainers.operations.all_reduce_replica import Replica
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.digits_runs import StopAfter, digits_spec
 from tests.support.digits_task import Digits
 from tests.support.fork_server import get_fork_server

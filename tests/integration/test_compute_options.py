@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from tests.support import standin
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool

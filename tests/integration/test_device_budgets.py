@@ -9,17 +9,17 @@ import torch
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from ripieno.trainers import Context, Weighted, fingerprint, run_kind
 from ripieno.trainers.errors import ModelChanged, NonFinite
-from ripieno.trainers.exchange.gradient_mean import average
-from ripieno.trainers.exchange.process_group import Group
-from ripieno.trainers.exchange.streaming_gradient import LocalGradient
+from ripieno.trainers.gradient_exchange.gradient_averaging import average
+from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams
-from ripieno.trainers.operations.gradient import GradientParams
-from ripieno.trainers.operations.streamed_gradient import stream_gradient
+from ripieno.trainers.operations.batch_gradient import GradientParams
+from ripieno.trainers.operations.gradient_for_all_reduce import stream_gradient
 from ripieno.trainers.tensors.device_transfer import copy_to_host, pin_for
 from tests.support import standin
 from tests.support.device_usage_task import FAULTS, USAGE, Clamping, Layers, read_steps

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.integration.test_gangs import forked
 from tests.support import standin

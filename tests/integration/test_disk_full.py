@@ -57,7 +57,9 @@ def ripieno(*arguments: str) -> tuple[int, str]:
 @pytest.fixture
 def command(disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Starts the run on that disk."""
-    monkeypatch.setattr("ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: make_virtual_opener())
+    monkeypatch.setattr(
+        "ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener", lambda *_: make_virtual_opener()
+    )
     spec = tmp_path / "spec.json"
     of_run = digits_spec(disk.folder / "runs", epochs=4).model_dump(mode="json", exclude_unset=True)
     spec.write_text(json.dumps(of_run))

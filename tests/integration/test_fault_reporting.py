@@ -15,11 +15,11 @@ from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 from tests.support.resumable_scenario import append_torn_record
 
@@ -33,7 +33,7 @@ def ripieno(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ripieno:
 
     def command(*arguments: str, faults: Faults | None = None) -> tuple[int, str, str]:
         monkeypatch.setattr(
-            "ripieno.orchestrator.running.launch.make_ray_pool_opener", lambda *_: make_virtual_opener(faults)
+            "ripieno.orchestrator.running.start_and_resume.make_ray_pool_opener", lambda *_: make_virtual_opener(faults)
         )
         result = CliRunner().invoke(app, [*arguments, "--state", str(tmp_path)], prog_name="ripieno")
         assert result.exception is None or isinstance(result.exception, SystemExit), result.exception

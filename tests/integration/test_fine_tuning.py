@@ -12,7 +12,7 @@ import examples.fine_tuning
 from ripieno import Split
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_export import export
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from tests.support.digits_runs import open_inline_pool
 
 

@@ -21,11 +21,11 @@ from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_export import export
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.trainers import Context, TrainersError
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.yaml_reader import parse_yaml
 from tests.support.digits_runs import open_inline_pool
 

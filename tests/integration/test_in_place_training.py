@@ -10,14 +10,14 @@ import torch
 from torch import nn
 
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.core.records import Result
+from ripieno.orchestrator.core.event_and_action_types import Result
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running import lifecycle
-from ripieno.orchestrator.running.engine import run_now
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running import run_lifecycle
+from ripieno.orchestrator.running.engine_event_loop import run_now
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
-from ripieno.orchestrator.values import garbage_collection_roots
-from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.tensor_store import garbage_collection_roots
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from ripieno.trainers.models.flat_parameters import FlatModel
 from tests.support.digits_runs import digits_spec
 from tests.support.fork_server import get_fork_server
@@ -89,7 +89,9 @@ class FirstWeights:
 def test_the_first_weights_leave_shared_memory_and_a_resume_reads_them_from_storage(tmp_path, monkeypatch):
     monkeypatch.setattr(garbage_collection_roots, "LARGE_REPLICA_BYTES", 0)
     spec, watcher = digits_spec(tmp_path, workers=1, model=LARGE, epochs=0.05, batch_size=15), FirstWeights(tmp_path)
-    monkeypatch.setattr(lifecycle, "ThreadPoolExecutor", lambda *_, **__: nullcontext(SimpleNamespace(submit=run_now)))
+    monkeypatch.setattr(
+        run_lifecycle, "ThreadPoolExecutor", lambda *_, **__: nullcontext(SimpleNamespace(submit=run_now))
+    )
     stopped = start(
         spec,
         open_pool=partial(open_remote_pool, launcher=LocalProcesses(get_fork_server())),
@@ -97,7 +99,7 @@ def test_the_first_weights_leave_shared_memory_and_a_resume_reads_them_from_stor
         stop=watcher,
     )
     assert stopped.outcome == "interrupted"
-    resumed = lifecycle.resume(
+    resumed = run_lifecycle.resume(
         stopped.folder, open_pool=partial(open_remote_pool, launcher=LocalProcesses(get_fork_server()))
     )
     assert resumed.outcome == "done", resumed.reason

@@ -20,13 +20,23 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
-from ripieno.cluster.sessions import SessionCredentials, WorkerSession
-from ripieno.cluster.sessions.chunked_transfer import split
-from ripieno.cluster.sessions.grpc_settings import PROTOCOL
-from ripieno.orchestrator.core.records import Assignment, Cause, EventBatch, Joined, Left, Place, Ref, Result, Work
-from ripieno.orchestrator.journal.codec import encode as journalled
-from ripieno.orchestrator.workers.site_result_validation import make_result_validator
-from ripieno.orchestrator.workers.worker import serve_work
+from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
+from ripieno.cluster.worker_connections.chunked_tensor_transfer import split
+from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL
+from ripieno.orchestrator.core.event_and_action_types import (
+    Assignment,
+    Cause,
+    EventBatch,
+    Joined,
+    Left,
+    Place,
+    Ref,
+    Result,
+    Work,
+)
+from ripieno.orchestrator.journal.record_serialization import encode as journalled
+from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
+from ripieno.orchestrator.workers.worker_main_loop import serve_work
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.contract.test_pools import History

@@ -18,11 +18,11 @@ from ripieno.data import digits
 from ripieno.lightning import LightningTask
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context
-from ripieno.trainers.compute_options import ComputeOptions
-from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.losses import compute_raw_loss
 from tests.support.digits_runs import open_inline_pool
 

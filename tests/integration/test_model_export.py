@@ -11,7 +11,7 @@ import torch
 import ripieno
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_export import NotExported, export
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import digits_spec, open_inline_pool
 

@@ -7,9 +7,9 @@ import pyarrow as pa
 import pytest
 
 from ripieno.cluster.launchers.local_launcher import LocalProcesses
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.workers.launch import open_remote_pool
+from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from tests.support.fork_server import get_fork_server
 from tests.support.search_objectives import read_notes
 

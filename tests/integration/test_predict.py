@@ -10,25 +10,25 @@ from structlog.testing import capture_logs
 
 import ripieno
 from ripieno import Split
-from ripieno.orchestrator.models.previous_stage import map_previous_files
-from ripieno.orchestrator.pools.simulated_pool import Faults
+from ripieno.orchestrator.models.previous_stage_files import map_previous_files
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.model_download import download
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.replay.weight_verification import replay, replay_all
 from ripieno.orchestrator.running.debug_run import check_for_debugging
-from ripieno.orchestrator.running.existing_run import SpecMismatch, find_existing_run
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.existing_run_detection import SpecMismatch, find_existing_run
 from ripieno.orchestrator.running.multi_stage_run import run_chain
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, simulate_quorums
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.tracking.lineage import _describe_datasets
 from ripieno.orchestrator.verbs.common.data_leakage import warn_about_leakage
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.workers.model_loading import open_previous
 from ripieno.trainers import Context, run_kind
-from ripieno.trainers.tables.prediction_table import decode_table
-from ripieno.trainers.tasks.example_inputs import CallUnknown
+from ripieno.trainers.tabular_files.prediction_table import decode_table
+from ripieno.trainers.tasks.example_model_inputs import CallUnknown
 from tests.support import predict_tasks, standin
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits

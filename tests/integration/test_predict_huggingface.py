@@ -9,7 +9,7 @@ pytest.importorskip("transformers")
 
 from ripieno import Split
 from ripieno.trainers import Context, run_kind
-from ripieno.trainers.tables.prediction_table import decode_table
+from ripieno.trainers.tabular_files.prediction_table import decode_table
 from tests.support import huggingface_tasks as tasks
 
 

@@ -11,13 +11,13 @@ import torch
 import ripieno
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.compression_model import MODEL, compress_digits, measure_distortion, run_operation, train_digits
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits

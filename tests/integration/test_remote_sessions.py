@@ -14,11 +14,11 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.cluster.sessions import ReceivedWork, Refused, WorkerSession
-from ripieno.cluster.sessions.grpc_settings import PROTOCOL, SERVER_NAME, TOKEN_FILE
-from ripieno.cluster.sessions.self_signed_certificate import make_certificate
-from ripieno.cluster.sessions.server import MAX_MISSED_HEARTBEATS, SessionServer
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections import ReceivedWork, Refused, WorkerSession
+from ripieno.cluster.worker_connections.grpc_server import MAX_MISSED_HEARTBEATS, SessionServer
+from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL, SERVER_NAME, TOKEN_FILE
+from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.remote_worker import wait_until
@@ -233,7 +233,7 @@ def test_a_cut_stream_that_heals_in_time_loses_and_repeats_nothing(
 def test_a_cut_stream_that_does_not_heal_in_time_drops_its_worker(
     server: SessionServer, events: Recorder, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ripieno.cluster.sessions.server.GRACE_S", 0.3)
+    monkeypatch.setattr("ripieno.cluster.worker_connections.grpc_server.GRACE_S", 0.3)
     with WorkerSession(replace(server.endpoint, address=proxy.address), "site-0", share=False) as session:
         first = events.next().peer
         first.assign([assignment(1)])

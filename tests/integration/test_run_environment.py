@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.environment import packages
-from ripieno.orchestrator.environment.activation import activate_environment, deactivate_afterwards
-from ripieno.orchestrator.environment.packages import PackagesNotInstalled, install_packages
+from ripieno.orchestrator.environment import package_installation
+from ripieno.orchestrator.environment.environment_activation import activate_environment, deactivate_afterwards
+from ripieno.orchestrator.environment.package_installation import PackagesNotInstalled, install_packages
 from ripieno.orchestrator.spec import Spec
 from tests.support.forked_command import start_command
 from tests.support.ray_cluster import start_ray_cluster
@@ -58,7 +58,7 @@ def test_only_missing_packages_are_installed_and_a_rebuilt_wheel_is_installed_ag
     assert sorted(info.name.partition("-")[0] for info in first.glob("*.dist-info")) == ["inner", "outer"]
     assert install_packages(["-r requirements.txt"], tmp_path / "runs", tmp_path) == first
     build_wheel(tmp_path / "dist", "inner", "VALUE = 2")
-    monkeypatch.setattr(packages, "find_spec", lambda name: None)  # as in an environment made by uv
+    monkeypatch.setattr(package_installation, "find_spec", lambda name: None)  # as in an environment made by uv
     second = install_packages(["-r requirements.txt"], tmp_path / "runs", tmp_path)
     assert subprocess.check_output([second / "bin" / "outer"], env={"PYTHONPATH": str(second)}) == b"2\n"
 

@@ -10,14 +10,14 @@ import pytest
 import torch
 from threadpoolctl import threadpool_info
 
-from ripieno.cluster.child_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.orchestrator.workers.hash_seed import is_command
+from ripieno.orchestrator.workers.python_hash_seed import is_command
 from tests.support.digits_task import Digits
 
 WRITER = """
 import sys
-from ripieno.orchestrator.tracking.mlflow_import import import_for_metrics, import_for_models
+from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_metrics, import_for_models
 import_for_metrics()
 import ripieno.orchestrator.tracking.mlflow_run, ripieno.orchestrator.tracking.system_metrics
 assert "pandas" not in sys.modules
@@ -28,7 +28,7 @@ from mlflow.models import ModelSignature
 
 COMMAND = """
 import sys
-from ripieno.orchestrator.workers.hash_seed import get_hash_seed, init_command
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed, init_command
 init_command()
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.run_environment import RunEnvironment

@@ -18,11 +18,17 @@ import torch
 
 from ripieno.cluster.certificates import init_certificates
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.cluster.sessions import Address
-from ripieno.cluster.sessions.site_authentication import Sites
-from ripieno.orchestrator.core.records import Assignment, Joined, Left, Place, Ref, Result, Work
-from ripieno.orchestrator.workers.federated_site import CannotJoin, ServerUnreachable, SiteConfig, SiteRejected, join
-from ripieno.orchestrator.workers.site_result_validation import make_result_validator
+from ripieno.cluster.worker_connections import Address
+from ripieno.cluster.worker_connections.federated_site_authentication import Sites
+from ripieno.orchestrator.core.event_and_action_types import Assignment, Joined, Left, Place, Ref, Result, Work
+from ripieno.orchestrator.workers.federated_client_process import (
+    CannotJoin,
+    ServerUnreachable,
+    SiteConfig,
+    SiteRejected,
+    join,
+)
+from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tensors.safetensors_encoding import encode

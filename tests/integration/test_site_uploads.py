@@ -8,10 +8,10 @@ from zlib import crc32
 
 import pytest
 
-from ripieno.cluster.sessions.connected_worker import MAX_UNEXPECTED
-from ripieno.cluster.sessions.server import SessionServer
-from ripieno.cluster.sessions.upload_quota import MIN_QUOTA_BYTES
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections.connected_worker_state import MAX_UNEXPECTED
+from ripieno.cluster.worker_connections.grpc_server import SessionServer
+from ripieno.cluster.worker_connections.upload_quota import MIN_QUOTA_BYTES
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.sessions import RawWorker, Recorder, assignment, raw_worker
 from tests.support.site_server import NO_CREDENTIALS, SITE, certificates, events, folder, north, rejections, server

@@ -16,12 +16,12 @@ import pytest
 from structlog.testing import capture_logs
 
 from ripieno.cluster.certificates import load_server
-from ripieno.cluster.sessions import Address, EngineGone, Refused, WorkerSession, rate_limit
-from ripieno.cluster.sessions.chunked_transfer import CHUNK_BYTES
-from ripieno.cluster.sessions.server import SessionServer
-from ripieno.cluster.sessions.site_authentication import Sites
-from ripieno.cluster.sessions.tls_proxy import MAX_HANDSHAKES, MAX_PER_ORIGIN, MAX_SITE_CONNECTIONS
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections import Address, EngineGone, Refused, WorkerSession, rate_limit
+from ripieno.cluster.worker_connections.chunked_tensor_transfer import CHUNK_BYTES
+from ripieno.cluster.worker_connections.federated_site_authentication import Sites
+from ripieno.cluster.worker_connections.grpc_server import SessionServer
+from ripieno.cluster.worker_connections.tls_proxy import MAX_HANDSHAKES, MAX_PER_ORIGIN, MAX_SITE_CONNECTIONS
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.http_connect_proxy import connect_proxy

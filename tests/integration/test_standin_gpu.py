@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.rng_seeding import seed_rngs
 from tests.support import standin
 
 

@@ -13,15 +13,15 @@ from torch import nn
 
 from ripieno import Split, Step, Task
 from ripieno.orchestrator.html_report.chart_data import read_history
-from ripieno.orchestrator.html_report.run_content import chart_hooks
-from ripieno.orchestrator.pools.simulated_pool import Faults
+from ripieno.orchestrator.html_report.run_charts_and_metrics import chart_hooks
 from ripieno.orchestrator.preflight.validate_spec import check
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.trainers import Context, load_task, run_kind
-from ripieno.trainers.hooks.sparse import apportion
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.hooks.dynamic_sparse_training import apportion
+from ripieno.trainers.rng_seeding import derive_seed
 from tests.integration.test_collective_processes import Watcher, Workers
 from tests.simulation.test_collective_exchange import Simulation
 from tests.support import standin

@@ -13,15 +13,15 @@ from torch.utils.data import TensorDataset
 
 from ripieno import Task
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.searching.autohas_policy import Policy, rank
 from ripieno.orchestrator.searching.space_discretization import Category
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.search.strategy import supernet_search
-from ripieno.orchestrator.verbs.search.verb import SEARCH
+from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.rng_seeding import derive_seed
 from tests.support import standin
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 

@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 
-from ripieno.orchestrator.core.records import Cause
+from ripieno.orchestrator.core.event_and_action_types import Cause
 from ripieno.orchestrator.errors import NoPlace
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers import temporary_worker
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.orchestrator.workers.temporary_worker import launch_single_worker

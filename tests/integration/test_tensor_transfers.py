@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from ripieno.cluster.sessions import Peer, ReceivedWork, WorkerSession
-from ripieno.cluster.sessions.chunked_transfer import ChunkAssembler
-from ripieno.cluster.sessions.server import SessionServer
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections import Peer, ReceivedWork, WorkerSession
+from ripieno.cluster.worker_connections.chunked_tensor_transfer import ChunkAssembler
+from ripieno.cluster.worker_connections.grpc_server import SessionServer
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.support.faulty_tcp_proxy import Proxy
@@ -179,7 +179,7 @@ def test_an_output_is_not_sent_back_to_the_host_that_computed_it(dial: Callable[
 def test_a_value_is_fetched_from_the_engine_if_the_peer_is_stuck(
     dial: Callable[[str], Link], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ripieno.cluster.sessions.downloads.STALLED_S", 0.1)
+    monkeypatch.setattr("ripieno.cluster.worker_connections.tensor_downloads.STALLED_S", 0.1)
     stuck, other = dial("worker-0"), dial("worker-1")
     stuck.proxy.stall()
     stuck.peer.assign([assignment(1, weights="0.weights")])
@@ -271,7 +271,7 @@ def test_a_deferred_output_travels_when_it_is_collected_and_only_once(
 def test_collecting_ends_with_the_placeholder_if_the_worker_is_lost(
     link: Link, events: Recorder, server: SessionServer, folder: SharedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ripieno.cluster.sessions.server.GRACE_S", 0.3)
+    monkeypatch.setattr("ripieno.cluster.worker_connections.grpc_server.GRACE_S", 0.3)
     defer(link, events)
     link.proxy.cut()
     server.collect({"1.inner"})

@@ -17,10 +17,10 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Record, Started
 from ripieno.orchestrator.replay.journal_replay import replay_actions
 from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking import load_final, writer_connection
+from ripieno.orchestrator.tracking import load_final, mlflow_writer_connection
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.tracked_runs import expected_points, only_run, sqlite_uri, stored_points
@@ -56,7 +56,7 @@ def no_writers() -> Iterator[None]:
         raise OSError("there is no such program")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writer_connection, "_spawn_writer", unable)
+        patch.setattr(mlflow_writer_connection, "_spawn_writer", unable)
         yield
 
 

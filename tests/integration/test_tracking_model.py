@@ -16,8 +16,8 @@ from torch.utils.data import Dataset
 
 from ripieno.orchestrator.tracking import Destination, FinalRecord, ModelFiles, Tracker, TrackingReport
 from ripieno.trainers import Split, Task, build_model
-from ripieno.trainers.models.reserved_arguments import MEMBERS
-from ripieno.trainers.tasks.example_inputs import Call, save_call
+from ripieno.trainers.models.reserved_model_arguments import MEMBERS
+from ripieno.trainers.tasks.example_model_inputs import Call, save_call
 from tests.support.tracked_runs import only_run, sqlite_uri, started, track, training
 
 pytestmark = pytest.mark.usefixtures("forked_writers")

@@ -19,7 +19,7 @@ from mlflow.models import Model, predict
 from torch import Tensor, nn
 
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
-from ripieno.trainers.tasks.example_inputs import Call
+from ripieno.trainers.tasks.example_model_inputs import Call
 
 
 class Tokens(nn.Module):
@@ -133,7 +133,7 @@ def test_a_model_of_integers_opens_as_a_python_function_too(tmp_path: Path) -> N
 def test_exporting_imports_no_library_that_the_model_does_not_need() -> None:
     """`mlflow.pytorch` imports Lightning, which takes seconds, where it is installed."""
     program = (
-        "import sys, ripieno.orchestrator.tracking.logged_model; print(sorted({'mlflow.pytorch', "
+        "import sys, ripieno.orchestrator.tracking.mlflow_logged_model; print(sorted({'mlflow.pytorch', "
         "'lightning'} & {*sys.modules}))"
     )
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout == b"[]\n"

@@ -14,13 +14,13 @@ import pytest
 from mlflow import MlflowClient
 from mlflow.entities import Run
 
-from ripieno.orchestrator.journal import codec
+from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.tracking import ChildRun, Destination, FinalRecord, Tracker
-from ripieno.orchestrator.tracking.end_of_run_record import CHILD
+from ripieno.orchestrator.tracking.final_mlflow_data import CHILD
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, open_run
-from ripieno.orchestrator.tracking.nested_runs import log_children
+from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
+from ripieno.orchestrator.tracking.nested_mlflow_runs import log_children
 from ripieno.orchestrator.tracking.run_id_file import load_identity
-from ripieno.orchestrator.tracking.writer_connection import Hello
 from tests.support.tracked_runs import STARTED_MS, plain_rounds, sqlite_uri, started, stored_points, track, until
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
@@ -111,7 +111,9 @@ def test_a_nested_run_is_recorded_once_whichever_response_was_lost(folder: Path,
     for answers in range(20):
         name = f"r-{answers}"
         (folder / name).mkdir()
-        hello = Hello(codec.encode(started(name)), folder / name, sqlite_uri(state), "lost answers", False)
+        hello = Hello(
+            record_serialization.encode(started(name)), folder / name, sqlite_uri(state), "lost answers", False
+        )
         run = open_run(hello, started(name))
         try:
             log_children(MlflowRun(LosingClient(hello.uri, answers), run.run_id), expected, [], STARTED_MS)

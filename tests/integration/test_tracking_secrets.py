@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.running import outcome_reporting
-from ripieno.orchestrator.running.lifecycle import start
-from ripieno.orchestrator.running.run_plan import plan_run
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.running import final_status_reporting
+from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.running.run_plan_preview import plan_run
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import digits_spec, open_inline_pool
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
 
 
 def test_a_password_is_stored_only_in_the_spec_and_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outcome_reporting, "TRACKER_TIMEOUT_S", 15.0)
+    monkeypatch.setattr(final_status_reporting, "TRACKER_TIMEOUT_S", 15.0)
     spec = digits_spec(tmp_path, epochs=0.1)
     tracking = spec.tracking.model_copy(update={"enabled": True, "uri": "http://me:secret@127.0.0.1:1"})
     spec = spec.model_copy(update={"tracking": tracking})

@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.storage.user_log import UserLog
+from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.mlflow_preflight import find_deleted_experiment
 from tests.support.mlflow_server import MlflowServer

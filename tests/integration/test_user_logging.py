@@ -12,12 +12,12 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 import ripieno
-from ripieno.cluster.redaction import SECRETS_ENV
+from ripieno.cluster.secret_redaction import SECRETS_ENV
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.core.records import EventBatch
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.recorded_run import read_run
-from ripieno.orchestrator.running import lifecycle
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.running import run_lifecycle
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.forked_command import start_command
@@ -113,8 +113,8 @@ def test_a_stop_request_outlives_its_engine(tmp_path):
     recorder, stop = Recorder(), StopAfter(10**6)
     recorder.on_evaluation = lambda run, metrics: (run.stop(), setattr(stop, "left", 2))
     spec = digits_spec(tmp_path, epochs=9)
-    first = lifecycle.start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop, callbacks=[recorder])
-    resumed = lifecycle.resume(first.folder, open_pool=open_inline_pool)
+    first = run_lifecycle.start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop, callbacks=[recorder])
+    resumed = run_lifecycle.resume(first.folder, open_pool=open_inline_pool)
     assert (first.outcome, resumed.outcome) == ("interrupted", "done")
     assert resumed.done < 2
 
@@ -187,13 +187,13 @@ def test_an_unfinished_run_exports_its_newest_weights(tmp_path, source):
     """The reference is a finished run with the same steps, which saves every version."""
     exchange = "collective" if source == "replicas" else "central"
     every = digits_spec(tmp_path, exchange=exchange, checkpoints={"every": {"rounds": 1}, "keep": 99})
-    reference = lifecycle.start(every, open_pool=make_virtual_opener())
+    reference = run_lifecycle.start(every, open_pool=make_virtual_opener())
     spec = digits_spec(
         tmp_path, exchange=exchange, checkpoints={"every": {"rounds": 3}} if source == "checkpoint" else {}
     )
     stop = StopAfter(150 if source == "replicas" else 45)
     spec = spec.model_copy(update={"times": spec.times.model_copy(update={"snapshot_s": 5.0})})
-    outcome = lifecycle.start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop)
+    outcome = run_lifecycle.start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop)
     assert outcome.outcome == "interrupted"
     for snapshot in (outcome.folder / "snapshots").iterdir() if source == "checkpoint" else ():
         snapshot.unlink()
@@ -207,7 +207,9 @@ def test_an_unfinished_run_exports_its_newest_weights(tmp_path, source):
 
 def test_a_run_without_trained_weights_exports_nothing(tmp_path):
     stop = StopAfter(1)
-    outcome = lifecycle.start(digits_spec(tmp_path / "runs"), open_pool=open_inline_pool, observers=[stop], stop=stop)
+    outcome = run_lifecycle.start(
+        digits_spec(tmp_path / "runs"), open_pool=open_inline_pool, observers=[stop], stop=stop
+    )
     result = invoke("export", outcome.run, "out")
     assert (result.exit_code, "train.checkpoints" in result.stderr) == (2, True)
     assert [path.name for path in tmp_path.iterdir()] == ["runs"]

@@ -6,7 +6,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from ripieno.trainers import KINDS, Context, Each, Split, Task, make_deterministic, run_kind
-from ripieno.trainers.operations.model_file import describe_weights
+from ripieno.trainers.operations.model_file_export import describe_weights
 from tests.support import standin
 from tests.support.soak_marks import soak_only
 from tests.support.standin.cpu_comparison import compare_with_cpu, run_in_process

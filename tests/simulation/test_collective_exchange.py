@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
     HOST,
     REMOTE,
@@ -23,14 +23,14 @@ from ripieno.orchestrator.core.records import (
     is_resident,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.replay.recompute_lost_values import Lineage
-from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.replay.lost_tensor_recomputation import Lineage
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import fingerprint
 from tests.support.digits_runs import digits_spec
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot

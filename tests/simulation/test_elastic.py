@@ -10,13 +10,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import WORKER, Actions, ClosedRound, EventBatch, Joined, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import (
+    WORKER,
+    Actions,
+    ClosedRound,
+    EventBatch,
+    Joined,
+    Left,
+    Result,
+)
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.pools.latency_models import Constant, Latency
-from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.values.persistent_store import MemoryFiles, PersistedValues
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.tensor_store.persistent_store import MemoryFiles, PersistedValues
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.train import make_toy_executor, strategy
 

@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import Actions, EventBatch, Ref, Result, Work
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Ref, Result, Work
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Snapshot
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential, hash_to_uniform
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential, hash_to_uniform
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from ripieno.testing.search_spaces import TRAINING
 from tests.support.resumable_scenario import MANY_FAULTS, RUN, CrashInjector, Scenario, replay_outcome, run_to_end
 from tests.support.soak_marks import soak_only

@@ -10,18 +10,18 @@ import pytest
 import torch
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import Cause, Failure, Ref, Work
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Work
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import KINDS, SecureFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
-from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
-from ripieno.orchestrator.workers.work_execution import make_executor
+from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.digits_task import Digits
 
 SITES, ROUNDS = 6, 3

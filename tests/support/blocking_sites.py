@@ -10,7 +10,7 @@ from pathlib import Path
 from textwrap import dedent
 
 from ripieno.cluster.certificates import init_certificates
-from ripieno.orchestrator.core.records import EventBatch, Result
+from ripieno.orchestrator.core.event_and_action_types import EventBatch, Result
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.storage.run_folder import RunFolder

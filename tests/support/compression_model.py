@@ -5,8 +5,8 @@ from functools import cache
 import torch
 
 from ripieno.trainers import Context, Split, make_deterministic, run_kind
-from ripieno.trainers.model_compression.compressible_model import CompressibleModel, select_parameters
 from ripieno.trainers.model_compression.method_registry import apply_pipeline, build_pipeline
+from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel, select_parameters
 from tests.support.digits_task import Digits
 
 MODEL = {"width": 64}

@@ -17,7 +17,7 @@ import pytest
 from ray.cluster_utils import Cluster
 
 from ripieno.orchestrator.cli import forkserver_entry_point
-from ripieno.orchestrator.client.access_file import Access, get_local_access_file
+from ripieno.orchestrator.client.credentials_file import Access, get_local_access_file
 from ripieno.orchestrator.controller import engine_processes
 from tests.support.fork_server import get_fork_server
 from tests.support.forked_command import Command

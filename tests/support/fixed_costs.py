@@ -22,9 +22,9 @@ _reuse_images = True
 
 def patch_imported_modules() -> None:
     """Apply, once, the patches for the modules that have been imported so far."""
-    if "ripieno.orchestrator.running.engine" in sys.modules:
+    if "ripieno.orchestrator.running.engine_event_loop" in sys.modules:
         _skip_engine_gc()
-    if "ripieno.orchestrator.running.lifecycle" in sys.modules and "torch" in sys.modules:
+    if "ripieno.orchestrator.running.run_lifecycle" in sys.modules and "torch" in sys.modules:
         _draw_each_plot_once()
         _skip_imported_test_files()
     if "typer" in sys.modules:
@@ -45,19 +45,19 @@ def draw_every_plot() -> Iterator[None]:
 @cache
 def _skip_engine_gc() -> None:
     """Skip the full garbage collection at the start of a run, which would take a third of a short run."""
-    from ripieno.orchestrator.running import engine
+    from ripieno.orchestrator.running import engine_event_loop
 
     idle = dict.fromkeys(["collect", "freeze", "unfreeze"], lambda: None)
-    engine.gc = SimpleNamespace(**vars(gc) | idle)
+    engine_event_loop.gc = SimpleNamespace(**vars(gc) | idle)
 
 
 @cache
 def _skip_imported_test_files() -> None:
     """For a task in this repository, hash only its own module, not the hundreds of imported test modules."""
-    from ripieno.trainers.tasks import source_hashes
+    from ripieno.trainers.tasks import source_code_hashes
 
-    iter_files = source_hashes._iter_imported_files
-    source_hashes._iter_imported_files = lambda root: () if root == ROOT else iter_files(root)
+    iter_files = source_code_hashes._iter_imported_files
+    source_code_hashes._iter_imported_files = lambda root: () if root == ROOT else iter_files(root)
 
 
 @cache

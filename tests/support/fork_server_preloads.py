@@ -3,8 +3,8 @@
 import mlflow.store.tracking.sqlalchemy_store  # noqa: F401
 import torch
 
-import ripieno.orchestrator.tracking.logged_model  # noqa: F401
-from ripieno.orchestrator.tracking import writer_process
+import ripieno.orchestrator.tracking.mlflow_logged_model  # noqa: F401
+from ripieno.orchestrator.tracking import mlflow_writer_process
 
 torch.export.export(torch.nn.Linear(1, 1), (torch.zeros(1, 1),))
-writer_process.IMPORT_DELAY_S = 0.0  # the imports are already done, so there is nothing to defer
+mlflow_writer_process.IMPORT_DELAY_S = 0.0  # the imports are already done, so there is nothing to defer

@@ -13,10 +13,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from ripieno.cluster.child_entry_points import call_entry
+from ripieno.cluster.child_process_entry_points import call_entry
 from ripieno.cluster.forkserver import ChildEnded, ForkServer
 from ripieno.orchestrator.controller.engine_processes import ENTRY
-from ripieno.orchestrator.workers.hash_seed import HASH_SEED
+from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
 from tests.support.fork_server import get_fork_server
 
 CLONE_NEWNS, MNT_DETACH = 0x20000, 2
@@ -26,7 +26,7 @@ class Command:
     """A process that leads its own session and is killed when its context exits.
 
     Args:
-        entry, argument: See `cluster.child_entry_points.call_entry`.
+        entry, argument: See `cluster.child_process_entry_points.call_entry`.
         output: The file for its stdout and stderr.
         environment: Variables to add to this process's.
         namespaces: Files of the namespaces to enter first.

@@ -63,7 +63,7 @@ class OnMeta(Tiny):
 
     def __init__(self) -> None:
         if "RANK" in os.environ:
-            vars(import_module("ripieno.trainers.models.meta_model")).update(REAL_BYTES=0, MIN_META_ELEMENTS=2)
+            vars(import_module("ripieno.trainers.models.meta_device_model")).update(REAL_BYTES=0, MIN_META_ELEMENTS=2)
 
 
 class Greedy(Tiny):

@@ -2,7 +2,16 @@
 
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import Cause, Event, EventBatch, Failure, Joined, Left, Ref, Result
+from ripieno.orchestrator.core.event_and_action_types import (
+    Cause,
+    Event,
+    EventBatch,
+    Failure,
+    Joined,
+    Left,
+    Ref,
+    Result,
+)
 from ripieno.orchestrator.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
 
 text = st.text(st.characters(codec="utf-8"), max_size=12)

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
     GIVEN,
     NO_ACTIONS,
@@ -17,10 +17,10 @@ from ripieno.orchestrator.core.records import (
     EventBatch,
     Result,
 )
-from ripieno.orchestrator.core.state import State
+from ripieno.orchestrator.core.state_machine_state import State
 from ripieno.orchestrator.core.work_placement import PINNED
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 
 
 class CheckedCore(Core):

@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any
 
 import ripieno.orchestrator.journal
-from ripieno.orchestrator.core.records import EventBatch
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import Place, Ref, Row, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import Place, Ref, Row, Work, WorkerAvailability, WorkResult
 
 
 class State(Struct):

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 import grpc
 
-from ripieno.cluster.sessions import Peer, SessionCredentials
-from ripieno.cluster.sessions.grpc_settings import PROTOCOL
+from ripieno.cluster.worker_connections import Peer, SessionCredentials
+from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.protos.ripieno_pb2_grpc import SessionsStub
 

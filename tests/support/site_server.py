@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.cluster.sessions import SessionCredentials
-from ripieno.cluster.sessions.server import SessionServer
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.cluster.worker_connections.grpc_server import SessionServer
 from tests.support.sessions import RawWorker, Recorder, raw_worker
 from tests.support.sites import make_authority, make_site_settings, open_channel
 

@@ -8,8 +8,8 @@ from typing import Any
 import grpc
 
 from ripieno.cluster.certificates import init_certificates, load_server, load_site
-from ripieno.cluster.sessions import Address, SessionCredentials
-from ripieno.cluster.sessions.site_authentication import Sites, make_site_credentials
+from ripieno.cluster.worker_connections import Address, SessionCredentials
+from ripieno.cluster.worker_connections.federated_site_authentication import Sites, make_site_credentials
 
 HOST = "127.0.0.1"
 

@@ -13,15 +13,15 @@ from mlflow import MlflowClient
 from mlflow.entities import Run
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import Actions, ClosedRound, EventBatch, Json, Ref, Row, Work
+from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, EventBatch, Json, Ref, Row, Work
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.tracking import Tracker
-from ripieno.orchestrator.tracking.log_entries import EntrySampler, Point, make_points
+from ripieno.orchestrator.tracking.metrics_from_events import EntrySampler, Point, make_points
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 
 T = TypeVar("T")
 History: TypeAlias = list[tuple[EventBatch, Actions]]

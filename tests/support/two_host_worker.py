@@ -10,17 +10,17 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
-from ripieno.cluster.host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.launchers.process_forking import fork_peer_host
-from ripieno.cluster.sessions import SessionCredentials
+from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.records import Ref, Work
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers import remote_ranks
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.orchestrator.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.workers import remote_rank_launcher
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import TaskSettings
-from ripieno.orchestrator.workers.worker import WorkerSettings
+from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.tensors.safetensors_encoding import fingerprint
 from tests.support.gpt_task import Tiny
@@ -45,7 +45,7 @@ def simulate_peer_host(fork_server: ForkServer, task: str) -> Iterator[str]:
     training = TaskSettings(task, seed=1)
     settings = WorkerSettings(SessionCredentials("", "", "", MEMORY), "worker-0", training=training).to_json()
     child, address = fork_peer_host(
-        fork_server, Member("worker-0", "", settings, peer_entry=remote_ranks.ENTRY), "127.0.0.1"
+        fork_server, Member("worker-0", "", settings, peer_entry=remote_rank_launcher.ENTRY), "127.0.0.1"
     )
     with child:
         yield address
@@ -58,7 +58,7 @@ def start_peer_host(argument: str) -> None:
     with socket.create_server((address, 0)) as listener:
         os.dup2(listener.fileno(), 0)
         Path(place).write_text(f"{address}:{listener.getsockname()[1]}")
-    remote_ranks.serve(
+    remote_rank_launcher.serve(
         WorkerSettings(SessionCredentials("r", SECRET, "", MEMORY), "worker-0", training=TRAINING).to_json()
     )
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue import Entry
+from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.protos import controller_pb2 as pb
 
 

@@ -17,7 +17,7 @@ def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> N
         "ripieno.orchestrator.core.state_machine",
         "ripieno.orchestrator.core.work_placement",
         "ripieno.orchestrator.verbs.train.strategy.sync_training",
-        "ripieno.orchestrator.pools.simulated_pool",
+        "ripieno.orchestrator.worker_pools.simulated_pool",
         "tests.unit.quorum.sgd_simulation",
     } <= behind.keys()
     assert "ripieno.orchestrator.quorum.dynamic_backup_workers" in collect_sources(

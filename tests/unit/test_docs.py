@@ -21,8 +21,8 @@ from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.quorum import QUORUMS
 from ripieno.orchestrator.spec import json_schema
-from ripieno.orchestrator.spec.federate import Aggregation
-from ripieno.orchestrator.spec.search import Method
+from ripieno.orchestrator.spec.federate_section import Aggregation
+from ripieno.orchestrator.spec.search_section import Method
 from ripieno.trainers.merging import RECIPES
 
 ROOT = Path(__file__).parents[2]

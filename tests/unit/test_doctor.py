@@ -8,14 +8,14 @@ from functools import cache
 
 import pytest
 
-from ripieno.orchestrator.cli import doctor
-from ripieno.orchestrator.cli.doctor import Finding, run_checks
+from ripieno.orchestrator.cli import doctor_command
+from ripieno.orchestrator.cli.doctor_command import Finding, run_checks
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _probe_each_python_once() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(doctor, "_can_run", cache(doctor._can_run))
+        patch.setattr(doctor_command, "_can_run", cache(doctor_command._can_run))
         yield
 
 

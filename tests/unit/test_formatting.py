@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.formatting import format_amount, format_count, format_progress
+from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 
 
 @pytest.mark.parametrize(

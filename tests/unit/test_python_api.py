@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import ripieno
-from ripieno.orchestrator.running.lifecycle import start
 from ripieno.orchestrator.running.multi_stage_run import run_chain
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun
 from ripieno.trainers.determinism import get_determinism, set_determinism
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     Actions,
     Assignment,
     Cause,
@@ -24,7 +24,7 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.journal.records import Resumed, Snapshot
-from ripieno.orchestrator.summary.result_classifier import ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.summary.late_result_detection import ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_statistics import Failovers, Summary
 from tests.support.tracked_runs import closed_round, started, training
 

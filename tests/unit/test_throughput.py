@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.core.records import Actions, ClosedRound, EventBatch, Result, Row
+from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, EventBatch, Result, Row
 from ripieno.orchestrator.summary.run_statistics import Throughput
 
 

@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader
 
 from ripieno.trainers import Context, Split, Tensors, run_kind
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.subset_loader import SubsetLoader
-from ripieno.trainers.weights.flat_layout import BUFFER, PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS
 from ripieno.trainers.weights.model_file import load_model, save_model
 from tests.zoo.model_case import SAMPLES, CaseTask, ModelCase
 

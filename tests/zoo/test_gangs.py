@@ -14,16 +14,16 @@ from torch import Tensor
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.records import Ref, Work
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
+from ripieno.orchestrator.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, Split, Tensors, run_kind
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.train_and_eval_steps import seed_rank
 from ripieno.trainers.dry_run import DryRunPlan, FindingTopic, run_dry_run
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.fork_server import get_fork_server
 from tests.zoo.model_case import SAMPLES, CaseTask, ModelCase
 from tests.zoo.plain_loop_comparison import SEED

@@ -10,12 +10,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.pools.simulated_pool import Faults
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.workers.in_process_task import read_model_arguments
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers import Split, build_model
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.model_file import load_model

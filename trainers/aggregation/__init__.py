@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from ripieno.plugins import Registry
+from ripieno.trainers.aggregation.aggregation_rule_interface import ClientRound, Cohort, Combined, Rule, Served, Update
 from ripieno.trainers.aggregation.byzantine_robust import GeometricMedian, Krum, Median, TrimmedMean
 from ripieno.trainers.aggregation.fedavg import FedAvg
 from ripieno.trainers.aggregation.fedawa import FedAwa
@@ -19,7 +20,6 @@ from ripieno.trainers.aggregation.fedbuff import FedBuff
 from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.aggregation.fedlaw import FedLaw
 from ripieno.trainers.aggregation.fednova import FedNova
-from ripieno.trainers.aggregation.rule_interface import ClientRound, Cohort, Combined, Rule, Served, Update
 from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
 from ripieno.trainers.errors import RuleUnknown

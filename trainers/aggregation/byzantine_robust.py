@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -128,7 +128,7 @@ class GeometricMedian(Rule, frozen=True):
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
         import torch
 
-        from ripieno.trainers.aggregation.averaging import average_models
+        from ripieno.trainers.aggregation.model_averaging import average_models
         from ripieno.trainers.aggregation.update_statistics import compute_distances_to_mean, compute_update_gram
 
         updates = cohort.updates
@@ -147,15 +147,15 @@ MIN_DISTANCE = 1e-6
 
 def _trim_and_average(cohort: Cohort, cut: int) -> Combined:
     """Average each element without its `cut` largest and smallest values. Needs more than 2·cut clients."""
-    from ripieno.trainers.aggregation.averaging import reduce_elementwise
+    from ripieno.trainers.aggregation.model_averaging import reduce_elementwise
 
     models = [update.weights for update in cohort.updates]
     return Combined(reduce_elementwise(models, partial(_average_middle, cut)), {}, {})
 
 
 def _reduce_buffers(cohort: Cohort, middle: Callable[[Tensor], Tensor]) -> Tensors:
-    from ripieno.trainers.aggregation.averaging import reduce_elementwise
-    from ripieno.trainers.weights.flat_layout import BUFFER
+    from ripieno.trainers.aggregation.model_averaging import reduce_elementwise
+    from ripieno.trainers.weights.flat_parameter_layout import BUFFER
 
     names = [name for name in cohort.updates[0].weights if name.startswith(BUFFER)]
     return reduce_elementwise([{name: update.weights[name] for name in names} for update in cohort.updates], middle)

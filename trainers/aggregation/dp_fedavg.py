@@ -10,11 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ripieno.trainers.aggregation.rule_interface import NOTHING, Combined, Update
-from ripieno.trainers.randomness import make_secret_rng
+from ripieno.trainers.aggregation.aggregation_rule_interface import NOTHING, Combined, Update
+from ripieno.trainers.rng_seeding import make_secret_rng
 from ripieno.trainers.tensors.deterministic_sums import CHUNK, squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 CLIENTS_PER_COUNT_SIGMA = 20
 """The noise on the count of unclipped updates has a standard deviation of the expected clients over this."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from ripieno.trainers.aggregation.rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
 
 if TYPE_CHECKING:
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -27,7 +27,7 @@ class FedAvg(Rule, frozen=True):
 
 def average_cohort(cohort: Cohort) -> Tensors:
     """Return the weighted mean, which learned rules use as their starting point and fallback."""
-    from ripieno.trainers.aggregation.averaging import average_models
+    from ripieno.trainers.aggregation.model_averaging import average_models
 
     updates = cohort.updates
     return average_models([update.weights for update in updates], [update.weight for update in updates])

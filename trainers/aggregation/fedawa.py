@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
 
 
 class FedAwa(Rule, frozen=True):
@@ -33,7 +33,7 @@ class FedAwa(Rule, frozen=True):
     ] = 0.01
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
-        from ripieno.trainers.aggregation.averaging import average_models
+        from ripieno.trainers.aggregation.model_averaging import average_models
 
         shares = self._learn_client_weights(cohort)
         weights = average_models([update.weights for update in cohort.updates], shares)
@@ -44,8 +44,8 @@ class FedAwa(Rule, frozen=True):
         import torch
 
         from ripieno.trainers.aggregation.update_statistics import compute_distances_to_mean, compute_update_gram
-        from ripieno.trainers.optimizing.optimizers import make_optimizer, step_once
-        from ripieno.trainers.weights.flat_layout import PARAMETERS
+        from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, step_once
+        from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
         gram = compute_update_gram(cohort.updates)
         weights = cohort.weights[PARAMETERS].double()

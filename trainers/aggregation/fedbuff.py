@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
 
 
 class FedBuff(Rule, frozen=True):
@@ -43,9 +43,9 @@ class FedBuff(Rule, frozen=True):
     ] = 20
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
-        from ripieno.trainers.aggregation.averaging import add_mean_buffers, average_models
+        from ripieno.trainers.aggregation.model_averaging import add_mean_buffers, average_models
         from ripieno.trainers.tensors.deterministic_sums import weighted_sum
-        from ripieno.trainers.weights.flat_layout import PARAMETERS
+        from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
         updates = cohort.updates
         models = [update.weights for update in updates]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.rule_interface import ClientRound, Cohort, Combined, Control, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import ClientRound, Cohort, Combined, Control, Rule, Served
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -31,9 +31,9 @@ class FedDyn(Rule, frozen=True):
     ] = 0.1
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
-        from ripieno.trainers.aggregation.averaging import add_mean_buffers
+        from ripieno.trainers.aggregation.model_averaging import add_mean_buffers
         from ripieno.trainers.tensors.deterministic_sums import weighted_sum
-        from ripieno.trainers.weights.flat_layout import PARAMETERS
+        from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
         models, count = [update.weights for update in cohort.updates], len(cohort.updates)
         flats = [model[PARAMETERS] for model in models]

@@ -7,12 +7,19 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, TypeAlias
 
 from msgspec import Meta
 
+from ripieno.trainers.aggregation.aggregation_rule_interface import (
+    Cohort,
+    Combined,
+    ProxyBatch,
+    ProxyEpochs,
+    Rule,
+    Served,
+)
 from ripieno.trainers.aggregation.fedavg import average_cohort
-from ripieno.trainers.aggregation.rule_interface import Cohort, Combined, ProxyBatch, ProxyEpochs, Rule, Served
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
 
 if TYPE_CHECKING:
-    from ripieno.trainers.training.server_dataset import ProxyScore
+    from ripieno.trainers.training.federated_proxy_dataset import ProxyScore
 
 Learn: TypeAlias = Literal["both", "lambda", "gamma"]
 """The scalars to learn. The others keep their FedAvg values."""
@@ -80,8 +87,8 @@ class FedLaw(Rule, frozen=True):
     ] = False
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
-        from ripieno.trainers.aggregation.fedlaw_mixture import Mixture, learn_mixture
-        from ripieno.trainers.weights.flat_layout import PARAMETERS
+        from ripieno.trainers.aggregation.fedlaw_weight_optimization import Mixture, learn_mixture
+        from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
         mean = average_cohort(cohort)
         samples = [update.weight for update in cohort.updates]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
 from ripieno.trainers.aggregation.fedavg import average_cohort
-from ripieno.trainers.aggregation.rule_interface import Cohort, Combined, Rule, Served
 
 if TYPE_CHECKING:
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -29,9 +29,9 @@ class FedNova(Rule, frozen=True):
 
 
 def _average_normalized(cohort: Cohort, reaches: list[float]) -> Tensors:
-    from ripieno.trainers.aggregation.averaging import add_mean_buffers
+    from ripieno.trainers.aggregation.model_averaging import add_mean_buffers
     from ripieno.trainers.tensors.deterministic_sums import weighted_sum
-    from ripieno.trainers.weights.flat_layout import PARAMETERS
+    from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
     samples = [update.weight for update in cohort.updates]
     models = [update.weights for update in cohort.updates]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.rule_interface import ClientRound, Cohort, Combined, Control, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import ClientRound, Cohort, Combined, Control, Rule, Served
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -32,9 +32,9 @@ class Scaffold(Rule, frozen=True):
     ] = 1.0
 
     def combine(self, cohort: Cohort, proxy: Served) -> Combined:
-        from ripieno.trainers.aggregation.averaging import add_mean_buffers
+        from ripieno.trainers.aggregation.model_averaging import add_mean_buffers
         from ripieno.trainers.tensors.deterministic_sums import weighted_sum
-        from ripieno.trainers.weights.flat_layout import PARAMETERS
+        from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
         updates = cohort.updates
         models, equal = [update.weights for update in updates], [1.0] * len(updates)

@@ -7,8 +7,15 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
+from ripieno.trainers.aggregation.aggregation_rule_interface import (
+    Cohort,
+    Combined,
+    ProxyBatch,
+    ProxyEpochs,
+    Rule,
+    Served,
+)
 from ripieno.trainers.aggregation.fedavg import average_cohort
-from ripieno.trainers.aggregation.rule_interface import Cohort, Combined, ProxyBatch, ProxyEpochs, Rule, Served
 
 if TYPE_CHECKING:
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -43,7 +50,7 @@ class FineTuning(Rule, frozen=True):
 
     def fine_tune(self, weights: Tensors, proxy: Served) -> Tensors:
         """Fine-tune weights on the proxy set. The result may not be finite."""
-        from ripieno.trainers.training.local_training import TrainingPlan
+        from ripieno.trainers.training.local_training_epochs import TrainingPlan
 
         optimizer = {"name": "sgd", "lr": self.lr, "momentum": self.momentum}
         return proxy.trained(weights, self.batch_size, TrainingPlan(self.epochs, optimizer))

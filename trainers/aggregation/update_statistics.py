@@ -9,9 +9,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ripieno.trainers.aggregation.rule_interface import Update
+from ripieno.trainers.aggregation.aggregation_rule_interface import Update
 from ripieno.trainers.tensors.deterministic_sums import CHUNK, squared_distance
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 MIN_CHUNK = 1 << 16
 """Minimum elements per client in a chunk. Below this, call overhead dominates."""

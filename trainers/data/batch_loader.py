@@ -23,10 +23,10 @@ from torch import Tensor
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
-from ripieno.trainers.compute_options import LoaderOptions
-from ripieno.trainers.data.batches import CPU, Collate, load_batch, map_batch
+from ripieno.trainers.data.batch_collation import CPU, Collate, load_batch, map_batch
 from ripieno.trainers.data.image_dataset import Images
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers.model_execution_options import LoaderOptions
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 
 PR_SET_PDEATHSIG = 1
 

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, Subset
 
-from ripieno.trainers.data.labels import read_classes
+from ripieno.trainers.data.class_labels import read_classes
 from ripieno.trainers.errors import ClientIdsMissing, PartitionImpossible
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.rng_seeding import derive_seed
 
 
 class Iid(msgspec.Struct, frozen=True, tag_field="kind", tag="iid"):

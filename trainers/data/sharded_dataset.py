@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
-from ripieno.trainers.data.batches import CPU
+from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 
 P = TypeVar("P")
 

@@ -11,15 +11,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.distributed.loss_module import LossModule
+from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
+from ripieno.trainers.distributed.loss_forward_wrapper import LossModule
 from ripieno.trainers.distributed.optimizer import build_gang_optimizer, record_zero_gradients
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.settings import TrainerSettings, build_deepspeed_config
-from ripieno.trainers.distributed.vector_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.mixed_precision import AUTOCAST, autocast
-from ripieno.trainers.weights.flat_layout import Layout
-from ripieno.trainers.weights.quantized import has_unregistered_quantized
+from ripieno.trainers.weights.flat_parameter_layout import Layout
+from ripieno.trainers.weights.quantized_parameters import has_unregistered_quantized
 
 
 class ZeroBackend:
@@ -30,7 +30,7 @@ class ZeroBackend:
 
     def __init__(self, module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> None:
         # Imported late: it takes a second and reads the environment.
-        from ripieno.trainers.distributed.deepspeed_import import deepspeed
+        from ripieno.trainers.distributed.deepspeed_import_without_mlflow import deepspeed
 
         logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # a CPU-only op that takes a minute to compile

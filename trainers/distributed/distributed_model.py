@@ -15,24 +15,30 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from ripieno.trainers.distributed.backend import Backend
-from ripieno.trainers.distributed.control_flow_check import Lockstep, require_shardable
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
 from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
-from ripieno.trainers.distributed.loss_module import LossModule
+from ripieno.trainers.distributed.loss_forward_wrapper import LossModule
 from ripieno.trainers.distributed.rank_collectives import Ranks
+from ripieno.trainers.distributed.rank_control_flow_check import Lockstep, require_shardable
 from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.errors import ModelUnsupported
-from ripieno.trainers.models.building import build_model
-from ripieno.trainers.models.meta_model import build_on_meta
-from ripieno.trainers.models.model_outline import build_on_disk
-from ripieno.trainers.randomness import seed_rngs
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.models.meta_device_model import build_on_meta
+from ripieno.trainers.models.model_construction import build_model
+from ripieno.trainers.models.sharded_model_metadata import build_on_disk
+from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
-from ripieno.trainers.weights.flat_layout import BUFFER, PARAMETERS, Layout, hash_frozen, select_frozen_overrides
-from ripieno.trainers.weights.module_tensor_locations import EXTRA, iter_slots
-from ripieno.trainers.weights.quantized import list_quantized_parts, move_quantized, unregister_quantized
+from ripieno.trainers.weights.flat_parameter_layout import (
+    BUFFER,
+    PARAMETERS,
+    Layout,
+    hash_frozen,
+    select_frozen_overrides,
+)
+from ripieno.trainers.weights.parameter_and_buffer_lookup import EXTRA, iter_slots
+from ripieno.trainers.weights.quantized_parameters import list_quantized_parts, move_quantized, unregister_quantized
 
 BACKENDS: Mapping[str, Callable[[LossModule, Layout, TrainerSettings, Ranks], Backend]] = {
     "ddp": build_ddp_backend,

@@ -17,8 +17,7 @@ from typing import Any, TypeAlias
 import msgspec
 import torch
 
-from ripieno.trainers.compression import make_codec
-from ripieno.trainers.data.batches import CPU
+from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
 from ripieno.trainers.distributed.optimizer import GRADIENT
 from ripieno.trainers.distributed.rank_collectives import Ranks
@@ -33,45 +32,46 @@ from ripieno.trainers.distributed.train_and_eval_steps import (
     seed_rank,
 )
 from ripieno.trainers.errors import ModelUnsupported
+from ripieno.trainers.gradient_compression import make_codec
 from ripieno.trainers.operations.all_reduce_replica import CUTS
-from ripieno.trainers.operations.evaluate import EvaluateParams, compute_validation_metrics, make_evaluation_result
-from ripieno.trainers.operations.federate.local_update import (
-    LocalUpdateParams,
-    check_client_metrics,
-    make_client_loader,
-    require_positive_weight,
-)
-from ripieno.trainers.operations.gradient import (
+from ripieno.trainers.operations.batch_gradient import (
     GradientParams,
     is_scale_final,
     make_scale_metric,
     make_size_metrics,
     require_finite,
 )
-from ripieno.trainers.operations.local_steps import LocalStepsParams, compute_reach
-from ripieno.trainers.operations.operation_type import Json, Outputs
-from ripieno.trainers.operations.search.trial import (
+from ripieno.trainers.operations.evaluate import EvaluateParams, compute_validation_metrics, make_evaluation_result
+from ripieno.trainers.operations.federate.local_client_training import (
+    LocalUpdateParams,
+    check_client_metrics,
+    make_client_loader,
+    require_positive_weight,
+)
+from ripieno.trainers.operations.local_sgd_steps import LocalStepsParams, compute_reach
+from ripieno.trainers.operations.model_update_compression import COMPRESSION, compress_output
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.operations.search.trial_training import (
     SegmentTotals,
     TrialParams,
     compute_segment_metrics,
     iter_segment_steps,
     make_initial_weights,
 )
-from ripieno.trainers.operations.update_compression import COMPRESSION, compress_output
 from ripieno.trainers.operations.worker_warm_up import PrepareParams
-from ripieno.trainers.optimizing.optimizers import set_options
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.optimizing.optimizer_construction import set_options
+from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.backward import BackwardOptions, iter_loss_scales
-from ripieno.trainers.training.compute_costs import count_flops, measure_workload
 from ripieno.trainers.training.epoch_batches import get_block
-from ripieno.trainers.training.local_training import TrainingResult
+from ripieno.trainers.training.flops_and_latency import count_flops, measure_workload
+from ripieno.trainers.training.local_training_epochs import TrainingResult
 from ripieno.trainers.training.options import StepOptions, encode_options
 from ripieno.trainers.training.worker_context import Context, allocate_private
-from ripieno.trainers.weights.flat_layout import PARAMETERS, select_counters, select_mutable
-from ripieno.trainers.weights.resident_placeholder import split_local_inputs
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_counters, select_mutable
+from ripieno.trainers.weights.worker_local_tensor_placeholder import split_local_inputs
 
 GangOperation: TypeAlias = Callable[[Mapping[str, Tensors], Mapping[str, Json], Context, Gang], Outputs]
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.distributed.settings import TrainerSettings
-from ripieno.trainers.optimizing.optimizers import make_optimizer, resolve_group_options
-from ripieno.trainers.optimizing.uncompiled_optimizers import EagerOptimizer
-from ripieno.trainers.weights.flat_layout import Layout
+from ripieno.trainers.optimizing.dynamo_import_avoidance import EagerOptimizer
+from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 GRADIENT = "gradient"
 """The state key under which `GradientRecorder` stores the gradient."""

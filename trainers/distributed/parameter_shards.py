@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, optim
 from torch.distributed.tensor import DTensor
 
-from ripieno.trainers.distributed.vector_transfer import Owner, VectorTransfer
+from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, VectorTransfer
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.weights.flat_layout import ParameterSlice
+from ripieno.trainers.weights.flat_parameter_layout import ParameterSlice
 
 
 class Shards:

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.weights.flat_layout import is_shardable
+from ripieno.trainers.weights.flat_parameter_layout import is_shardable
 
 
 @dataclass(frozen=True, slots=True)

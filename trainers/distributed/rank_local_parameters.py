@@ -12,16 +12,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.parameter_shards import Shards
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.vector_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.optimizing.functional_optimizer import is_elementwise
-from ripieno.trainers.optimizing.optimizers import parse_state_name
-from ripieno.trainers.optimizing.state_dict import STATE
+from ripieno.trainers.optimizing.optimizer_construction import parse_state_name
+from ripieno.trainers.optimizing.optimizer_state_serialization import STATE
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import ParameterSlice, is_shardable
+from ripieno.trainers.weights.flat_parameter_layout import ParameterSlice, is_shardable
 
 
 def can_shard(model: GangModel, optimizer: Mapping[str, Any], ranks: Ranks) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.trainers.compute_options import Precision
+from ripieno.trainers.model_execution_options import Precision
 from ripieno.trainers.training.options import StepOptions
 
 UNSHARDED_HINT = "Use ddp or {deepspeed: {stage: 1}}"

@@ -16,8 +16,8 @@ from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.errors import Interrupted
 from ripieno.trainers.operations.evaluate import collect_metrics
-from ripieno.trainers.operations.operation_type import Json
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers.operations.operation_interface import Json
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_raw_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
@@ -25,7 +25,7 @@ from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.backward import BackwardOptions
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
 def parse_training(params: Mapping[str, Json]) -> TrainerSettings:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ripieno.trainers.determinism import explain_nondeterminism
 from ripieno.trainers.errors import FreezePatternUnmatched, TrainersError
-from ripieno.trainers.exit_guard import is_shutdown_request
+from ripieno.trainers.user_code_exit_guard import is_shutdown_request
 
 USER_ERRORS = (Exception, SystemExit)
 """Exceptions to catch from user code."""

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from ripieno.trainers.dry_run.errors import CheckFailed, report_user_errors
-from ripieno.trainers.dry_run.hidden_state_check import ModelPair
-from ripieno.trainers.dry_run.inputs_and_findings import DryRunPlan
+from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
+from ripieno.trainers.dry_run.unsaved_state_check import ModelPair
 from ripieno.trainers.errors import HookInvalid
 from ripieno.trainers.hooks.step_hooks import (
     COUNT,
@@ -27,13 +27,13 @@ from ripieno.trainers.hooks.step_hooks import (
     strip_memory,
 )
 from ripieno.trainers.hooks.task_hooks import call_initialise, has_hook, iter_first_epoch, store_weights
-from ripieno.trainers.optimizing.optimizers import export_optimizer_state, load_optimizer_state
+from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import run_batch_backward
 from ripieno.trainers.tensors.device_transfer import copy_to_host
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS, UNUSED, select_mutable
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, UNUSED, select_mutable
 
 FIRST_STEPS = ((1, 0.001), (2, 0.002))
 LATER_STEPS = ((6000, 0.5), (12000, 1.0))

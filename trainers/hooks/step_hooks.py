@@ -18,7 +18,8 @@ import torch
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import HookInvalid
-from ripieno.trainers.hooks.sparse import DynamicSparsity, LocalSparsity
+from ripieno.trainers.hooks.dynamic_sparse_training import DynamicSparsity, LocalSparsity
+from ripieno.trainers.hooks.layer_statistics_logging import LayerWatch
 from ripieno.trainers.hooks.task_hooks import (
     call_after_step,
     call_initialise,
@@ -26,18 +27,17 @@ from ripieno.trainers.hooks.task_hooks import (
     iter_first_epoch,
     store_weights,
 )
-from ripieno.trainers.hooks.watch import LayerWatch
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.trained_parameters import is_aligned
+from ripieno.trainers.models.trainable_parameters import is_aligned
 from ripieno.trainers.optimizing.functional_optimizer import view_parameter_state
-from ripieno.trainers.optimizing.optimizers import list_members, step_once
+from ripieno.trainers.optimizing.optimizer_construction import list_members, step_once
+from ripieno.trainers.tasks.after_step_context import Step
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.step import Step
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_device, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 HOOK = "hook."
 COUNT, TASK = "count", "task."

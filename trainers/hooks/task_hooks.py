@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 from ripieno.trainers.errors import HookInvalid, ModelChanged
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
+from ripieno.trainers.tasks.after_step_context import Step, has_hook_signature
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.step import Step, has_hook_signature
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, is_storable
 from ripieno.trainers.training.epoch_batches import count_blocks, get_block

@@ -1,15 +1,15 @@
 """Model merging: merge methods, model file I/O and ensemble weights."""
 
-from ripieno.trainers.merging.compatibility import differences, find_factors, incompatible, unusable
 from ripieno.trainers.merging.errors import MergeError
 from ripieno.trainers.merging.io.checkpoint_reader import open_source
 from ripieno.trainers.merging.io.shard_writer import describe, merge_to_folder
-from ripieno.trainers.merging.lora_products import find_lora_products, merge_by_products
+from ripieno.trainers.merging.lora_adapter_merging import find_lora_products, merge_by_products
+from ripieno.trainers.merging.merge_plan import Plan, describe_bytes
 from ripieno.trainers.merging.method_interface import MergeMethod, Recipe, merge_method
 from ripieno.trainers.merging.method_registry import RECIPES, recipe_of
 from ripieno.trainers.merging.methods import METHODS, method_of
-from ripieno.trainers.merging.plan import Plan, describe_bytes
-from ripieno.trainers.merging.source_interface import InMemory, Source, of_model
+from ripieno.trainers.merging.model_compatibility_checks import differences, find_factors, incompatible, unusable
+from ripieno.trainers.merging.source_model_interface import InMemory, Source, of_model
 from ripieno.trainers.merging.streaming_merge import Kept, merge
 
 __all__ = [

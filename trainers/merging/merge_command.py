@@ -25,15 +25,15 @@ from ripieno.trainers.merging import (
     open_source,
     unusable,
 )
-from ripieno.trainers.merging.compatibility import find_base_duplicates
 from ripieno.trainers.merging.errors import ConfigurationInvalid, SourceInvalid, SourceNonFinite
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
+from ripieno.trainers.merging.io.robust_weight_signature_writer import SIGNATURE, write_signature
 from ripieno.trainers.merging.io.shard_writer import MANIFEST, UNFINISHED
 from ripieno.trainers.merging.io.weight_delta_writer import RESIDUAL, write_residual
-from ripieno.trainers.merging.io.weight_patch_writer import SIGNATURE, write_signature
 from ripieno.trainers.merging.method_interface import Options, Recipe
-from ripieno.trainers.merging.source_interface import Source
-from ripieno.trainers.merging.tensor_merge import TensorOrigin
+from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
+from ripieno.trainers.merging.single_tensor_merge import TensorOrigin
+from ripieno.trainers.merging.source_model_interface import Source
 
 BAD_PATH_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.ENOENT, errno.ENAMETOOLONG)
 """Error numbers that indicate a bad --out path rather than a disk failure."""

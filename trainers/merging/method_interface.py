@@ -14,7 +14,7 @@ from torch import Tensor
 
 from ripieno.trainers.errors import suggest_name
 from ripieno.trainers.merging.errors import MethodNeeds, OptionInvalid
-from ripieno.trainers.merging.tensor_options import ALONG, EACH, MATCH, iter_source_counts
+from ripieno.trainers.merging.per_tensor_options import ALONG, EACH, MATCH, iter_source_counts
 
 Function: TypeAlias = Callable[..., Tensor]
 """A function f(base, sources, *, options) of float32 or float64 tensors of one shape, which it must not modify.

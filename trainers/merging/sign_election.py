@@ -9,7 +9,7 @@ from functools import reduce
 import torch
 from torch import Tensor
 
-from ripieno.trainers.merging.sparsify import ChunkFactory
+from ripieno.trainers.merging.task_vector_sparsification import ChunkFactory
 from ripieno.trainers.merging.task_vectors import CHUNK, add_to_base, sum_rows
 
 

@@ -12,15 +12,15 @@ from typing import NamedTuple, Protocol
 from torch import Tensor
 
 from ripieno.trainers.merging.errors import ResultNonFinite
+from ripieno.trainers.merging.merge_plan import Plan
 from ripieno.trainers.merging.nan_checks import is_finite
-from ripieno.trainers.merging.plan import Plan
-from ripieno.trainers.merging.source_interface import Header, list_shared_tensors
-from ripieno.trainers.merging.tensor_merge import TensorOrigin, merge_tensor
-from ripieno.trainers.merging.tensor_options import (
+from ripieno.trainers.merging.per_tensor_options import (
     has_varying_options,
     require_matching_patterns,
     resolve_tensor_options,
 )
+from ripieno.trainers.merging.single_tensor_merge import TensorOrigin, merge_tensor
+from ripieno.trainers.merging.source_model_interface import Header, list_shared_tensors
 from ripieno.trainers.tensors.thread_pools import map_with_prefetch, open_single_threaded_pool
 
 

@@ -1,1 +1,1 @@
-"""Post-training compression of a model's weights, for the `compress` verb. `trainers.compression` is for gradients."""
+"""Post-training compression of a model's weights, for the `compress` verb."""

@@ -9,9 +9,9 @@ import torch
 from msgspec import Meta
 from torch import Tensor
 
-from ripieno.trainers.model_compression.compressible_model import CompressibleModel
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid, compression_method
-from ripieno.trainers.weights.factored_tensor import Factor, FactoredTensor
+from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel
+from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
 Steps: TypeAlias = Annotated[int, Meta(ge=0, le=100_000)]
 Rate: TypeAlias = Annotated[float, Meta(gt=0, le=1)]

@@ -11,10 +11,10 @@ import torch
 from ripieno.plugins import Registry
 from ripieno.trainers.errors import suggest_name
 from ripieno.trainers.merging.method_interface import Options
-from ripieno.trainers.model_compression.compressible_model import CompressibleModel
 from ripieno.trainers.model_compression.learned_rounding import flexround, lrq
-from ripieno.trainers.model_compression.low_rank import factorize_low_rank
+from ripieno.trainers.model_compression.low_rank_factorization import factorize_low_rank
 from ripieno.trainers.model_compression.method_interface import PHASES, CompressionInvalid, CompressionMethod
+from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel
 from ripieno.trainers.model_compression.pruning import prune
 from ripieno.trainers.model_compression.quantization import (
     convert_to_half,
@@ -22,7 +22,7 @@ from ripieno.trainers.model_compression.quantization import (
     quantize,
     round_to_step,
 )
-from ripieno.trainers.tasks.import_by_name import PATH_SEPARATOR, ImportPathError, import_object
+from ripieno.trainers.tasks.class_import_by_name import PATH_SEPARATOR, ImportPathError, import_object
 
 BUILT_IN = (factorize_low_rank, prune, quantize, round_to_step, flexround, lrq, convert_to_half, enable_entropy_coding)
 METHODS: Mapping[str, CompressionMethod] = Registry("compression_methods", {one.name: one for one in BUILT_IN})

@@ -11,9 +11,9 @@ import torch
 from msgspec import Meta
 from torch import Tensor
 
-from ripieno.trainers.model_compression.compressible_model import CompressibleModel
 from ripieno.trainers.model_compression.method_interface import compression_method
-from ripieno.trainers.weights.factored_tensor import Factor, FactoredTensor
+from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel
+from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
 DENSITIES = (1.0, 0.8, 0.6, 0.45, 0.3, 0.2, 0.12, 0.06)
 """The densities at which each layer's distortion is measured, besides some near the target."""

@@ -12,9 +12,9 @@ import torch
 from msgspec import Meta
 
 from ripieno.trainers.merging.method_interface import Options
-from ripieno.trainers.model_compression.compressible_model import CompressibleModel
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid, compression_method
-from ripieno.trainers.weights.factored_tensor import Factor
+from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel
+from ripieno.trainers.weights.factorized_tensor import Factor
 
 
 def _check_groups(shape: tuple[int, ...], options: Options) -> str:

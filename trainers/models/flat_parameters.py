@@ -1,6 +1,6 @@
 """A model wrapper that loads and returns all trainable parameters as one flat tensor.
 
-`trainers.weights.flat_layout` describes the format. Buffers are looked up by name on each access, so reassigned buffers
+`flat_parameter_layout` describes the format. Buffers are looked up by name on each access, so reassigned buffers
 are tracked. Parameters modified outside the optimizer are detected by `require_unchanged` and `weights`.
 """
 
@@ -14,13 +14,20 @@ from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import ModelChanged, ModelUnsupported, WeightsMismatch
 from ripieno.trainers.models.frozen_parameters import FrozenParameters
-from ripieno.trainers.models.trained_parameters import TrainedParameters
-from ripieno.trainers.optimizing.optimizers import make_optimizer, resolve_group_options
+from ripieno.trainers.models.trainable_parameters import TrainedParameters
+from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_device, copy_to_host, pin_for, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
-from ripieno.trainers.weights.flat_layout import BUFFER, FROZEN, PARAMETERS, UNUSED, Layout, select_frozen_overrides
-from ripieno.trainers.weights.module_tensor_locations import EXTRA, TensorSlot, get_tables, iter_slots
-from ripieno.trainers.weights.quantized import QuantizedParts
+from ripieno.trainers.weights.flat_parameter_layout import (
+    BUFFER,
+    FROZEN,
+    PARAMETERS,
+    UNUSED,
+    Layout,
+    select_frozen_overrides,
+)
+from ripieno.trainers.weights.parameter_and_buffer_lookup import EXTRA, TensorSlot, get_tables, iter_slots
+from ripieno.trainers.weights.quantized_parameters import QuantizedParts
 
 MAKE_A_BUFFER = (
     "Only the optimizer and Task.after_step may modify parameters, because weights are reloaded between steps. Use "

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from ripieno.trainers.models.supernet import find_region, is_kernel, make_sharing_key
-from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.models.supernet_weight_slicing import find_region, is_kernel, make_sharing_key
+from ripieno.trainers.rng_seeding import seed_rngs
 
 
 class _Use(NamedTuple):

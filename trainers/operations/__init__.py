@@ -6,13 +6,15 @@ from collections.abc import Mapping
 
 from ripieno.trainers.errors import KindUnknown
 from ripieno.trainers.operations.all_reduce_replica import do_nothing, export_replica, load_replica, step_replica
+from ripieno.trainers.operations.batch_gradient import compute_gradient
 from ripieno.trainers.operations.compress_model import compress_model
 from ripieno.trainers.operations.evaluate import evaluate, summarize_split
-from ripieno.trainers.operations.federate.batched_update import run_local_updates
+from ripieno.trainers.operations.federate.averaged_client_training import run_mean_update
+from ripieno.trainers.operations.federate.batched_client_training import run_local_updates
+from ripieno.trainers.operations.federate.client_data_partition import describe_partition
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
-from ripieno.trainers.operations.federate.local_update import run_local_update
-from ripieno.trainers.operations.federate.mean_update import run_mean_update
-from ripieno.trainers.operations.federate.partition import describe_partition
+from ripieno.trainers.operations.federate.grouped_client_updates import with_stacked_updates, with_summed_updates
+from ripieno.trainers.operations.federate.local_client_training import run_local_update
 from ripieno.trainers.operations.federate.personalization import with_personal_parameters
 from ripieno.trainers.operations.federate.secure_aggregation import (
     compute_secure_sum,
@@ -22,28 +24,26 @@ from ripieno.trainers.operations.federate.secure_aggregation import (
     share_secrets,
 )
 from ripieno.trainers.operations.federate.server_aggregation import combine
-from ripieno.trainers.operations.federate.summed_updates import with_stacked_updates, with_summed_updates
-from ripieno.trainers.operations.gradient import compute_gradient
-from ripieno.trainers.operations.initial_state import initialize
-from ripieno.trainers.operations.local_steps import run_local_steps
+from ripieno.trainers.operations.local_sgd_steps import run_local_steps
 from ripieno.trainers.operations.lr_range_test import run_range_test
-from ripieno.trainers.operations.merge.atlas import run_atlas
 from ripieno.trainers.operations.merge.cosine_similarity import compute_cosines
 from ripieno.trainers.operations.merge.data_free_merge import merge_models
 from ripieno.trainers.operations.merge.ensemble import build_ensemble
-from ripieno.trainers.operations.merge.fisher import run_fisher
+from ripieno.trainers.operations.merge.fisher_merging import run_fisher
 from ripieno.trainers.operations.merge.git_re_basin import run_git_re_basin
+from ripieno.trainers.operations.merge.learned_task_vector_coefficients import run_atlas
 from ripieno.trainers.operations.merge.regmean import run_regmean, run_regmean_plusplus
-from ripieno.trainers.operations.model_file import describe_model, record_example
-from ripieno.trainers.operations.operation_type import Json, Kind, Outputs
+from ripieno.trainers.operations.model_file_export import describe_model, record_example
+from ripieno.trainers.operations.model_update_compression import with_compression, with_decompression
+from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.operations.optimizer_step import aggregate
 from ripieno.trainers.operations.predict import predict
 from ripieno.trainers.operations.predict_rows import load_predictor, predict_rows
-from ripieno.trainers.operations.search.autohas_candidate import run_candidate
+from ripieno.trainers.operations.search.autohas_candidate_evaluation import run_candidate
 from ripieno.trainers.operations.search.cross_validation import run_trial_with_folds
-from ripieno.trainers.operations.search.shared_weights import train_shared_weights
-from ripieno.trainers.operations.update_compression import with_compression, with_decompression
-from ripieno.trainers.operations.value_transfer import receive, send
+from ripieno.trainers.operations.search.shared_weight_training import train_shared_weights
+from ripieno.trainers.operations.tensor_transfer import receive, send
+from ripieno.trainers.operations.weight_and_optimizer_initialization import initialize
 from ripieno.trainers.operations.worker_warm_up import prepare
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context

@@ -15,11 +15,11 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ripieno.trainers.exchange.gradient_mean import MeanGradient, average
-from ripieno.trainers.exchange.process_group import Group
-from ripieno.trainers.exchange.streaming_gradient import LocalGradient
+from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
+from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.hooks.step_hooks import FlatStep, step_with_hooks
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.optimizer_step import AggregateParams, average_weights, get_step_options
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.tensors.checksums import sum_bits
@@ -27,7 +27,7 @@ from ripieno.trainers.tensors.deterministic_sums import CHUNK, DEVICE_CHUNK, squ
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_host, pin_for, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import (
+from ripieno.trainers.weights.flat_parameter_layout import (
     FROZEN,
     PARAMETERS,
     ParameterSlice,

@@ -8,13 +8,13 @@ from typing import Any
 
 import msgspec
 
-from ripieno.trainers.model_compression.compressible_model import CompressibleModel, select_parameters
 from ripieno.trainers.model_compression.method_registry import apply_pipeline, build_pipeline
-from ripieno.trainers.operations.operation_type import Json, Outputs
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel, select_parameters
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, make_safetensors_header
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.compressed_file import COMPRESSED, CompressedModel, pack_model
+from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel, pack_model
 from ripieno.trainers.weights.model_file import ARGUMENTS, TASK, describe_labels
 
 

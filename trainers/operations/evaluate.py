@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.predict import compute_predictions
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.lightning import LightningTask

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 
 from ripieno.trainers.hooks.step_hooks import LoopHooks
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.operations.gradient import is_scale_final
-from ripieno.trainers.operations.operation_type import Json, Outputs
-from ripieno.trainers.optimizing.optimizers import set_options
+from ripieno.trainers.operations.batch_gradient import is_scale_final
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.optimizing.optimizer_construction import set_options
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.backward import BackwardOptions, accumulate_gradient, iter_loss_scales
 from ripieno.trainers.training.lr_range_curve import RangeCurve

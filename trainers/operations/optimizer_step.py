@@ -9,10 +9,10 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ripieno.trainers.aggregation.averaging import average_buffer
-from ripieno.trainers.hooks.masks import mask_average, strip_unmasked_average, update_masked_ema
+from ripieno.trainers.aggregation.model_averaging import average_buffer
+from ripieno.trainers.hooks.sparsity_masks import mask_average, strip_unmasked_average, update_masked_ema
 from ripieno.trainers.hooks.step_hooks import FlatStep, step_with_hooks
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Scheduled
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
@@ -27,7 +27,7 @@ from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.options import StepOptions
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.averaging import average_versions
-from ripieno.trainers.weights.flat_layout import BUFFER, PARAMETERS, UNUSED, select_frozen
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, UNUSED, select_frozen
 
 
 class AggregateParams(StepOptions, frozen=True, kw_only=True):

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.example_inputs import record_prediction_call
+from ripieno.trainers.tasks.example_model_inputs import record_prediction_call
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 

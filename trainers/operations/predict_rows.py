@@ -14,13 +14,13 @@ from torch.utils.data import Dataset, Subset
 
 from ripieno.trainers.data.arrow.dataset import ArrowData, map_columns
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.operations.initial_state import initialize
-from ripieno.trainers.operations.operation_type import Json, Outputs
-from ripieno.trainers.tables.prediction_table import INDEX, encode_table, make_table
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.operations.weight_and_optimizer_initialization import initialize
+from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.default_predictions import Targets, predicting
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
-from ripieno.trainers.tasks.predictions import Targets, predicting
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 

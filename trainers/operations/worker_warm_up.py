@@ -11,14 +11,14 @@ import torch
 from torch import nn
 
 from ripieno.run_logging import mute_logging
-from ripieno.trainers.operations.operation_type import Json, Outputs, ResultSchema
-from ripieno.trainers.optimizing.optimizers import make_optimizer
+from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
+from ripieno.trainers.optimizing.optimizer_construction import make_optimizer
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.backward import BackwardOptions, accumulate_gradient
-from ripieno.trainers.training.compute_costs import WORKLOAD_METRICS, count_flops, measure_workload
 from ripieno.trainers.training.epoch_batches import get_block
-from ripieno.trainers.training.vmap_passes import check_vmap, should_vmap
+from ripieno.trainers.training.flops_and_latency import WORKLOAD_METRICS, count_flops, measure_workload
+from ripieno.trainers.training.vmap_forward_backward import check_vmap, should_vmap
 from ripieno.trainers.training.worker_context import Context
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import OptimizerInvalid
 from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE
-from ripieno.trainers.optimizing.optimizers import (
+from ripieno.trainers.optimizing.optimizer_construction import (
     GROUPS,
     HOST_STATE,
     NAME,
@@ -28,12 +28,12 @@ from ripieno.trainers.optimizing.optimizers import (
     set_options,
     step_once,
 )
-from ripieno.trainers.optimizing.state_dict import STATE, STRUCTURE
+from ripieno.trainers.optimizing.optimizer_state_serialization import STATE, STRUCTURE
 from ripieno.trainers.tensors.deterministic_sums import CHUNK, DEVICE_CHUNK, sum_squares
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_device
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.tensors.thread_pools import count_useful_threads, run_concurrently
-from ripieno.trainers.weights.flat_layout import Layout
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 EXACT_DTYPES = frozenset((torch.float32, torch.float64))
 """Dtypes whose results do not depend on an element's position. Half precision rounds a row's tail differently."""

@@ -14,8 +14,8 @@ from torch.optim import lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
 from ripieno.trainers.errors import ScheduleInvalid, suggest_name
-from ripieno.trainers.optimizing.optimizers import GROUPS, NAME, extract_options, is_custom, make_optimizer
-from ripieno.trainers.tasks.import_by_name import PATH_SEPARATOR, ImportPathError, import_object
+from ripieno.trainers.optimizing.optimizer_construction import GROUPS, NAME, extract_options, is_custom, make_optimizer
+from ripieno.trainers.tasks.class_import_by_name import PATH_SEPARATOR, ImportPathError, import_object
 
 UNSUPPORTED: Mapping[str, str] = {
     "reducelronplateau": "the scheduler depends on a metric, not on the step count. Use train.learning_rate_plateau",

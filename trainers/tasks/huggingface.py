@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
-from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface_labels import (
     align_word_labels,
@@ -36,7 +36,7 @@ from ripieno.trainers.tasks.metrics import (
     compute_accuracy,
     count_cross_entropy_targets,
 )
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 
 LABELS = "labels"
 SPAN = ("start_positions", "end_positions")

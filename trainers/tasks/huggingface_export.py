@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask, silence_transformers
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
 
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "vocab.txt", "vocab.json")

@@ -9,8 +9,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from ripieno.trainers.tasks.default_predictions import (
+    Targets,
+    make_class_columns,
+    make_default_columns,
+    make_value_columns,
+)
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX
-from ripieno.trainers.tasks.predictions import Targets, make_class_columns, make_default_columns, make_value_columns
 
 MAX_ANSWER_TOKENS = 30  # as in transformers' question-answering pipeline
 

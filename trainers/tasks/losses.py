@@ -11,10 +11,10 @@ import torch
 from msgspec import structs
 from torch import Tensor, nn
 
-from ripieno.trainers.compute_options import CompileOptions
 from ripieno.trainers.mixed_precision import autocast
+from ripieno.trainers.model_execution_options import CompileOptions
 from ripieno.trainers.tasks.metrics import Weighted, check_weight, count_cross_entropy_targets
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar
 
 LOSS_SCALES = (2.0**16, 2.0**12, 2.0**8, 2.0**4, 1.0)

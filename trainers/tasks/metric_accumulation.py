@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ripieno.trainers.errors import MetricsInvalid
 from ripieno.trainers.tasks.metrics import Each, Total, Weighted, check_weight
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 SAMPLES, WEIGHT, FINGERPRINT = "samples", "weight.", "likeness."

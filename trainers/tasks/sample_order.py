@@ -9,9 +9,9 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from ripieno.trainers.errors import OrderInvalid
-from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.metrics import INTEGER_DTYPES
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 
 CPU = torch.device("cpu")
 

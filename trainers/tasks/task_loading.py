@@ -9,12 +9,12 @@ from pathlib import Path
 
 import torch
 
-from ripieno.trainers.compute_options import ComputeOptions
 from ripieno.trainers.errors import ArgumentInvalid, TaskInvalid
-from ripieno.trainers.exit_guard import intercept_exits
-from ripieno.trainers.randomness import seed_rngs
-from ripieno.trainers.tasks.import_by_name import CPU, PATH_SEPARATOR, ImportPathError, import_object
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.class_import_by_name import CPU, PATH_SEPARATOR, ImportPathError, import_object
+from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.user_code_exit_guard import intercept_exits
 
 
 def load_task(given: str, folders: Sequence[Path] = (), compute: ComputeOptions | None = None) -> Task:

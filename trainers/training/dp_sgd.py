@@ -10,16 +10,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ripieno.trainers.data.batches import load_batch
+from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.sequential_sample_cache import open_random_access
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.randomness import make_secret_rng
+from ripieno.trainers.rng_seeding import make_secret_rng
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import run_batch_backward
-from ripieno.trainers.training.local_training import TrainingPlan, TrainingResult
+from ripieno.trainers.training.local_training_epochs import TrainingPlan, TrainingResult
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.privacy_record import PrivacyEvent
+from ripieno.trainers.weights.privacy_loss_metadata import PrivacyEvent
 
 
 class SamplePrivacy(msgspec.Struct, frozen=True):

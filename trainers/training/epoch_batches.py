@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.errors import BlockMissing
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.rng_seeding import derive_seed
 
 
 def count_blocks(samples: int, batch_size: int) -> int:

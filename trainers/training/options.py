@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct, structs
 
-from ripieno.trainers.compute_options import Precision
+from ripieno.trainers.model_execution_options import Precision
 
 if TYPE_CHECKING:
     from torch import Tensor

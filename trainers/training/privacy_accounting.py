@@ -6,7 +6,7 @@ from functools import lru_cache
 from math import ceil
 
 from ripieno.trainers.errors import AccountantMissing
-from ripieno.trainers.weights.privacy_record import PrivacyEvent
+from ripieno.trainers.weights.privacy_loss_metadata import PrivacyEvent
 
 ORDERS = (*range(2, 65), 80, 100, 128, 256, 512, 1024)
 """Rényi divergence orders. They are integers, for which the bound is a finite sum."""

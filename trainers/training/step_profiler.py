@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import torch
 
 from ripieno.run_logging import log_file
-from ripieno.trainers.compute_options import ProfileOptions
+from ripieno.trainers.model_execution_options import ProfileOptions
 
 
 class StepProfiler:

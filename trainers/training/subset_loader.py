@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples, split_into_batches, truncate_order
 from ripieno.trainers.training.worker_context import Context

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.optimizing.optimizers import step_once
+from ripieno.trainers.optimizing.optimizer_construction import step_once
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import run_batch_backward
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples

@@ -15,26 +15,26 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from ripieno.trainers.compute_options import Precision
+from ripieno.trainers.data.batch_collation import CPU, Collate, load_batch, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
-from ripieno.trainers.data.batches import CPU, Collate, load_batch, move_batch
+from ripieno.trainers.data.class_labels import read_labels
 from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
-from ripieno.trainers.data.fingerprint import fingerprint_dataset
-from ripieno.trainers.data.labels import read_labels
+from ripieno.trainers.data.dataset_fingerprint import fingerprint_dataset
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import LabelsMissing, SamplesMissing
 from ripieno.trainers.mixed_precision import autocast
-from ripieno.trainers.models.building import build_model
+from ripieno.trainers.model_execution_options import Precision
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.model_outline import Outline, build_outline, build_without_values
+from ripieno.trainers.models.model_construction import build_model
+from ripieno.trainers.models.sharded_model_metadata import Outline, build_outline, build_without_values
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Schedule, Scheduled
-from ripieno.trainers.randomness import derive_seed, seed_rngs
-from ripieno.trainers.secure import Party
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
+from ripieno.trainers.secure_aggregation import Party
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import FINGERPRINT
 from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom_order
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.epoch_batches import (
     get_block,

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ripieno.trainers.tensors.deterministic_sums import weighted_mean
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.weights.flat_layout import select_frozen, select_mutable
+from ripieno.trainers.weights.flat_parameter_layout import select_frozen, select_mutable
 
 
 def update_ema(new: Tensors, average: Tensors, decay: float) -> Tensors:

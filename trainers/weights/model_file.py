@@ -16,13 +16,13 @@ from torch import nn
 
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
-from ripieno.trainers.weights.adapter_file import read_base_reference
-from ripieno.trainers.weights.compressed_file import COMPRESSED, CompressedModel
-from ripieno.trainers.weights.flat_layout import Layout
-from ripieno.trainers.weights.module_tensor_locations import iter_slots
-from ripieno.trainers.weights.quantized import list_quantized_parts
+from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel
+from ripieno.trainers.weights.flat_parameter_layout import Layout
+from ripieno.trainers.weights.parameter_and_buffer_lookup import iter_slots
+from ripieno.trainers.weights.peft_adapter_file import read_base_reference
+from ripieno.trainers.weights.quantized_parameters import list_quantized_parts
 
 TASK, ARGUMENTS = "ripieno.task", "ripieno.model"
 """Metadata keys of model files: the task as package.module:Class, and its model arguments as JSON."""

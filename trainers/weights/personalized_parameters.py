@@ -8,8 +8,8 @@ from fnmatch import fnmatchcase
 import torch
 from torch import Tensor
 
-from ripieno.trainers.randomness import derive_seed
-from ripieno.trainers.weights.flat_layout import Layout
+from ripieno.trainers.rng_seeding import derive_seed
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 HOLDOUT_EVERY = 10  # one sample in this many is held out
 

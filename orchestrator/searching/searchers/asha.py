@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from ripieno.orchestrator.searching.model_based_sampler import Startup
 from ripieno.orchestrator.searching.samplers import SAMPLERS, Propose
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.successive_halving_brackets import Brackets, Eta
 
 

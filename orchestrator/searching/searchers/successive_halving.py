@@ -7,8 +7,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from ripieno.orchestrator.searching.distinct_configurations import Configs, Proposals, sample_uniform
-from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
+from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals, sample_uniform
+from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.successive_halving_brackets import (
     Eta,
     compute_rung_budgets,

@@ -6,10 +6,10 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.model_based_sampler import Startup
 from ripieno.orchestrator.searching.samplers import CANDIDATES, make_tpe_sampler
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.searcher_interface import Scope
+from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 
 
 class Tpe(FullBudgetSearcher):

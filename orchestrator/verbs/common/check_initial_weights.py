@@ -11,7 +11,7 @@ from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.models.model_references import FoundModel
+    from ripieno.orchestrator.models.model_reference_resolution import FoundModel
     from ripieno.trainers import Context
     from ripieno.trainers.merging import Source
 
@@ -22,8 +22,8 @@ def check_start(spec: Spec, start: str, context: Context | None, *, unchanged: b
     Cost: reads the model once, and may download it from MLflow.
     """
     from ripieno.orchestrator.errors import BadInput
-    from ripieno.orchestrator.models.model_references import find_models
-    from ripieno.trainers.training.pretrained import has_custom_start
+    from ripieno.orchestrator.models.model_reference_resolution import find_models
+    from ripieno.trainers.training.pretrained_weight_loading import has_custom_start
 
     keys, section = (spec.verb, "start"), spec.section
     try:
@@ -62,10 +62,10 @@ def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchange
 
 def _find_load_error(spec: Spec, model: FoundModel, source: Source, context: Context, unchanged: bool) -> str:
     """Describe why the model cannot load the tensors, or return ""."""
-    from ripieno.orchestrator.models.merge_inputs import describe_model_mismatch
+    from ripieno.orchestrator.models.merge_input_validation import describe_model_mismatch
     from ripieno.trainers.dry_run import describe_user_error
-    from ripieno.trainers.tensors.file_backed import allocate_on_disk
-    from ripieno.trainers.training.pretrained import load_pretrained, stream_initial_weights
+    from ripieno.trainers.tensors.memory_mapped_tensors import allocate_on_disk
+    from ripieno.trainers.training.pretrained_weight_loading import load_pretrained, stream_initial_weights
 
     if unchanged:
         why = describe_model_mismatch(context.task, model.arguments or spec.section.model, source)

@@ -32,7 +32,7 @@ def check_optimizer_section(section_keys: Keys, optimizer: Optimizer) -> Iterato
 def find_optimizer_error(settings: Mapping[str, Any]) -> str:
     """Return the constructor's error message, or "". Cost: 0.3 ms."""
     from ripieno.trainers.errors import OptimizerInvalid
-    from ripieno.trainers.optimizing.optimizer_check import check_optimizer
+    from ripieno.trainers.optimizing.optimizer_settings_check import check_optimizer
 
     try:
         check_optimizer(settings)

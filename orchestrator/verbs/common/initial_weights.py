@@ -16,7 +16,7 @@ def locate_start(spec: Spec, start: str | None) -> Mapping[str, Path]:
     """Return {"start": file} for the initial weights, or {} for a new model. Raises `SourceMissing`."""
     if start is None:
         return {}
-    from ripieno.orchestrator.models.model_references import find_model_file
+    from ripieno.orchestrator.models.model_reference_resolution import find_model_file
     from ripieno.orchestrator.verbs.common.data_leakage import warn_about_leakage
 
     state = Path(spec.state)

@@ -7,20 +7,20 @@ from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ripieno.orchestrator.core.interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.records import Json, Model
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.core.event_and_action_types import Json, Model
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.spec.shared_sections import ByMetric
-from ripieno.orchestrator.spec.trainer import count_ranks
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from ripieno.orchestrator.workers.in_process_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
     from ripieno.trainers import Context, Tensors
     from ripieno.trainers.dry_run import DryRunPlan
 

@@ -9,10 +9,20 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.records import NONE, Counts, Model, Place, Ref, Row, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import (
+    NONE,
+    Counts,
+    Model,
+    Place,
+    Ref,
+    Row,
+    Work,
+    WorkerAvailability,
+    WorkResult,
+)
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.trial_score import Mode
-from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation, read_split_sizes
+from ripieno.orchestrator.strategies.model_evaluation import EVALUATIONS, Evaluation, read_split_sizes
 from ripieno.orchestrator.strategies.work_request import START, WorkRequest
 
 SOURCE = 0  # index of the uncompressed model among the entries

@@ -13,9 +13,9 @@ import msgspec
 
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.stored_specs import read_stored
+from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.trainers.weights.privacy_record import Ledger, PrivacyEvent, PrivacyRecord, read_privacy_record
+from ripieno.trainers.weights.privacy_loss_metadata import Ledger, PrivacyEvent, PrivacyRecord, read_privacy_record
 
 PRIVACY_FILE = "privacy.json"
 """Results file with the sample-level privacy events of the most exposed client, including earlier runs'."""
@@ -79,7 +79,7 @@ def _list_parents(spec: Spec) -> Iterator[str]:
 
 
 def _trace(source: str, spec: Spec, visited: frozenset[Path]) -> PrivacyRecord:
-    from ripieno.orchestrator.models.model_references import find_models  # imports torch
+    from ripieno.orchestrator.models.model_reference_resolution import find_models  # imports torch
 
     is_private = spec.federate is not None and bool(spec.federate.privacy or spec.federate.local.privacy)
     if source.startswith("hf:") or (source.startswith("models:") and not is_private):  # not worth a request

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ripieno.orchestrator.core.interfaces import Strategy
-from ripieno.orchestrator.result_files.writer_interface import Pairs
+from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.federate import GaussianMechanism
+from ripieno.orchestrator.spec.federate_section import GaussianMechanism
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import extend_record, list_events, load_prior_record
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.privacy_spent import PrivateStepCounts
 from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import SecureFederation
-from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
+from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
-from ripieno.trainers.weights.privacy_record import Ledger, PrivacyEvent, write_privacy_record
+from ripieno.trainers.weights.privacy_loss_metadata import Ledger, PrivacyEvent, write_privacy_record
 
 SAMPLES = "privacy of samples"
 EXAMPLE_SITE_SAMPLES = 1000

@@ -7,7 +7,7 @@ from math import isclose
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     Counts,
     Failure,
@@ -23,7 +23,7 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.core.retry_policy import FINGERPRINT_TOLERANCE
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.evaluation import ATTEMPTS
+from ripieno.orchestrator.strategies.model_evaluation import ATTEMPTS
 from ripieno.orchestrator.strategies.work_request import START, WorkRequest
 
 PROGRESS = "predicted"

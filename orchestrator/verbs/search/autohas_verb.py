@@ -6,15 +6,15 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.core.interfaces import Quorum
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.core.engine_interfaces import Quorum
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.autohas_policy import PolicySettings
-from ripieno.orchestrator.searching.model_costs import ModelCosts
+from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.searching.space_discretization import Category, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Search, Spec
-from ripieno.orchestrator.spec.autohas import AutohasOptions
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.spec.autohas_options import AutohasOptions
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.verbs.search.settings_and_results import (
     Method,
     build_trial_rows,
@@ -25,12 +25,12 @@ from ripieno.orchestrator.verbs.search.settings_and_results import (
     write_trials,
 )
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
-from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelectionSettings
+from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.in_process_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 MIN_CANDIDATES = 4  # with fewer candidates per update, the leave-one-out baseline is too noisy
 VALIDATION_SAMPLES = 256
@@ -145,7 +145,7 @@ def _write_results(finished: FinishedRun) -> Results:
 
 def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, about_updates: str) -> Results:
     """Write the tables and plots of either variant, and return its summary."""
-    from ripieno.orchestrator.verbs.search.results.autohas_policy import (  # imports matplotlib
+    from ripieno.orchestrator.verbs.search.results.autohas_policy_report import (  # imports matplotlib
         compute_rank_agreement,
         write_policy,
     )

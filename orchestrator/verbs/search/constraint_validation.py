@@ -7,12 +7,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
 
-from ripieno.orchestrator.formatting import did_you_mean
-from ripieno.orchestrator.searching.constraints import ConstraintInvalid, find_compared_strings, find_constraint_names
-from ripieno.orchestrator.searching.space import Choice, Config, Space
+from ripieno.orchestrator.searching.search_space import Choice, Config, Space
+from ripieno.orchestrator.searching.search_space_constraints import (
+    ConstraintInvalid,
+    find_compared_strings,
+    find_constraint_names,
+)
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
 from ripieno.orchestrator.spec.top_level import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
+from ripieno.orchestrator.text_formatting import did_you_mean
 
 DRAWS, MIN_FEASIBLE = 1000, 10
 UNSUPPORTED_METHODS = ("pbt", "autohas")  # these methods mutate configurations instead of only sampling them

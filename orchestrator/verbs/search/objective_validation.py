@@ -11,22 +11,27 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from ripieno.orchestrator.formatting import did_you_mean
-from ripieno.orchestrator.objectives.function_server import FunctionSource
-from ripieno.orchestrator.objectives.trial_processes import PLACEHOLDER, FunctionProcess, LoadFailed, get_program_path
-from ripieno.orchestrator.searching.space import Space
+from ripieno.orchestrator.search_objectives.objective_function_runner import FunctionSource
+from ripieno.orchestrator.search_objectives.trial_processes import (
+    PLACEHOLDER,
+    FunctionProcess,
+    LoadFailed,
+    get_program_path,
+)
+from ripieno.orchestrator.searching.search_space import Space
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
+from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.verbs.search.constraint_validation import (
     apply_constraints,
     find_syntax_error,
     warn_of_unknown_choices,
 )
-from ripieno.orchestrator.verbs.search.preflight import check_warm_start
+from ripieno.orchestrator.verbs.search.preflight_checks import check_warm_start
 from ripieno.orchestrator.verbs.search.settings_and_results import get_search_section
-from ripieno.orchestrator.verbs.search.validation import validate_sampling
+from ripieno.orchestrator.verbs.search.spec_validation import validate_sampling
 
 OBJECTIVE: Keys = ("search", "objective")
 COMMAND: Keys = ("search", "command")

@@ -6,29 +6,29 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from ripieno.orchestrator.core.interfaces import Quorum, Strategy
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
-from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Search, Spec
-from ripieno.orchestrator.strategies.progress_target import Goal
-from ripieno.orchestrator.verbs.search.preflight import get_trial_defaults
-from ripieno.orchestrator.verbs.search.results.trial_rows import (
+from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     TRIALS,
     TrialRow,
     build_trial_table,
     format_config_value,
 )
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_search import TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.trial_table import TrialTable
+from ripieno.orchestrator.verbs.search.strategy.trial_records import TrialTable
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from ripieno.orchestrator.workers.in_process_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 SHOWN_FRONT = 8  # Pareto-optimal trials in the summary; trials.arrow has all
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 from math import prod
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.verbs.search import autohas_verb
 from ripieno.orchestrator.verbs.search.settings_and_results import Method, get_search_section
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
@@ -19,12 +19,12 @@ from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
     split_decisions,
 )
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
-from ripieno.orchestrator.verbs.train.verb import TRAIN
-from ripieno.trainers.models.reserved_arguments import COVERING
+from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
+from ripieno.trainers.models.reserved_model_arguments import COVERING
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.workers.in_process_task import LocalTask
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 SHARED_KEYS = {
     *("workers", "min_workers", "batch_size", "drop_last", "clip_norm", "clip_value", "precision"),

@@ -10,14 +10,14 @@ from typing import Any
 import pyarrow as pa
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.searching.space import Choice, Parameter, Space
+from ripieno.orchestrator.searching.search_space import Choice, Parameter, Space
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.search import KnownTrial, Search
-from ripieno.orchestrator.spec.stored_specs import read_stored
+from ripieno.orchestrator.spec.search_section import KnownTrial, Search
+from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run
-from ripieno.orchestrator.verbs.search.results.trial_rows import format_config_value
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
 
 CONFIG = "config."
 BEST, NEWEST = 25, 275  # trials to keep; no sampler uses more
@@ -41,7 +41,7 @@ def load_earlier_trials(spec: Spec, search: Search, space: Space) -> list[KnownT
     """
     run, state = str(search.start_from), Path(spec.state)
     if run.startswith("mlflow:"):
-        from ripieno.orchestrator.models.model_references import download_search  # imports torch
+        from ripieno.orchestrator.models.model_reference_resolution import download_search  # imports torch
 
         files = download_search(run, spec.tracking_uri(state))
     else:

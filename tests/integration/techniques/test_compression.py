@@ -11,8 +11,8 @@ from examples.techniques.compression import blast, integrate_gradient
 from ripieno.trainers import Context
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid
 from ripieno.trainers.model_compression.pruning import allocate
-from ripieno.trainers.weights.compressed_file import CompressedModel, pack_model
-from ripieno.trainers.weights.factored_tensor import FactoredTensor
+from ripieno.trainers.weights.compressed_model_file import CompressedModel, pack_model
+from ripieno.trainers.weights.factorized_tensor import FactoredTensor
 from tests.support.compression_model import FIRST, LAST, compress_digits, measure_distortion, run_operation
 from tests.support.digits_task import Digits, MixedDigits
 

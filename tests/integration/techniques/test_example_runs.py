@@ -11,7 +11,7 @@ import torch
 import ripieno
 from examples.techniques.layers import correlate_rankings
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from tests.support.digits_runs import open_inline_pool
 
 PACKAGE = "examples.techniques"

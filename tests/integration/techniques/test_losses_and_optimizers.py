@@ -13,7 +13,7 @@ from torch.testing import assert_close
 from examples.techniques import long_tail, losses, optimizers
 from examples.techniques.digits import Digits, load_digits
 from ripieno import Split
-from ripieno.trainers.optimizing.optimizers import make_optimizer
+from ripieno.trainers.optimizing.optimizer_construction import make_optimizer
 
 IMAGES, LABELS = BATCH = tuple(part[:64] for part in load_digits(Split.TRAIN))
 

@@ -6,11 +6,11 @@ import signal
 import sys
 from types import FrameType
 
-from ripieno.orchestrator.workers.worker import serve
+from ripieno.orchestrator.workers.worker_main_loop import serve
 
 
 def work(settings: str) -> None:
-    """Run a worker; see `orchestrator.workers.worker`."""
+    """Run a worker; see `orchestrator.workers.worker_main_loop`."""
     signal.signal(signal.SIGTERM, _leave)
     serve(settings)
 

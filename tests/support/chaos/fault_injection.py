@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import psutil
 
-from ripieno.orchestrator.core.records import AGGREGATOR, Cause, Joined, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, Cause, Joined, Left, Result
 from ripieno.orchestrator.journal.reader import get_segment_path, list_segments
 from ripieno.orchestrator.journal.records import Record
 from tests.support.chaos.engine_process import REMOTE

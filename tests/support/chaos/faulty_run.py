@@ -14,12 +14,12 @@ from typing import Self
 
 import psutil
 
-from ripieno.orchestrator.core.records import Event, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import Event, EventBatch
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from ripieno.orchestrator.tracking.tracker import LOG
+from ripieno.orchestrator.tracking.mlflow_tracker import LOG
 from tests.support.chaos.task import MEMBER, SWITCHES
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.forked_command import Command

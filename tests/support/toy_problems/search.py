@@ -9,12 +9,12 @@ from typing import Any
 import torch
 
 from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.space import Float, Parameter, Space
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from tests.support.toy_problems.toy_problem import Answer, Case
 from tests.support.toy_problems.train import CURVATURE, evaluate, init
 

@@ -11,10 +11,8 @@ from typing import Any
 
 import torch
 
-from ripieno.orchestrator.core.interfaces import Values
-from ripieno.orchestrator.core.records import Late
-from ripieno.orchestrator.pools.executor_interface import Execute
-from ripieno.orchestrator.pools.latency_models import hash_to_uniform
+from ripieno.orchestrator.core.engine_interfaces import Values
+from ripieno.orchestrator.core.event_and_action_types import Late
 from ripieno.orchestrator.quorum import QUORUMS, make_quorum
 from ripieno.orchestrator.verbs.train.strategy import (
     Checkpoints,
@@ -28,6 +26,8 @@ from ripieno.orchestrator.verbs.train.strategy import (
     SyncTraining,
     SyncTrainingSettings,
 )
+from ripieno.orchestrator.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.worker_pools.latency_models import hash_to_uniform
 from tests.support.toy_problems.toy_problem import Answer, Case, Kinds, execute
 
 SIZE = 3

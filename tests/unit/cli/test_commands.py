@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.summary.outcome_file import save_outcome
+from ripieno.orchestrator.summary.run_outcome_file import save_outcome
 from tests.unit.cli.test_run_listing import make, make_outcome
 
 TASK = """

@@ -15,10 +15,10 @@ from ripieno import load
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.cli.foreground_run import print_outcome, run_in_foreground
 from ripieno.orchestrator.cli.help_examples import EXAMPLES
-from ripieno.orchestrator.cli.inspect_runs import MAX_LISTED
 from ripieno.orchestrator.cli.log_config import log_to_stderr
+from ripieno.orchestrator.cli.run_inspection_commands import MAX_LISTED
 from ripieno.orchestrator.cli.shared_options import _complete_run_name
-from ripieno.orchestrator.models.model_references import SourceMissing
+from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
 from ripieno.orchestrator.storage.run_lookup import list_state_folders, remember_state_folder
 from tests.support.recorded_events import make_spec
 from tests.unit.cli.test_commands import ripieno

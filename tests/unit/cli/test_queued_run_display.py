@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from ripieno.orchestrator.cli.render_queue import explain_status, render_live_block, render_queue, render_submitted
-from ripieno.orchestrator.client.access_file import FILE
-from ripieno.orchestrator.client.client import Client
-from ripieno.orchestrator.client.records import Submitted
+from ripieno.orchestrator.cli.queue_rendering import explain_status, render_live_block, render_queue, render_submitted
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import FILE
+from ripieno.orchestrator.client.response_types import Submitted
 from ripieno.orchestrator.client.run_status import Status
-from ripieno.orchestrator.controller.admission import AdmissionRules
+from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue import Entry, Queue
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.progress import ProgressTracker
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import make_outcome
 from tests.unit.cli.test_run_reports import printed

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from ripieno.cluster.certificates import load_server, load_site
-from ripieno.orchestrator.core.records import Cause, Event, EventBatch, Joined, Json, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import Cause, Event, EventBatch, Joined, Json, Left, Result
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.rejected_connections import RejectionLog
+from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import append

@@ -5,7 +5,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.cluster.sessions.chunked_transfer import (
+from ripieno.cluster.shared_memory import Draft
+from ripieno.cluster.worker_connections.chunked_tensor_transfer import (
     CHUNK_BYTES,
     SMALL_BYTES,
     ChunkAssembler,
@@ -13,12 +14,11 @@ from ripieno.cluster.sessions.chunked_transfer import (
     TransferFailed,
     split,
 )
-from ripieno.cluster.sessions.frozen_weight_deduplication import Segments
-from ripieno.cluster.sessions.grpc_settings import MESSAGE_BYTES
-from ripieno.cluster.shared_memory import Draft
+from ripieno.cluster.worker_connections.frozen_weight_deduplication import Segments
+from ripieno.cluster.worker_connections.grpc_settings import MESSAGE_BYTES
 from ripieno.protos.ripieno_pb2 import Chunk, ToWorker
 from ripieno.trainers.tensors.safetensors_encoding import encode
-from ripieno.trainers.weights.flat_layout import FROZEN, PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import FROZEN, PARAMETERS
 
 VALUE = bytes(number % 251 for number in range(2 * CHUNK_BYTES + 5))
 

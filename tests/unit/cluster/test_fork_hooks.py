@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
-from ripieno.orchestrator.cli.interrupts import Interrupts
+from ripieno.orchestrator.cli.interrupt_handling import Interrupts
 from ripieno.orchestrator.journal.lock import JournalLock
 
 

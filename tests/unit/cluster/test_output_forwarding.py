@@ -8,15 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.cluster.launchers import LocalProcesses, Member
-from ripieno.cluster.output import OUTPUT_ENV, OutputConnection, relay
-from ripieno.cluster.output.connection import SYNC, TEXT
-from ripieno.cluster.output.lines import MAX_LINE_CHARS, LineSplitter
-from ripieno.cluster.redaction import SECRETS_ENV, redact
+from ripieno.cluster.log_streaming import OUTPUT_ENV, OutputConnection, stdout_forwarding
+from ripieno.cluster.log_streaming.line_splitting import MAX_LINE_CHARS, LineSplitter
+from ripieno.cluster.log_streaming.log_sender import SYNC, TEXT
+from ripieno.cluster.secret_redaction import SECRETS_ENV, redact
 from ripieno.orchestrator.progress.worker_output_filter import TAIL_LINES, TERMINAL, OutputEcho
-from ripieno.orchestrator.running.output_collection import RunOutput
-from ripieno.orchestrator.storage import output_log
-from ripieno.orchestrator.storage.output_log import OutputLog, OutputReader
+from ripieno.orchestrator.running.worker_log_collection import RunOutput
+from ripieno.orchestrator.storage import stdout_log_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.stdout_log_files import OutputLog, OutputReader
 from tests.support.forked_command import Command
 
 SECRET = "s3cr3t/'value"
@@ -60,7 +60,7 @@ def test_every_kind_of_output_survives_a_crash(tmp_path, capsys, secret, host):
 
 def test_a_flood_is_bounded_and_keeps_its_first_and_last_lines(tmp_path, capsys):
     stored, echoed = launch(tmp_path, "flood", "24"), capsys.readouterr().err
-    assert relay.BURST_BYTES * 0.9 < len(stored) < relay.BURST_BYTES * 1.5
+    assert stdout_forwarding.BURST_BYTES * 0.9 < len(stored) < stdout_forwarding.BURST_BYTES * 1.5
     assert len(echoed) < TERMINAL.burst
     for text in (stored, echoed):
         assert "(worker-0) first\n" in text
@@ -69,9 +69,9 @@ def test_a_flood_is_bounded_and_keeps_its_first_and_last_lines(tmp_path, capsys)
 
 
 def test_a_receiver_that_is_unreachable_does_not_block_the_writer(monkeypatch):
-    monkeypatch.setattr(relay, "STALL_S", 0.01)
+    monkeypatch.setattr(stdout_forwarding, "STALL_S", 0.01)
     reachable, received = threading.Event(), []
-    pipe = relay.OutputRelay(lambda chunk: reachable.wait() and not received.append(chunk), lambda: None)
+    pipe = stdout_forwarding.OutputRelay(lambda chunk: reachable.wait() and not received.append(chunk), lambda: None)
     with open(pipe.descriptor, "wb", closefd=False) as file:
         file.write(b"line\n" * 400_000 + b"last\n")
     reachable.set()
@@ -142,8 +142,8 @@ def test_a_flood_does_not_hide_the_last_lines_of_another_worker():
 
 
 def test_long_output_keeps_its_start_and_its_end(tmp_path, monkeypatch):
-    monkeypatch.setattr(output_log, "FIRST_BYTES", 40)
-    monkeypatch.setattr(output_log, "PART_BYTES", 20)
+    monkeypatch.setattr(stdout_log_files, "FIRST_BYTES", 40)
+    monkeypatch.setattr(stdout_log_files, "PART_BYTES", 20)
     follower, followed = OutputReader(tmp_path), b""
     for number in range(102):
         OutputLog(tmp_path).append(f"{number:04}\n")  # as after a resume

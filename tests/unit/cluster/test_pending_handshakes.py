@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.cluster.sessions.tls_proxy import (
+from ripieno.cluster.worker_connections.tls_proxy import (
     IMPATIENT_S,
     MAX_HANDSHAKES,
     MAX_PER_ORIGIN,

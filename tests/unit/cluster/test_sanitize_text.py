@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.cluster.sanitize_text import sanitize_text
+from ripieno.cluster.text_sanitizing import sanitize_text
 
 anything = st.text(st.characters(exclude_categories=[]))
 

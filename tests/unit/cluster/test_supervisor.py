@@ -9,7 +9,7 @@ import sys
 import psutil
 import pytest
 
-from ripieno.cluster.supervised_command import MAX_LINE_BYTES, TAIL_LINES, SupervisedCommand
+from ripieno.cluster.subprocess_supervision import MAX_LINE_BYTES, TAIL_LINES, SupervisedCommand
 
 DAEMON = """
 import os, signal, sys, time
@@ -102,7 +102,7 @@ def test_nothing_survives_although_sigterm_is_ignored(ending):
 
 def test_nothing_survives_its_killed_owner():
     source = (
-        "import sys; from ripieno.cluster.supervised_command import SupervisedCommand\n"
+        "import sys; from ripieno.cluster.subprocess_supervision import SupervisedCommand\n"
         "SupervisedCommand(sys.argv[1:], on_line=lambda _, line: print(line, flush=True)).wait()"
     )
     arguments = [sys.executable, "-c", source, *python(DAEMON, "600")]

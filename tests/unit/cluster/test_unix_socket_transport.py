@@ -4,7 +4,7 @@ import socket
 from contextlib import closing
 from threading import Timer
 
-from ripieno.cluster.sessions.unix_socket_transport import ClientFrames, _encode_frame
+from ripieno.cluster.worker_connections.unix_socket_transport import ClientFrames, _encode_frame
 from ripieno.protos import ripieno_pb2 as pb
 
 

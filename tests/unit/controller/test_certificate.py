@@ -8,10 +8,10 @@ import grpc
 import pytest
 from msgspec import structs
 
-from ripieno.cluster.sessions import self_signed_certificate
-from ripieno.orchestrator.client.access_file import FILE, Access, ControllerUnreachable
-from ripieno.orchestrator.client.client import Client
-from ripieno.orchestrator.client.connection import SERVER_NAME
+from ripieno.cluster.worker_connections import self_signed_certificate
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import FILE, Access, ControllerUnreachable
+from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
 from tests.unit.controller.test_grpc_service import Controlled
 
 

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import inspect
 
 from ripieno.orchestrator.controller.database import QueueUnusable
-from ripieno.orchestrator.controller.queue import Queue
+from ripieno.orchestrator.controller.run_queue import Queue
 from tests.unit.controller.test_controller import entry
 
 

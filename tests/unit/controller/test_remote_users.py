@@ -11,26 +11,26 @@ import pytest
 from msgspec import structs
 from typer.testing import CliRunner
 
-from ripieno.cluster.sessions.self_signed_certificate import make_certificate
+from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.client.access_file import VARIABLE, Access, AccessFileInvalid
-from ripieno.orchestrator.client.client import Client, TransferFailed, receive_output
-from ripieno.orchestrator.client.connection import SERVER_NAME
+from ripieno.orchestrator.client.controller_client import Client, TransferFailed, receive_output
+from ripieno.orchestrator.client.credentials_file import VARIABLE, Access, AccessFileInvalid
 from ripieno.orchestrator.client.errors import NotSubmitted, Refused
-from ripieno.orchestrator.controller import code_packages, remote_commands
-from ripieno.orchestrator.controller.admission import AdmissionRules
+from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
+from ripieno.orchestrator.controller import remote_commands, uploaded_code_store
+from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.database import DatabaseInvalid, QueueUnusable, take_database_password
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
-from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.controller.run_deletion import DAY_S, PackageSweep
-from ripieno.orchestrator.controller.submissions import get_submission_path, make_submission_environment
+from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.run_submission import get_submission_path, make_submission_environment
 from ripieno.orchestrator.environment.secrets import SecretInvalid
 from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.model_integrity import hash_model_files
+from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.protos import controller_pb2 as pb
 from tests.support.remote_worker import wait_until
@@ -304,7 +304,7 @@ def test_one_user_cannot_hold_every_slot_for_code():
 
 def test_unused_packages_are_removed_after_a_day(controlled, users, monkeypatch):
     queue, folder = controlled.queue, controlled.queue.folder / "packages"
-    monkeypatch.setattr(code_packages, "CLAIM_S", 0.0)
+    monkeypatch.setattr(uploaded_code_store, "CLAIM_S", 0.0)
     for run, code in (("a", "superseded"), ("a", "current"), ("unlisted", "of another queue")):
         Path("task.py").write_text(code)
         users["ann"].submit(SPEC, name=run)
@@ -314,7 +314,7 @@ def test_unused_packages_are_removed_after_a_day(controlled, users, monkeypatch)
         Path("task.py").write_text("refused")
     with pytest.raises(Refused):
         users["ann"].submit(SPEC, name="a")
-    code_packages.Packages(folder).take("0" * 64, 9, 0, b"half")
+    uploaded_code_store.Packages(folder).take("0" * 64, 9, 0, b"half")
     before, sweep = sorted(folder.iterdir()), PackageSweep(queue)
     sweep.enforce(time.time())
     assert sorted(folder.iterdir()) == before

@@ -9,8 +9,8 @@ import pytest
 from msgspec import structs
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.orchestrator.client.access_file import FILE, VARIABLE
-from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import FILE, VARIABLE
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.controller import prometheus_metrics, rpc_authorization
 from ripieno.orchestrator.controller.engine_processes import (
@@ -19,8 +19,8 @@ from ripieno.orchestrator.controller.engine_processes import (
     read_last_error,
     summarize_failure,
 )
-from ripieno.orchestrator.controller.queue import Queue
 from ripieno.orchestrator.controller.reconciliation import UNCHECKED_S
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.cli.test_commands import ripieno

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import pytest
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     Actions,
     Cause,
@@ -28,8 +28,8 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.running.engine import list_cancelled_work
-from ripieno.orchestrator.values.garbage_collection_roots import find_irreplaceable_refs, find_live_refs
+from ripieno.orchestrator.running.engine_event_loop import list_cancelled_work
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_irreplaceable_refs, find_live_refs
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 
 

@@ -12,7 +12,7 @@ import pytest
 from msgspec import Struct
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     CONTROL,
     WORKER,
@@ -38,7 +38,7 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.running.engine import list_cancelled_work
+from ripieno.orchestrator.running.engine_event_loop import list_cancelled_work
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 from tests.unit.core.test_core import (
     Harness,

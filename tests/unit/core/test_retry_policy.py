@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from ripieno.orchestrator.core.records import Cause, Counts, Failure, Place, Work
+from ripieno.orchestrator.core.event_and_action_types import Cause, Counts, Failure, Place, Work
 from ripieno.orchestrator.core.retry_policy import RETRY_RULES, decide_retry
 from ripieno.orchestrator.core.work_placement import Attempt
 

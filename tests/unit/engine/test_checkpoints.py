@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.running.lifecycle import resume, start
-from ripieno.orchestrator.workers.in_process_task import read_model_arguments
+from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers import fingerprint
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.soak_marks import soak_only

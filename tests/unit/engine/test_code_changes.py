@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.core.records import Decision, EventBatch, Evidence, Work, WorkerAvailability
+from ripieno.orchestrator.core.event_and_action_types import Decision, EventBatch, Evidence, Work, WorkerAvailability
 from ripieno.orchestrator.errors import DecisionMismatch
 from ripieno.orchestrator.journal import snapshots
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
@@ -18,11 +18,11 @@ from ripieno.orchestrator.journal.records import Resumed, Snapshot, Started
 from ripieno.orchestrator.quorum.fixed_backup_workers import Static
 from ripieno.orchestrator.replay.journal_replay import replay_decisions
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running import lifecycle
 from ripieno.orchestrator.running import run_folder_creation as record
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running import run_lifecycle
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import Outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
@@ -45,7 +45,7 @@ def stopped(state: Path, batches: int = 20) -> Outcome:
 def old_code(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
     """Until undone, new runs are recorded as written by another version of Ripieno."""
     with monkeypatch.context() as patch:
-        for module in (record, lifecycle, snapshots):
+        for module in (record, run_lifecycle, snapshots):
             patch.setattr(module, "get_code_version", lambda: OLD)
         yield patch
 

@@ -10,14 +10,14 @@ import pytest
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
-from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume, start, summarize_journal
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
+from ripieno.orchestrator.running.run_lifecycle import resume, start, summarize_journal
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.trainers import Split
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from ripieno.orchestrator.core.records import Cause
-from ripieno.orchestrator.pools.faulty_gpu_detection import FaultyGpuDetector
-from ripieno.orchestrator.workers.work_execution import classify_error
+from ripieno.orchestrator.core.event_and_action_types import Cause
+from ripieno.orchestrator.worker_pools.faulty_gpu_detection import FaultyGpuDetector
+from ripieno.orchestrator.workers.work_item_execution import classify_error
 
 
 def test_a_gpu_is_faulty_after_three_work_items_that_fail_nowhere_else():

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.core.records import Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Snapshot, Started
-from ripieno.orchestrator.running.lifecycle import resume, start
-from ripieno.orchestrator.running.open_run_storage import open_run
 from ripieno.orchestrator.running.restore_from_journal import restore_core
+from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.running.run_storage_handles import open_run
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.forked_command import Command

@@ -14,20 +14,20 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 from ripieno import load
-from ripieno.orchestrator.models.merge_inputs import ModelsNotMergeable
-from ripieno.orchestrator.models.model_references import SourceMissing, find_models
-from ripieno.orchestrator.pools.simulated_pool import Faults
+from ripieno.orchestrator.models.merge_input_validation import ModelsNotMergeable
+from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume, start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.workers.in_process_task import read_model_arguments
-from ripieno.orchestrator.workers.pool_interface import OpenPool
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
+from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
 from ripieno.trainers import Split, build_model, unflatten
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Stacked
 from ripieno.trainers.merging.io.checkpoint_reader import SafetensorsFile
-from ripieno.trainers.weights.flat_layout import Layout
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.invalid_tasks import Price

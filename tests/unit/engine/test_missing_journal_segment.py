@@ -10,7 +10,7 @@ import pytest
 
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.running import lifecycle
+from ripieno.orchestrator.running import run_lifecycle
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 
 
@@ -20,9 +20,9 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 
 @pytest.mark.parametrize("damage", ["missing", "copied"])
 def test_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str) -> None:
-    monkeypatch.setattr(lifecycle, "FileJournal", partial(FileJournal, segment_bytes=2500))
+    monkeypatch.setattr(run_lifecycle, "FileJournal", partial(FileJournal, segment_bytes=2500))
     stop = StopAfter(80)
-    folder = lifecycle.start(
+    folder = run_lifecycle.start(
         digits_spec(tmp_path, epochs=4), open_pool=make_virtual_opener(), observers=[stop], stop=stop
     ).folder
     _, second, third, _, *later = sorted(folder.glob("journal/segment-*"))
@@ -33,5 +33,5 @@ def test_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dam
         copyfile(second, third)
     before = read_files(folder)
     with pytest.raises(JournalDamaged):
-        lifecycle.resume(folder, open_pool=make_virtual_opener())
+        run_lifecycle.resume(folder, open_pool=make_virtual_opener())
     assert read_files(folder) == before

@@ -12,10 +12,15 @@ from safetensors.torch import save_file
 
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.models.model_references import SourceMissing, find_model_file, find_models, load_model_tensors
+from ripieno.orchestrator.models.model_reference_resolution import (
+    SourceMissing,
+    find_model_file,
+    find_models,
+    load_model_tensors,
+)
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.model_integrity import hash_model_files
-from ripieno.orchestrator.workers.in_process_task import ARGUMENTS, TASK
+from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
+from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
 
 
 def saved(file: Path, width: int) -> Path:

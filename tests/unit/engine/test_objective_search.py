@@ -7,20 +7,20 @@ from pathlib import Path
 import pytest
 
 import ripieno
-from ripieno.orchestrator.core.records import Cause, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.objectives.executor import ObjectiveExecutor
-from ripieno.orchestrator.objectives.trial_processes import build_arguments
-from ripieno.orchestrator.pools.event_loop import run_event_loop
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.run_folder_creation import build_start_record
+from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor
+from ripieno.orchestrator.search_objectives.trial_processes import build_arguments
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.objective_worker import build_objective_settings
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.search_trial_worker import build_objective_settings
 from tests.support.search_objectives import compute_loss, iterative
 
 SPACE = {"x": {"float": [0, 1]}, "y": {"float": [0, 1]}}

@@ -10,14 +10,14 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from ripieno.orchestrator.core.records import REMOTE, Actions, EventBatch, Joined, Work
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
+from ripieno.orchestrator.core.event_and_action_types import REMOTE, Actions, EventBatch, Joined, Work
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.in_process_task import LocalTask
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from tests.support.digits_task import Digits
 
 ROUNDS, CLIENTS, WORKERS = 2, 7, 2

@@ -15,20 +15,20 @@ from safetensors.torch import load_model
 from torch import nn
 from torch.nn import functional
 
-from ripieno.orchestrator.cli.render_runs import render_outcome
-from ripieno.orchestrator.formatting import format_progress
+from ripieno.orchestrator.cli.run_rendering import render_outcome
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.journal_replay import replay_actions
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
-from ripieno.orchestrator.running.lifecycle import resume, start, summarize_journal
 from ripieno.orchestrator.running.multi_stage_run import run_chain
+from ripieno.orchestrator.running.run_lifecycle import resume, start, summarize_journal
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.summary.outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.text_formatting import format_progress
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.in_process_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers import Split, build_model
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.digits_task import Digits

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ripieno.cluster.sessions.grpc_settings import FRAMES_FILE, SOCKET_FILE
+from ripieno.cluster.worker_connections.grpc_settings import FRAMES_FILE, SOCKET_FILE
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 
 SOCKET_BYTES = 107

@@ -10,22 +10,22 @@ import pyarrow as pa
 import pytest
 from safetensors.torch import load_file
 
-from ripieno.orchestrator.models.model_references import SourceMissing, find_models, load_model_tensors
-from ripieno.orchestrator.pools.simulated_pool import Faults
+from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models, load_model_tensors
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
-from ripieno.orchestrator.replay.recorded_run import read_run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume, start
 from ripieno.orchestrator.running.model_writer import ModelWriter
-from ripieno.orchestrator.running.unjournaled_work import DirectExecutor
+from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.searching.trial_score import compute_pareto_front
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.registry import FinishedRun, get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.in_process_task import LocalTask, read_model_arguments
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask, read_model_arguments
 from ripieno.trainers import Split
 from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.digits_task import Digits

@@ -15,15 +15,15 @@ from typing import Any
 import pytest
 import torch
 
-from ripieno.orchestrator.models.model_references import SourceMissing, find_models
+from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.lifecycle import resume, start
-from ripieno.orchestrator.running.run_plan import plan_run
+from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.running.run_plan_preview import plan_run
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.summary.outcome import Outcome
-from ripieno.orchestrator.workers.pool_interface import OpenPool
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
 from ripieno.trainers import encode
 from ripieno.trainers.merging import Plan, merge_to_folder, method_of, open_source
 from ripieno.trainers.merging.io.shard_writer import MANIFEST, SHARD_LOG, UNFINISHED

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.core.records import PREPARE
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.core.event_and_action_types import PREPARE
 from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from tests.support.recorded_events import SAMPLES, make_spec, simulate_run
 
 STEPS = 10

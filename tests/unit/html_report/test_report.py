@@ -15,11 +15,11 @@ from ripieno.orchestrator.html_report.chart_data import CELLS, Curve, History, P
 from ripieno.orchestrator.html_report.html_templates import encode_script_json
 from ripieno.orchestrator.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.html_report.report import ReportSection, render_page
-from ripieno.orchestrator.html_report.run_content import chart_learning, chart_workers
+from ripieno.orchestrator.html_report.run_charts_and_metrics import chart_learning, chart_workers
 from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
-from ripieno.orchestrator.running.lifecycle import start
-from ripieno.orchestrator.summary.result_classifier import Verdict
+from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.summary.late_result_detection import Verdict
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.support.recorded_events import make_spec, record_event_batches
 

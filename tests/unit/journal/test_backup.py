@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.core.records import EventBatch
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged
 from ripieno.orchestrator.journal.backup import JournalBackup
 from ripieno.orchestrator.journal.file_journal import FileJournal

@@ -13,13 +13,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import EventBatch, Ref, Result
+from ripieno.orchestrator.core.event_and_action_types import EventBatch, Ref, Result
 from ripieno.orchestrator.errors import JournalDamaged, JournalHeld, JournalLost
-from ripieno.orchestrator.journal.codec import encode
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.journal.record_serialization import encode
 from ripieno.orchestrator.journal.records import Record, Started
-from ripieno.orchestrator.journal.segment_format import SegmentReader
+from ripieno.orchestrator.journal.segment_file_format import SegmentReader
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from tests.support.hypothesis_records import records
 from tests.support.soak_marks import soak_only
@@ -413,7 +413,7 @@ class TestStraySegments:
 def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
-        "from ripieno.orchestrator.core.records import EventBatch as Wake\n"
+        "from ripieno.orchestrator.core.event_and_action_types import EventBatch as Wake\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}, segment_bytes=2000)\n"
         "for number in range(10**9):\n"
         "    journal.append(Wake(float(number), ()))\n"
@@ -438,7 +438,7 @@ def test_a_full_disk_is_an_error_and_leaves_the_journal_whole(tmp_path: Path) ->
     program = (
         "import resource, "
         "sys; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"
-        "from ripieno.orchestrator.core.records import EventBatch as Wake\n"
+        "from ripieno.orchestrator.core.event_and_action_types import EventBatch as Wake\n"
         "import signal; signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
         f"journal = FileJournal(Path(sys.argv[1]), {RUN!r}); number = 0\n"
         "resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))\n"

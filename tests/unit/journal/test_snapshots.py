@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from ripieno.orchestrator.core.records import EventBatch
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file_journal import FileJournal
-from ripieno.orchestrator.journal.memory_journal import MemoryJournal
+from ripieno.orchestrator.journal.in_memory_journal import MemoryJournal
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import RestorePoint, Snapshots
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     NO_ACTIONS,
     Actions,
     Assignment,
@@ -19,10 +19,10 @@ from ripieno.orchestrator.core.records import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.progress.plain_log import format_state
+from ripieno.orchestrator.progress.plain_text_output import format_state
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
-from ripieno.orchestrator.strategies.progress_target import Goal
-from ripieno.orchestrator.summary.outcome import MAX_WORKERS_SHOWN
+from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.summary.run_statistics import Summary
 from tests.support.recorded_events import SAMPLES, make_spec, record_event_batches
 

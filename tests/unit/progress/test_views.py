@@ -8,10 +8,17 @@ import json
 import pytest
 from rich.console import Console
 
-from ripieno.orchestrator.core.records import Actions, Decision, DecisionRecord, EventBatch, Row
-from ripieno.orchestrator.progress import ProgressTracker, View, jsonl, open_plain_view, plain_log, terminal
+from ripieno.orchestrator.core.event_and_action_types import Actions, Decision, DecisionRecord, EventBatch, Row
+from ripieno.orchestrator.progress import (
+    ProgressTracker,
+    View,
+    json_lines_output,
+    open_plain_view,
+    plain_text_output,
+    terminal_display,
+)
 from ripieno.orchestrator.progress.progress_statistics import Frame
-from ripieno.orchestrator.strategies.progress_target import Goal
+from ripieno.orchestrator.strategies.run_progress_target import Goal
 from tests.support.recorded_events import make_spec, record_event_batches
 
 MIDWAY = 121
@@ -32,7 +39,7 @@ def midway() -> Frame:
 def rendered(frame: Frame, width: int) -> str:
     console = Console(width=width, file=io.StringIO(), force_terminal=False, color_system=None)
     with console.capture() as captured:
-        console.print(terminal.render_frame("Digits · 4 workers", frame))
+        console.print(terminal_display.render_frame("Digits · 4 workers", frame))
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
 
 
@@ -46,13 +53,13 @@ def test_no_line_is_wider_than_the_terminal(midway: Frame, width: int) -> None:
 
 
 def test_the_line_of_a_log_file(midway: Frame) -> None:
-    assert plain_log.format_line(midway) == LINE
+    assert plain_text_output.format_line(midway) == LINE
 
 
 def test_all_views_render_before_the_first_event() -> None:
     frame = ProgressTracker(Goal("epoch", 5, "epochs")).frame()
     assert "workers are starting" in rendered(frame, 80)
-    assert plain_log.format_line(frame) == "[0.0 s] workers are starting"
+    assert plain_text_output.format_line(frame) == "[0.0 s] workers are starting"
 
 
 def test_the_log_view_prints_nothing_twice() -> None:
@@ -66,12 +73,12 @@ def test_a_waiting_reason_replaces_the_quorum_line() -> None:
     tracker = ProgressTracker(Goal("epoch", 5, "epochs"))
     tracker.add(EventBatch(0.0, ()), Actions((), (), waiting="1 of at least 2 workers are connected"))
     assert "waiting: 1 of at least 2 workers are connected" in rendered(tracker.frame(), 80)
-    assert plain_log.format_line(tracker.frame()) == "[0.0 s] waiting: 1 of at least 2 workers are connected"
+    assert plain_text_output.format_line(tracker.frame()) == "[0.0 s] waiting: 1 of at least 2 workers are connected"
 
 
 def test_json_output_has_one_object_per_line() -> None:
     updates: list[DecisionRecord | Row] = [DecisionRecord(7, 4, 4, 1, Decision(3, "k = 3 of 4")), Row(7, {"loss": 0.5})]
-    assert [json.loads(line) for line in jsonl.encode_events(updates)] == [
+    assert [json.loads(line) for line in json_lines_output.encode_events(updates)] == [
         {"event": "decided", "round": 7, "eligible": 4, "present": 4, "arrived": 1, "wait_for": 3, "why": "k = 3 of 4"},
         {"event": "recorded", "step": 7, "loss": 0.5},
     ]

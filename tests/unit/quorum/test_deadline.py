@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import Evidence
+from ripieno.orchestrator.core.event_and_action_types import Evidence
 from ripieno.orchestrator.quorum import MIN_RESULTS, Deadline, MinimumResults, make_quorum
 from ripieno.testing.random_quorum_inputs import evidences
 

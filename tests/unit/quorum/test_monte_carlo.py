@@ -9,14 +9,14 @@ from itertools import islice
 import numpy as np
 import pytest
 
-from ripieno.orchestrator.core.records import Evidence, RoundTrip
+from ripieno.orchestrator.core.event_and_action_types import Evidence, RoundTrip
 from ripieno.orchestrator.quorum import Static
+from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 from ripieno.orchestrator.quorum.round_time_monte_carlo import (
     estimate_round_times,
     simulate_push_and_interrupt,
     simulate_push_and_wait,
 )
-from ripieno.orchestrator.quorum.round_times import RoundTimes
 from tests.support.soak_marks import soak_only
 from tests.unit.quorum.sgd_simulation import (
     Array,

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from ripieno.orchestrator import quorum
-from ripieno.orchestrator.core.records import Arrivals, Decision, Evidence, RoundTrip
+from ripieno.orchestrator.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
 from ripieno.orchestrator.quorum import QUORUMS, AdaSync, Dbw, Dynamic, First, Full, Rate, Static, make_quorum
 
 STEP = {"loss": 1.0, "sum_norm2": 20.0, "norm2": 1.0, "k": 4, "learning_rate": 0.1, "momentum": 0.0}

@@ -27,7 +27,7 @@ from ripieno.orchestrator.searching.autohas_policy import (
     is_decision_active,
     leave_one_out,
 )
-from ripieno.orchestrator.searching.policy_metrics import compute_policy_metrics, find_most_likely
+from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy_metrics, find_most_likely
 from ripieno.orchestrator.searching.space_discretization import Category
 from tests.support.soak_marks import soak_only
 

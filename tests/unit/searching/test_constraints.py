@@ -12,13 +12,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.constraints import ConstraintInvalid, find_constraint_names, satisfies
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.search_space_constraints import ConstraintInvalid, find_constraint_names, satisfies
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.search.constraint_validation import warn_of_unknown_choices
-from ripieno.orchestrator.verbs.search.verb import build_scope
+from ripieno.orchestrator.verbs.search.verb_definition import build_scope
 from ripieno.testing.simulated_search import SimulatedSearch
 
 TEXTS = (

@@ -7,9 +7,9 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.search_space import Space
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import Grid
-from ripieno.orchestrator.searching.space import Space
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.testing.search_spaces import spaces
 from ripieno.testing.simulated_search import SimulatedSearch, score_bowl

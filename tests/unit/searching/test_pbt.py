@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
+from ripieno.orchestrator.searching.search_space import Choice, Config, Float, Int, Space
+from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.searchers import Pbt
-from ripieno.orchestrator.searching.searchers.pbt import perturb_config
-from ripieno.orchestrator.searching.space import Choice, Config, Float, Int, Space
+from ripieno.orchestrator.searching.searchers.population_based_training import perturb_config
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.testing.search_spaces import TRAINING, spaces

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.searching.autohas_policy import NOT_MADE
 from ripieno.orchestrator.searching.samplers import BINS, discretize_config, sample_from_policy
-from ripieno.orchestrator.searching.searcher import TrialRecord
-from ripieno.orchestrator.searching.space import Space
+from ripieno.orchestrator.searching.search_space import Space
+from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 from ripieno.orchestrator.searching.space_discretization import discretize, find_active_decisions
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.testing.search_spaces import TRAINING, spaces

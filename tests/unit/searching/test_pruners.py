@@ -7,9 +7,9 @@ import optuna
 import pytest
 
 from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import Median
-from ripieno.orchestrator.searching.space import Float, Parameter, Space
 from ripieno.orchestrator.searching.trial_resources import TrialResources
 
 RANDOM = Random(0)

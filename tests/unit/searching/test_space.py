@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.space import Choice, Float, Int, Parameter, Space
+from ripieno.orchestrator.searching.search_space import Choice, Float, Int, Parameter, Space
 from ripieno.orchestrator.searching.space_discretization import (
     build_config,
     cover_options,

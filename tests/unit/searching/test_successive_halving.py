@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.searcher import Checkpoint, Scope, Segment
+from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.searchers import Asha, SuccessiveHalving
 from ripieno.orchestrator.searching.successive_halving_brackets import compute_rung_budgets, count_survivors
 from ripieno.orchestrator.searching.trial_score import WORST, rank_trials, to_score

@@ -12,9 +12,9 @@ from scipy.special import log_ndtr, ndtr
 
 from ripieno.orchestrator.searching.model_based_sampler import BEST, truncate_history
 from ripieno.orchestrator.searching.optuna_adapter import build_study, speed_up_space_inference, use_scipy_cdfs
-from ripieno.orchestrator.searching.searcher import Scope, TrialRecord
+from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.searchers import Asha, RandomSearch, Tpe
-from ripieno.orchestrator.searching.space import Config
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.testing.search_spaces import TRAINING

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.search_space import Config, Float, Int, Parameter, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.space import Config, Float, Int, Parameter, Space
 from ripieno.orchestrator.searching.unit_cube_encoding import count_dimensions, decode_point, encode_config
 from ripieno.testing.search_spaces import spaces
 from ripieno.testing.simulated_search import SimulatedSearch

@@ -9,7 +9,7 @@ import pytest
 
 from ripieno import simulate
 from ripieno.orchestrator.simulation import Assumptions, CannotSimulate
-from ripieno.orchestrator.simulation.gradient_exchange import PAYLOAD_SHARE, Network, estimate_exchange
+from ripieno.orchestrator.simulation.communication_time_model import PAYLOAD_SHARE, Network, estimate_exchange
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import digits_spec
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.spec.stages import preview_stage, resolve_stage
+from ripieno.orchestrator.spec.multi_stage_specs import preview_stage, resolve_stage
 from tests.support.invalid_tasks import Good
 from tests.support.message_assertions import Mentions
 

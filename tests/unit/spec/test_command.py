@@ -8,7 +8,7 @@ from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.cli import user_program_options as options
 from ripieno.orchestrator.cli.shared_options import Overrides, SpecOrCommand
 from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.controller.admission import AdmissionRules
+from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid

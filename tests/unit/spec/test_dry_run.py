@@ -11,7 +11,7 @@ import torch
 
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.trainers import randomness
+from ripieno.trainers import rng_seeding
 from tests.support.invalid_tasks import Large
 from tests.support.message_assertions import Mentions
 
@@ -99,7 +99,7 @@ def test_every_verb_has_a_dry_run(verb: str, task: str, tmp_path: Path) -> None:
 def test_a_valid_task_passes_and_torch_settings_are_unchanged(
     verb: str, task: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(randomness, "_claimed", False)  # an earlier test's worker may have claimed them
+    monkeypatch.setattr(rng_seeding, "_claimed", False)  # an earlier test's worker may have claimed them
     before = torch.get_rng_state(), torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()
     assert problems(task, tmp_path, **VERBS[verb]) == []
     state, threads, refused = before

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.gradient_exchange import choose_exchange
-from ripieno.orchestrator.verbs.train.validation import validate_train
+from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
+from ripieno.orchestrator.verbs.train.spec_validation import validate_train
 
 
 def make_spec(gpu=0, **train):

@@ -9,14 +9,14 @@ import pytest
 import torch
 from safetensors.torch import save_model
 
-from ripieno.orchestrator.models.merge_inputs import resolve_merge_sources
+from ripieno.orchestrator.models.merge_input_validation import resolve_merge_sources
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_environment
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.field_errors import validate_fields
-from ripieno.orchestrator.spec.merge import SourceFile, count_source_models
-from ripieno.orchestrator.spec.stages import resolve_stage
+from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.merge_section import SourceFile, count_source_models
+from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 from tests.support.invalid_tasks import Dropping
 from tests.support.invalid_tasks import Good as GoodTask

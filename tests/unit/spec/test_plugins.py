@@ -74,7 +74,8 @@ def test_the_manuals_example_matches_the_plugin() -> None:
 
 def test_doctor_lists_plugins_and_reports_broken_ones(installed: dict[str, str]) -> None:
     program = (
-        "from ripieno.orchestrator.cli.doctor import _check_plugins\nfor finding in _check_plugins(): print(*finding)"
+        "from ripieno.orchestrator.cli.doctor_command import _check_plugins\n"
+        "for finding in _check_plugins(): print(*finding)"
     )
     done = python(installed, "-W", "ignore", "-c", program)
     first, second = done.stdout.splitlines()

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.searching.search_space import Choice, Float
 from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.space import Choice, Float
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.spec.search import Method
+from ripieno.orchestrator.spec.search_section import Method
 from tests.support.digits_task import Digits
 from tests.support.message_assertions import Mentions
 

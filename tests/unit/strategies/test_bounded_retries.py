@@ -7,14 +7,14 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.records import Cause, Failure, Ref, Work
+from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Work
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.support.toy_problems.train import make_toy_executor
 
 MORE_WAKES_THAN_A_RUN_HAS = 2000

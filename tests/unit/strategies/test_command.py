@@ -2,7 +2,7 @@
 
 import pytest
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     COMMAND,
     FIND_PORT,
     TERMINATE,

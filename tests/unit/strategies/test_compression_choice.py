@@ -4,12 +4,12 @@ import pytest
 import torch
 
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.pools.latency_models import Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.strategies.work_request import START
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.compress.strategy import Compression, CompressionSettings
+from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.toy_problem import execute
 from tests.support.toy_problems.train import evaluate, init

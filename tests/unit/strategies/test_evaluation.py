@@ -9,9 +9,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import Cause, Counts, Failure, Place, Ref, Result, Row, Work, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import (
+    Cause,
+    Counts,
+    Failure,
+    Place,
+    Ref,
+    Result,
+    Row,
+    Work,
+    WorkResult,
+)
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.evaluation import Evaluation
+from ripieno.orchestrator.strategies.model_evaluation import Evaluation
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 
 WEIGHTS = Ref("0.weights")

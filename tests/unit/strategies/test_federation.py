@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, reject
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.interfaces import Quorum, Strategy
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
+from ripieno.orchestrator.core.event_and_action_types import (
     Actions,
     Cause,
     DecisionRecord,
@@ -26,11 +26,8 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.quorum import Deadline, make_quorum
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
@@ -39,7 +36,10 @@ from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     compute_gradient_signals,
     summarize_round,
 )
-from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
+from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems import federate
 from tests.support.toy_problems.toy_problem import execute

@@ -13,13 +13,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import ripieno.trainers.operations
-from ripieno.orchestrator.core.records import Cause, Counts, Failure, Result, Row, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import (
+    Cause,
+    Counts,
+    Failure,
+    Result,
+    Row,
+    Work,
+    WorkerAvailability,
+    WorkResult,
+)
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
-from ripieno.orchestrator.searching.merge_options import build_option_space
-from ripieno.orchestrator.verbs.merge.strategy.candidate import DATA_DEPENDENT_METHODS
+from ripieno.orchestrator.searching.merge_search_space import build_option_space
+from ripieno.orchestrator.verbs.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
+from ripieno.orchestrator.verbs.merge.strategy.merge_hyperparameter_search import OptionSearch
 from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
-from ripieno.orchestrator.verbs.merge.strategy.option_search import OptionSearch
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice
 from ripieno.trainers.merging import RECIPES
 from tests.support.toy_problems.merge import KINDS, strategy

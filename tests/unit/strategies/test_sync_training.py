@@ -12,14 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import Assignment, Cause, Late, Ref, Result, Row, Work
+from ripieno.orchestrator.core.event_and_action_types import Assignment, Cause, Late, Ref, Result, Row, Work
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.pools.event_loop import run_event_loop
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.train.strategy import (
     Checkpoints,
     EarlyStopping,
@@ -29,13 +25,17 @@ from ripieno.orchestrator.verbs.train.strategy import (
     SyncTraining,
 )
 from ripieno.orchestrator.verbs.train.strategy.early_stopping import BestVersion
-from ripieno.orchestrator.verbs.train.strategy.learning_rate import (
+from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import (
     compute_lr_exponent,
     compute_lr_factor,
     list_range_test_ks,
 )
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import Plateau
-from ripieno.orchestrator.verbs.train.strategy.state import GROWTH_INTERVAL, LossScale
+from ripieno.orchestrator.verbs.train.strategy.training_state import GROWTH_INTERVAL, LossScale
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems.train import PLATEAU, make_toy_executor, strategy
 

@@ -10,20 +10,24 @@ from typing import Any
 
 import pytest
 
-from ripieno.orchestrator.core.records import Cause, Failure, Ref, Result, Row, Work, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Result, Row, Work, WorkResult
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.pools.latency_models import Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.pools.simulated_pool import VirtualPool
 from ripieno.orchestrator.quorum import First
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.search_space import Choice, Float, Option, Parameter, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.searching.trial_score import dominates
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import SegmentQueue, TrainingSegment, TrialPlan
-from ripieno.orchestrator.verbs.search.strategy.trial_table import Status
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import (
+    SegmentQueue,
+    TrainingSegment,
+    TrialPlan,
+)
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.support.invariant_checking_core import CheckedCore
 
 SPACE = Space((Parameter("optimizer.lr", Float(0.0, 1.0)),))

@@ -11,24 +11,24 @@ from sklearn.metrics import roc_auc_score
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
-from ripieno.orchestrator.core.interfaces import Strategy
-from ripieno.orchestrator.core.records import Ref, Row
-from ripieno.orchestrator.pools.in_process_pool import InlinePool
+from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.core.event_and_action_types import Ref, Row
 from ripieno.orchestrator.quorum import First, make_quorum
-from ripieno.orchestrator.searching.searcher import Scope
+from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
+from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
-from ripieno.orchestrator.searching.space import Float, Parameter, Space
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
-from ripieno.orchestrator.values.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.values.memory_store import MemoryValues
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
-from ripieno.orchestrator.verbs.federate.strategy.synchronous import Federation
+from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice, Parents
-from ripieno.orchestrator.verbs.search.strategy.trial_search import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
-from ripieno.orchestrator.workers.work_execution import make_executor
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Each, Split, Task
 from tests.support.invariant_checking_core import CheckedCore
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     Actions,
     Cause,
     Counts,
@@ -16,7 +16,7 @@ from ripieno.orchestrator.core.records import (
     WorkResult,
 )
 from ripieno.orchestrator.summary.run_statistics import Summary
-from ripieno.orchestrator.tracking.log_entries import FIRST_ROUNDS, RECORD_EVERY_S, EntrySampler
+from ripieno.orchestrator.tracking.metrics_from_events import FIRST_ROUNDS, RECORD_EVERY_S, EntrySampler
 from tests.support.tracked_runs import History, closed_round, expected_points, training
 
 histories = st.sampled_from([training(seed, faulty) for seed in range(6) for faulty in (False, True)])

@@ -5,8 +5,8 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.core.records import Row
-from ripieno.orchestrator.tracking.log_entries import Entry, Point, Span, WorkerSpan, make_points
+from ripieno.orchestrator.core.event_and_action_types import Row
+from ripieno.orchestrator.tracking.metrics_from_events import Entry, Point, Span, WorkerSpan, make_points
 from tests.support.tracked_runs import STARTED_MS, closed_round
 
 rows = st.builds(Row, st.integers(0, 2**40), st.dictionaries(st.text(max_size=20), st.floats(), max_size=5))

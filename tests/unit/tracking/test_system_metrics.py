@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import socket
 
-from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord
-from ripieno.orchestrator.tracking.log_entries import Point
+from ripieno.orchestrator.tracking.final_mlflow_data import FinalRecord
+from ripieno.orchestrator.tracking.metrics_from_events import Point
+from ripieno.orchestrator.tracking.mlflow_writer_connection import Entries, Goodbye, Inbox, SystemMetrics, encode_frame
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
 from ripieno.orchestrator.tracking.system_metrics import SystemMonitor
-from ripieno.orchestrator.tracking.writer_connection import Entries, Goodbye, Inbox, SystemMetrics, encode_frame
 
 POINT = Point("system/cpu_utilization_percentage", 12.5, 1_700_000_000_000, 7)
 

@@ -12,8 +12,8 @@ import torch
 from matplotlib.figure import Figure
 from PIL import Image
 
-from ripieno.cluster.redaction import SECRETS_ENV
-from ripieno.orchestrator.storage.user_log import RECORDS, UserLog, read_records
+from ripieno.cluster.secret_redaction import SECRETS_ENV
+from ripieno.orchestrator.storage.user_logged_data import RECORDS, UserLog, read_records
 from ripieno.run_logging import (
     log_file,
     log_image,

@@ -5,8 +5,8 @@ import os
 import subprocess
 import sys
 
-from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord
-from ripieno.orchestrator.tracking.writer_connection import Goodbye, Inbox, Message, Report, encode_frame
+from ripieno.orchestrator.tracking.final_mlflow_data import FinalRecord
+from ripieno.orchestrator.tracking.mlflow_writer_connection import Goodbye, Inbox, Message, Report, encode_frame
 
 
 def make_stream(*messages: Message) -> io.BytesIO:
@@ -50,6 +50,7 @@ def test_a_pause_ends_by_itself_while_the_connection_is_open() -> None:
 
 def test_the_writer_process_builds_no_spec_models() -> None:
     program = (
-        "import sys, ripieno.orchestrator.tracking.writer_process; sys.exit('ripieno.orchestrator.spec' in sys.modules)"
+        "import sys, ripieno.orchestrator.tracking.mlflow_writer_process\n"
+        "sys.exit('ripieno.orchestrator.spec' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -14,17 +14,17 @@ from torch.utils.checkpoint import checkpoint
 
 from ripieno.trainers import Context, Weighted, fingerprint, run_kind
 from ripieno.trainers.errors import ExchangeAborted, OverlapUnsafe
-from ripieno.trainers.exchange import process_group
-from ripieno.trainers.exchange.gradient_buckets import plan_buckets
-from ripieno.trainers.exchange.gradient_mean import average
-from ripieno.trainers.exchange.process_group import Group
-from ripieno.trainers.exchange.rendezvous import Mailbox, RelayedStore, find_unreachable
-from ripieno.trainers.exchange.streaming_gradient import LocalGradient
+from ripieno.trainers.gradient_exchange import process_group
+from ripieno.trainers.gradient_exchange.gradient_averaging import average
+from ripieno.trainers.gradient_exchange.gradient_buckets import plan_buckets
+from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.process_group import Group
+from ripieno.trainers.gradient_exchange.rendezvous import Mailbox, RelayedStore, find_unreachable
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export
-from ripieno.trainers.operations.gradient import GradientParams
-from ripieno.trainers.operations.streamed_gradient import stream_gradient
+from ripieno.trainers.operations.batch_gradient import GradientParams
+from ripieno.trainers.operations.gradient_for_all_reduce import stream_gradient
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
-from ripieno.trainers.weights.flat_layout import Layout
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 from tests.support.digits_task import Digits, MixedDigits
 
 CPU = torch.device("cpu")

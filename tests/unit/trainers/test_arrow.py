@@ -24,12 +24,12 @@ from torch import Tensor
 
 from ripieno.trainers.data import ArrowData
 from ripieno.trainers.data.arrow.mapped_file import convert_cached
-from ripieno.trainers.data.batches import load_batch
+from ripieno.trainers.data.batch_collation import load_batch
+from ripieno.trainers.data.class_labels import read_labels
 from ripieno.trainers.data.client_partition import Dirichlet, partition
-from ripieno.trainers.data.labels import read_labels
 from ripieno.trainers.errors import DataInvalid, LabelsMissing
-from ripieno.trainers.tables.path_resolution import DataFile
-from ripieno.trainers.tables.reader import read_batches
+from ripieno.trainers.tabular_files.data_file_reader import read_batches
+from ripieno.trainers.tabular_files.path_resolution import DataFile
 from tests.support.forked_command import Command
 from tests.support.remote_worker import wait_until
 

@@ -17,7 +17,7 @@ from ripieno.testing.example_tasks import ADAMW, SGD, Digits, Training
 from ripieno.trainers import Split, fingerprint, run_kind
 from ripieno.trainers.errors import Interrupted, NonFinite
 from ripieno.trainers.tasks.losses import run_backward
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
 def gradient(training: Training, **options: Any) -> tuple[torch.Tensor, float]:

@@ -15,6 +15,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Split
+from ripieno.trainers.data.class_labels import read_labels
 from ripieno.trainers.data.client_partition import (
     Dirichlet,
     Drawn,
@@ -28,7 +29,6 @@ from ripieno.trainers.data.client_partition import (
     partition,
     partition_dataset,
 )
-from ripieno.trainers.data.labels import read_labels
 from ripieno.trainers.errors import ClientIdsMissing, LabelsMissing, PartitionImpossible
 from ripieno.trainers.training.worker_context import sample_balanced
 

@@ -11,7 +11,7 @@ from scipy.stats import entropy as compute_entropy
 
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
-from ripieno.trainers.weights.compressed_file import (
+from ripieno.trainers.weights.compressed_model_file import (
     DTYPES,
     CompressedModel,
     PackedModel,
@@ -20,7 +20,7 @@ from ripieno.trainers.weights.compressed_file import (
     encode_symbols,
     pack_model,
 )
-from ripieno.trainers.weights.factored_tensor import Factor, FactoredTensor
+from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
 
 def draw(*shape):

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from ripieno.testing.test_codecs import *  # noqa: F403
 from ripieno.testing.test_codecs import encode_vector
-from ripieno.trainers.compression import make_codec
-from ripieno.trainers.compression.chunked_encoding import describe_codes
-from ripieno.trainers.compression.codec import Shapes
-from ripieno.trainers.compression.low_rank import count_encoded_elements, split_into_matrices
+from ripieno.trainers.gradient_compression import make_codec
+from ripieno.trainers.gradient_compression.chunked_encoding import describe_codes
+from ripieno.trainers.gradient_compression.codec_interface import Shapes
+from ripieno.trainers.gradient_compression.low_rank import count_encoded_elements, split_into_matrices
 
 
 @pytest.mark.parametrize(("name", "most"), [("int8", 0.27), ("int4", 0.14), ("top_k", 0.03), ("subspace", 0.03)])

@@ -9,12 +9,12 @@ from torch.utils.data import TensorDataset
 
 from ripieno import Task
 from ripieno.trainers import Context, Split, load_task, run_kind
-from ripieno.trainers.compute_options import CompileOptions, ComputeOptions, LoaderOptions
 from ripieno.trainers.data.batch_loader import COPIED_BYTES, BatchLoader
 from ripieno.trainers.errors import ModelUnsupported
+from ripieno.trainers.model_execution_options import CompileOptions, ComputeOptions, LoaderOptions
 from ripieno.trainers.models.activation_checkpointing import enable_checkpointing
 from ripieno.trainers.tasks.losses import run_batch_backward
-from ripieno.trainers.training import compute_costs
+from ripieno.trainers.training import flops_and_latency
 
 AUGMENTED = "tests.support.augmented_task:Augmented"
 STEPS = [(epoch, torch.arange(first, first + 10)) for epoch in (0, 1) for first in (0, 10, 20)]
@@ -151,7 +151,7 @@ def test_counting_flops_does_not_switch_compilation_off(by_user, monkeypatch):
             return TensorDataset(torch.ones(8, 3), torch.zeros(8, dtype=torch.int64))
 
     torch.compiler.reset()
-    monkeypatch.setitem(compute_costs.PEAK_FLOPS, "cpu", 1e12)
+    monkeypatch.setitem(flops_and_latency.PEAK_FLOPS, "cpu", 1e12)
     context = Context(Compiled(), 0)
     context.task._compute = ComputeOptions(compile=None if by_user else CompileOptions(backend="eager"))
     weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"]

@@ -20,11 +20,11 @@ from ripieno.trainers.errors import OptimizerInvalid, WeightsMismatch
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Schedule
-from ripieno.trainers.optimizing.optimizers import export_optimizer_state, load_optimizer_state, step_once
-from ripieno.trainers.optimizing.state_dict import STRUCTURE
-from ripieno.trainers.tasks.import_by_name import import_object
+from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state, step_once
+from ripieno.trainers.optimizing.optimizer_state_serialization import STRUCTURE
+from ripieno.trainers.tasks.class_import_by_name import import_object
 from ripieno.trainers.tensors import thread_pools
-from ripieno.trainers.weights.flat_layout import PARAMETERS, Layout
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
 
 STEPS, RESUME_AT = 20, 10
 COUNTING, LION = "tests.support.custom_optimizers:Counting", "tests.support.custom_optimizers:Lion"

@@ -17,7 +17,7 @@ from torch.utils.data import Dataset, TensorDataset, default_collate
 
 from ripieno.trainers import Split
 from ripieno.trainers.data import digits, fashion_mnist, mnist1d
-from ripieno.trainers.data.batches import load_batch
+from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.fashion_mnist import read_idx
 from ripieno.trainers.errors import DataInvalid
 

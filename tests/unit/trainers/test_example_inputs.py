@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from ripieno.trainers import Split, Task
-from ripieno.trainers.tasks.example_inputs import Call, CallUnknown, load_call, record_call, save_call
+from ripieno.trainers.tasks.example_model_inputs import Call, CallUnknown, load_call, record_call, save_call
 
 
 class Net(nn.Module):

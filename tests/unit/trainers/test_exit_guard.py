@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 import pytest
 
-from ripieno.orchestrator.cli.interrupts import end_command
-from ripieno.trainers.exit_guard import ProcessExit, intercept_exits, is_shutdown_request
+from ripieno.orchestrator.cli.interrupt_handling import end_command
+from ripieno.trainers.user_code_exit_guard import ProcessExit, intercept_exits, is_shutdown_request
 
 
 class Panic(BaseException):

@@ -3,7 +3,7 @@
 from hashlib import sha256
 from pathlib import Path
 
-from ripieno.trainers.tensors.file_digest import PART_BYTES, get_file_digest, start_background_digest
+from ripieno.trainers.tensors.file_sha256 import PART_BYTES, get_file_digest, start_background_digest
 
 
 def finished(file: Path) -> str | None:

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from ripieno.trainers import fingerprint, unflatten
 from ripieno.trainers.errors import ModelUnsupported, WeightsMismatch
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.weights.flat_layout import PARAMETERS, UNUSED, Layout
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, UNUSED, Layout
 
 CPU = torch.device("cpu")
 

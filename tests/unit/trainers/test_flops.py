@@ -13,7 +13,7 @@ from torch.utils.data import Dataset
 from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, run_kind
 from ripieno.trainers.tasks.metrics import count_tokens
-from ripieno.trainers.training.compute_costs import PEAK_FLOPS, get_peak_flops
+from ripieno.trainers.training.flops_and_latency import PEAK_FLOPS, get_peak_flops
 
 TEXT = torch.zeros(4, 7, dtype=torch.int64)
 PADDED = {"input_ids": TEXT, "attention_mask": torch.arange(7) < torch.tensor([[7], [5], [7], [1]])}

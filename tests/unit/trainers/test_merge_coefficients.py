@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from ripieno.trainers.aggregation.fedlaw import Learn
-from ripieno.trainers.aggregation.fedlaw_mixture import FedLawCombination
-from ripieno.trainers.optimizing.merge_coefficients import CoefficientSettings, Keep, learn_coefficients
+from ripieno.trainers.aggregation.fedlaw_weight_optimization import FedLawCombination
+from ripieno.trainers.optimizing.merge_coefficient_learning import CoefficientSettings, Keep, learn_coefficients
 from ripieno.trainers.tensors.deterministic_sums import weighted_mean
 
 SIZE = 23

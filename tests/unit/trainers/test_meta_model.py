@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from ripieno import Task
-from ripieno.trainers.models import meta_model
+from ripieno.trainers.models import meta_device_model
 
 
 class Built(Task):
@@ -50,12 +50,12 @@ UNSUITABLE = {
 
 @pytest.fixture
 def every_size(monkeypatch):
-    monkeypatch.setattr(meta_model, "REAL_BYTES", 0)
-    monkeypatch.setattr(meta_model, "MIN_META_ELEMENTS", 2)
+    monkeypatch.setattr(meta_device_model, "REAL_BYTES", 0)
+    monkeypatch.setattr(meta_device_model, "MIN_META_ELEMENTS", 2)
 
 
 def test_ties_and_constants_are_kept(every_size):
-    model = meta_model.build_on_meta(Built(tie), {}, 0)
+    model = meta_device_model.build_on_meta(Built(tie), {}, 0)
     assert all(parameter.is_meta for parameter in model.parameters())
     assert model[0].weight is model[1].weight
     assert torch.equal(model.mask, torch.ones(4, 4).tril())
@@ -65,17 +65,17 @@ def test_ties_and_constants_are_kept(every_size):
 @pytest.mark.parametrize("name", UNSUITABLE)
 def test_a_model_that_would_differ_is_refused_and_the_task_is_unchanged(every_size, name):
     task = Built(UNSUITABLE[name])
-    assert isinstance(meta_model.build_on_meta(task, {}, 0), str)
+    assert isinstance(meta_device_model.build_on_meta(task, {}, 0), str)
     assert vars(task).keys() == {"change"}
 
 
 def test_a_small_model_is_built_as_usual():
     torch.manual_seed(3)
     expected = Built(UNSUITABLE["value"]).model()
-    assert meta_model.build_on_meta(Built(UNSUITABLE["value"]), {}, 3).norm == expected.norm
+    assert meta_device_model.build_on_meta(Built(UNSUITABLE["value"]), {}, 3).norm == expected.norm
 
 
 def test_copies_of_a_layer_that_was_built_as_usual_take_no_memory(every_size, monkeypatch):
-    monkeypatch.setattr(meta_model, "REAL_BYTES", 160)
-    model = meta_model.build_on_meta(Built(lambda model, task: model.append(deepcopy(model[0]))), {}, 0)
+    monkeypatch.setattr(meta_device_model, "REAL_BYTES", 160)
+    model = meta_device_model.build_on_meta(Built(lambda model, task: model.append(deepcopy(model[0]))), {}, 0)
     assert [layer.weight.is_meta for layer in model] == [False, False, True]

@@ -8,10 +8,10 @@ from torch import nn
 
 from ripieno import Task
 from ripieno.trainers import Context, fingerprint, run_kind
-from ripieno.trainers.compute_options import ComputeOptions
-from ripieno.trainers.models import meta_model
-from ripieno.trainers.models.model_outline import build_on_disk
-from ripieno.trainers.operations.model_file import describe_weights
+from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.models import meta_device_model
+from ripieno.trainers.models.sharded_model_metadata import build_on_disk
+from ripieno.trainers.operations.model_file_export import describe_weights
 
 WIDTH = 256
 
@@ -46,7 +46,7 @@ def make_context(task, sharded):
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize(("task", "started"), [(Layers, False), (Layers, True), (Partial, True)])
 def test_the_same_weights_and_file_as_without_sharding(task, started, frozen, monkeypatch):
-    monkeypatch.setattr(meta_model, "REAL_BYTES", 0)
+    monkeypatch.setattr(meta_device_model, "REAL_BYTES", 0)
     torch.manual_seed(0)
     inputs = {"given": task().model().state_dict()} if started else {}
     params = {"model": {"frozen": frozen}, "optimizer": {"name": "adagrad" if frozen else "adamw", "lr": 0.1}}

@@ -23,7 +23,7 @@ from ripieno.trainers.errors import (
     SamplesMissing,
     WeightsMismatch,
 )
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 ALL = ["mlp", "cnn", "batch norm", "dropout"]
 

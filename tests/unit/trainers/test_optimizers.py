@@ -20,9 +20,9 @@ from ripieno.trainers.errors import OptimizerInvalid, WeightsMismatch
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
-from ripieno.trainers.optimizing.optimizers import OPTIMIZERS, UNSUPPORTED, make_optimizer, set_options
+from ripieno.trainers.optimizing.optimizer_construction import OPTIMIZERS, UNSUPPORTED, make_optimizer, set_options
 from ripieno.trainers.tensors import thread_pools
-from ripieno.trainers.weights.flat_layout import PARAMETERS, Layout
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
 from tests.support.custom_optimizers import Lion
 
 SUPPORTED = sorted(OPTIMIZERS.keys() - UNSUPPORTED.keys())
@@ -309,11 +309,13 @@ def test_validation_and_workers_do_not_import_slow_optional_modules() -> None:
     Validation tries optimizers and checks determinism without it.
     """
     tried = (
-        "import sys, ripieno.orchestrator.workers.work_execution; from ripieno.orchestrator.preflight import check\n"
-        "from ripieno.trainers.optimizing.optimizers import *; from ripieno.trainers import check_optimizer\n"
-        "from ripieno.trainers.optimizing.optimizers import UNSUPPORTED as REFUSED; "
+        "import sys, ripieno.orchestrator.workers.work_item_execution\n"
+        "from ripieno.orchestrator.preflight import check\n"
+        "from ripieno.trainers.optimizing.optimizer_construction import *\n"
+        "from ripieno.trainers import check_optimizer\n"
+        "from ripieno.trainers.optimizing.optimizer_construction import UNSUPPORTED as REFUSED; "
         "from ripieno.trainers.optimizing.functional_optimizer import Stepper\n"
-        "from ripieno.trainers.weights.flat_layout import Layout\n"
+        "from ripieno.trainers.weights.flat_parameter_layout import Layout\n"
         "train = {'workers': 1, 'learning_rate_schedule': {'name': 'CosineAnnealingLR', 'T_max': 3}}\n"
         "optimizer = {'name': 'sgd', 'lr': 0.1}\n"
         "check({'task': 'tests.support.digits_task:Digits', 'train': {**train, 'optimizer': optimizer}})\n"

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from ripieno.testing.example_tasks import ADAMW, ARCHITECTURES, SGD, Digits, Training
 from ripieno.trainers import Split, fingerprint, unflatten
 from ripieno.trainers.training.epoch_batches import count_blocks, get_block, make_permutation
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 SAMPLES = 1_300
 

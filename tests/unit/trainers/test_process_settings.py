@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from ripieno import trainers
-from ripieno.trainers import errors, keep_freed_memory, machine, make_deterministic, randomness
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers import errors, keep_freed_memory, machine, make_deterministic, rng_seeding
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 
 EXAMPLES = [
     errors.TaskInvalid("a.b:C", "no such module"),
@@ -92,7 +92,7 @@ def draws() -> list[float]:
 
 @pytest.mark.parametrize("claimed", [False, True])
 def test_seeding_reaches_every_global_generator_and_is_undone(claimed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(randomness, "_claimed", claimed)
+    monkeypatch.setattr(rng_seeding, "_claimed", claimed)
     cpu = torch.device("cpu")
     with seed_rngs(5, cpu):
         outer = draws()
@@ -105,7 +105,7 @@ def test_seeding_reaches_every_global_generator_and_is_undone(claimed: bool, mon
 
 
 def test_the_users_rng_state_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(randomness, "_claimed", False)
+    monkeypatch.setattr(rng_seeding, "_claimed", False)
     with seed_rngs(4, torch.device("cpu")):
         undisturbed = [draws() for _ in range(2)]
     torch.manual_seed(4)

@@ -11,7 +11,7 @@ from torch.utils.data import Dataset, TensorDataset, WeightedRandomSampler
 
 from ripieno.trainers import Context, Split, Task, run_kind
 from ripieno.trainers.errors import OrderInvalid
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.training.subset_loader import SubsetLoader
 
 SAMPLES, SEED = 600, 4

@@ -12,10 +12,10 @@ from torch import nn
 from ripieno.testing.example_tasks import ADAMW, ARCHITECTURES, SGD, Digits
 from ripieno.trainers import Context, Split, Tensors, decode, encode, fingerprint, run_kind
 from ripieno.trainers.errors import OptimizerInvalid, WeightsMismatch
-from ripieno.trainers.operations.search.trial import count_steps
-from ripieno.trainers.randomness import derive_seed, seed_rngs
+from ripieno.trainers.operations.search.trial_training import count_steps
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.training.epoch_batches import get_block, make_permutation
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 OPTIMIZERS = (SGD, ADAMW, {"name": "asgd", "lr": 0.01})
 CUTS = (0.1, 1.0, 1.37)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from ripieno.trainers.errors import SecureSumRefused
-from ripieno.trainers.secure import Party, combine_shares, split_secret, unmask_sum
+from ripieno.trainers.secure_aggregation import Party, combine_shares, split_secret, unmask_sum
 
 SITES = [f"site-{number}" for number in range(7)]
 THRESHOLD = 4

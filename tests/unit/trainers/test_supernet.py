@@ -17,10 +17,15 @@ from examples.fashion_mnist.task import cnn, cnn_1d
 from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, Tensors, fingerprint, run_kind
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.supernet import SubnetMapping, extract_subnet, grow_supernet, scatter_subnets
 from ripieno.trainers.models.supernet_layers import Choice, Skippable, SlicedConv2d, SlicedLinear
-from ripieno.trainers.operations.search.autohas_candidate import recompute_batch_norm
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.models.supernet_weight_slicing import (
+    SubnetMapping,
+    extract_subnet,
+    grow_supernet,
+    scatter_subnets,
+)
+from ripieno.trainers.operations.search.autohas_candidate_evaluation import recompute_batch_norm
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 CPU = torch.device("cpu")
 

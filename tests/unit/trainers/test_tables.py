@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.tables import read_table
+from ripieno.trainers.tabular_files import read_table
 
 EXPECTED = {"text": ['Grüße, "du"', "a;b", "ok"], "score": [1234.5, -0.25, 3.0], "label": [1, 0, 2]}
 PLAIN = 'text,score,label\n"Grüße, ""du""",1234.5,1\na;b,-0.25,0\nok,3.0,2\n'

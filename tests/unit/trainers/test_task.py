@@ -13,8 +13,8 @@ from torch.nn.functional import cross_entropy
 from examples.fashion_mnist.task import ACTIVATIONS, FashionMnist
 from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Split, Weighted
-from ripieno.trainers.data.batches import load_batch
-from ripieno.trainers.weights.flat_layout import Layout
+from ripieno.trainers.data.batch_collation import load_batch
+from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 BATCH = (torch.tensor([[2.0, 0.0], [0.0, 2.0], [3.0, 0.0]]), torch.tensor([0, 1, 1]))
 

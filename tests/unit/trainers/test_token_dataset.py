@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ripieno.trainers.data import Tokens
-from ripieno.trainers.data.batches import load_batch
+from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.errors import DataInvalid
 
 documents = st.lists(st.lists(st.integers(0, 60_000), max_size=9), min_size=1, max_size=12)

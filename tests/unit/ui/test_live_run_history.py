@@ -13,8 +13,8 @@ from ripieno.orchestrator.html_report.chart_data import CELLS, History, Timeline
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Started
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
-from ripieno.orchestrator.replay.recorded_run import read_run
-from ripieno.orchestrator.summary.result_classifier import Verdict
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.summary.late_result_detection import Verdict
 from tests.support.recorded_events import make_spec, record_event_batches
 
 SPEC = make_spec(epochs=0.1)

@@ -9,19 +9,19 @@ from shutil import rmtree
 import pytest
 from starlette.testclient import TestClient
 
-from ripieno.orchestrator.client.access_file import FILE
-from ripieno.orchestrator.client.client import Client
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import DesiredState
-from ripieno.orchestrator.controller.admission import AdmissionRules
+from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue import Entry, Queue
-from ripieno.orchestrator.core.records import Cause, Event, EventBatch, Joined, Left
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.core.event_and_action_types import Cause, Event, EventBatch, Joined, Left
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.running.lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.rejected_connections import RejectionLog
+from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.ui.data_source import Source
 from ripieno.orchestrator.ui.pages import RunPage

@@ -10,13 +10,13 @@ import pytest
 import torch
 
 from ripieno.cluster.mmap_cache import PIECE_BYTES, drop_pages
-from ripieno.cluster.sessions.chunked_transfer import ChunkAssembler, split
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.records import Ref
+from ripieno.cluster.worker_connections.chunked_tensor_transfer import ChunkAssembler, split
+from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.running.model_writer import iter_tensor_pieces
 from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.values.persistent_store import PersistedValues
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
+from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.trainers import fingerprint
 
 SIZE_BYTES = 100 << 20

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.cluster.host_connections import PEER_HOSTS_ENV
+from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.records import Ref, Work
-from ripieno.orchestrator.values.shared_memory_store import SharedValues
-from ripieno.orchestrator.workers.local_ranks import GangEnded
+from ripieno.orchestrator.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.trainers import Context, run_kind

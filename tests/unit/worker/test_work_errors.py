@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 import torch
 
-from ripieno.orchestrator.core.records import Cause, Ref, Work
+from ripieno.orchestrator.core.event_and_action_types import Cause, Ref, Work
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.values.memory_store import MemoryValues
-from ripieno.orchestrator.workers.work_execution import MAX_MESSAGE_CHARS, classify_error, make_executor
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.workers.work_item_execution import MAX_MESSAGE_CHARS, classify_error, make_executor
 from ripieno.trainers import Context, load_task
 from ripieno.trainers.determinism import Determinism, get_determinism, set_determinism
 from ripieno.trainers.errors import NonFinite, ValueDamaged
-from ripieno.trainers.exit_guard import ProcessExit
-from ripieno.trainers.operations.operation_type import Outputs
+from ripieno.trainers.operations.operation_interface import Outputs
+from ripieno.trainers.user_code_exit_guard import ProcessExit
 from tests.support.invalid_tasks import Good
 
 TASK = """

@@ -10,14 +10,14 @@ from threading import Thread
 
 import pytest
 
-from ripieno.cluster.sessions import SessionCredentials
-from ripieno.cluster.sessions.server import SessionServer
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.records import PREPARE, Cause, Failure, Ref, Work
-from ripieno.orchestrator.pools.executor_interface import WorkFailed
-from ripieno.orchestrator.pools.latency_models import Pareto
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.cluster.worker_connections.grpc_server import SessionServer
+from ripieno.orchestrator.core.event_and_action_types import PREPARE, Cause, Failure, Ref, Work
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.latency_models import Pareto
 from ripieno.orchestrator.workers.task_settings import TaskSettings
-from ripieno.orchestrator.workers.worker import WorkerSettings, work_for_engine
+from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, work_for_engine
 from tests.support.sessions import Recorder, assignment
 
 

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from ripieno.trainers.data.arrow.mapped_file import MappedFile, map_converted
 from ripieno.trainers.errors import DataInvalid, suggest_name
-from ripieno.trainers.tables.column_types import conform_batch, get_column, select_schema
+from ripieno.trainers.tabular_files.column_types import conform_batch, get_column, select_schema
 
 Nulls: TypeAlias = Literal["error", "drop"] | Mapping[str, Any]
 

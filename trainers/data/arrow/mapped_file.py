@@ -12,8 +12,13 @@ import numpy as np
 import pyarrow as pa
 
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.tables.path_resolution import DataFile
-from ripieno.trainers.tables.reader import detect_format, open_ipc, read_batches, translate_arrow_errors
+from ripieno.trainers.tabular_files.data_file_reader import (
+    detect_format,
+    open_ipc,
+    read_batches,
+    translate_arrow_errors,
+)
+from ripieno.trainers.tabular_files.path_resolution import DataFile
 
 READER_VERSION = 4
 """Increase this when a reader returns something else for the same file, to invalidate the cache."""

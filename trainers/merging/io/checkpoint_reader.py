@@ -22,15 +22,15 @@ from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.io.file_hashes import CHANGED
 from ripieno.trainers.merging.io.lora_adapters import AdapterSource
 from ripieno.trainers.merging.io.peft_adapters import PeftSource
-from ripieno.trainers.merging.io.torch_file import ZIP_MAGIC, TorchFile
+from ripieno.trainers.merging.io.robust_weight_signature_reader import SIGNATURE, SignatureSource
+from ripieno.trainers.merging.io.torch_checkpoint_reader import ZIP_MAGIC, TorchFile
 from ripieno.trainers.merging.io.weight_delta_reader import SETTINGS as RESIDUAL
 from ripieno.trainers.merging.io.weight_delta_reader import WEIGHTS as CHANGES
 from ripieno.trainers.merging.io.weight_delta_reader import Residual, Settings
-from ripieno.trainers.merging.io.weight_patch_reader import SIGNATURE, SignatureSource
-from ripieno.trainers.merging.source_interface import Header, Source, get_headers
-from ripieno.trainers.tensors.file_digest import read_file_identity
+from ripieno.trainers.merging.source_model_interface import Header, Source, get_headers
+from ripieno.trainers.tensors.file_sha256 import read_file_identity
 from ripieno.trainers.tensors.safetensors_encoding import decode
-from ripieno.trainers.weights.compressed_file import COMPRESSED, DTYPES, CompressedModel
+from ripieno.trainers.weights.compressed_model_file import COMPRESSED, DTYPES, CompressedModel
 
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"

@@ -9,9 +9,9 @@ from pathlib import Path
 from ripieno.trainers.merging.io.checkpoint_reader import CONFIG_FILE, ModelFolder
 from ripieno.trainers.merging.io.lora_adapters import AdapterSource
 from ripieno.trainers.merging.io.peft_adapters import PeftSource
+from ripieno.trainers.merging.io.robust_weight_signature_reader import SignatureSource
 from ripieno.trainers.merging.io.weight_delta_reader import Residual
-from ripieno.trainers.merging.io.weight_patch_reader import SignatureSource
-from ripieno.trainers.merging.source_interface import Source
+from ripieno.trainers.merging.source_model_interface import Source
 
 SUFFIXES = (".json", ".txt", ".model", ".jinja", ".tiktoken", ".py")
 """Suffixes of files needed to use a model, as opposed to weights, logs and plots."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from threading import Lock
 
 from ripieno.trainers.merging.errors import SourceInvalid
-from ripieno.trainers.tensors.file_digest import get_file_digest
+from ripieno.trainers.tensors.file_sha256 import get_file_digest
 
 CHANGED = "changed while it was being read; run the merge again"
 

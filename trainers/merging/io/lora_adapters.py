@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.merging.errors import SourceInvalid
-from ripieno.trainers.merging.source_interface import Header, Source
+from ripieno.trainers.merging.source_model_interface import Header, Source
 from ripieno.trainers.tensors.rounding import round_into
 
 PREFIX = "base_model.model."

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.io.lora_adapters import list_special_settings
-from ripieno.trainers.merging.source_interface import Header, Source
+from ripieno.trainers.merging.source_model_interface import Header, Source
 
 AUTO_CLASSES = {
     "CAUSAL_LM": "AutoModelForCausalLM",

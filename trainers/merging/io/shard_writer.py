@@ -25,14 +25,14 @@ from ripieno.trainers.merging.errors import DiskTooSmall, ResultNonFinite, Sourc
 from ripieno.trainers.merging.io.checkpoint_reader import INDEX, SINGLE
 from ripieno.trainers.merging.io.config_files import copy_config_files
 from ripieno.trainers.merging.io.file_hashes import Digests
+from ripieno.trainers.merging.merge_plan import Plan
 from ripieno.trainers.merging.nan_checks import count_non_finite, is_finite, is_mask
-from ripieno.trainers.merging.plan import Plan
-from ripieno.trainers.merging.source_interface import Header, Source
+from ripieno.trainers.merging.single_tensor_merge import TensorOrigin
+from ripieno.trainers.merging.source_model_interface import Header, Source
 from ripieno.trainers.merging.streaming_merge import MergedTensor, merge
-from ripieno.trainers.merging.tensor_merge import TensorOrigin
-from ripieno.trainers.tensors.file_digest import FileDigest
+from ripieno.trainers.tensors.file_sha256 import FileDigest
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
-from ripieno.trainers.weights.privacy_record import PrivacyRecord, read_privacy_record
+from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord, read_privacy_record
 
 MANIFEST = "merge.json"
 UNFINISHED = ".unfinished"

@@ -12,7 +12,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from ripieno.trainers.merging.errors import SourceInvalid
-from ripieno.trainers.merging.source_interface import Header, Source
+from ripieno.trainers.merging.source_model_interface import Header, Source
 from ripieno.trainers.tensors.rounding import round_to_dtype
 from ripieno.trainers.tensors.safetensors_encoding import view_bytes
 

@@ -14,7 +14,7 @@ from msgspec import Meta, to_builtins
 from torch import Tensor
 
 from ripieno.trainers.merging.errors import OptionInvalid, SourceInvalid, SourceNonFinite
-from ripieno.trainers.merging.io.atomic_folder import write_folder_atomically
+from ripieno.trainers.merging.io.atomic_folder_write import write_folder_atomically
 from ripieno.trainers.merging.io.checkpoint_reader import CONFIG_FILE
 from ripieno.trainers.merging.io.config_files import copy_config_files
 from ripieno.trainers.merging.io.weight_delta_reader import (
@@ -29,7 +29,7 @@ from ripieno.trainers.merging.io.weight_delta_reader import (
 )
 from ripieno.trainers.merging.method_interface import Option, Recipe
 from ripieno.trainers.merging.nan_checks import count_non_finite, is_finite
-from ripieno.trainers.merging.source_interface import Source
+from ripieno.trainers.merging.source_model_interface import Source
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, make_safetensors_header, same_bits, view_bytes
 
 MAX_RANK = 256

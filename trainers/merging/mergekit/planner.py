@@ -19,6 +19,7 @@ from ripieno.trainers.merging.errors import ConfigurationInvalid
 from ripieno.trainers.merging.io.checkpoint_reader import CONFIG_FILE, open_source, read_model_config
 from ripieno.trainers.merging.io.config_files import copy_config_files
 from ripieno.trainers.merging.io.huggingface_hub_download import NAME, download_model, resolve_model_path
+from ripieno.trainers.merging.merge_plan import Plan
 from ripieno.trainers.merging.mergekit.config import (
     NO_EFFECT,
     SUPPORTED,
@@ -31,8 +32,7 @@ from ripieno.trainers.merging.mergekit.config import (
 )
 from ripieno.trainers.merging.mergekit.methods import weighted_nuslerp
 from ripieno.trainers.merging.mergekit.tokenizer import OutputTokenizer
-from ripieno.trainers.merging.plan import Plan
-from ripieno.trainers.merging.source_interface import Header, Source
+from ripieno.trainers.merging.source_model_interface import Header, Source
 
 LAYER = re.compile(r"(?P<stack>(?:.*?\.)?(?:layers?|h|blocks?)\.)(?P<index>\d+)(?P<rest>\..+)")
 INPUT_SIDE = re.compile(r"embed(?!_out)|wte|wpe|emb_")

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ripieno.trainers.merging.io.checkpoint_reader import read_model_config
 from ripieno.trainers.merging.mergekit.config import Config, Token, Tokenizer, TokenSource
-from ripieno.trainers.merging.source_interface import Header, Source
+from ripieno.trainers.merging.source_model_interface import Header, Source
 
 VOCABULARY_FILES = ("tokenizer.json", "tokenizer.model", "spiece.model", "vocab.json", "vocab.txt")
 SETTINGS, TEMPLATE, GENERATION = "tokenizer_config.json", "chat_template.jinja", "generation_config.json"

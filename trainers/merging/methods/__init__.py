@@ -7,23 +7,23 @@ from collections.abc import Mapping
 from ripieno.plugins import Registry
 from ripieno.trainers.merging.errors import MethodUnknown
 from ripieno.trainers.merging.method_interface import MergeMethod
-from ripieno.trainers.merging.methods.breadcrumbs import breadcrumbs
 from ripieno.trainers.merging.methods.checkpoint_averaging import ema, lawa
 from ripieno.trainers.merging.methods.dare import dare, dare_ties
 from ripieno.trainers.merging.methods.della import della
-from ripieno.trainers.merging.methods.iso_c import iso_c
-from ripieno.trainers.merging.methods.iso_cts import iso_cts
-from ripieno.trainers.merging.methods.karcher import karcher
-from ripieno.trainers.merging.methods.linear import linear
+from ripieno.trainers.merging.methods.isotropic_merging import iso_c
+from ripieno.trainers.merging.methods.isotropic_subspace_merging import iso_cts
+from ripieno.trainers.merging.methods.karcher_mean import karcher
+from ripieno.trainers.merging.methods.model_breadcrumbs import breadcrumbs
 from ripieno.trainers.merging.methods.model_stock import model_stock
-from ripieno.trainers.merging.methods.sce import sce
+from ripieno.trainers.merging.methods.select_calculate_erase import sce
 from ripieno.trainers.merging.methods.slerp import nuslerp, slerp
 from ripieno.trainers.merging.methods.task_arithmetic import task_arithmetic
+from ripieno.trainers.merging.methods.task_singular_vectors import tsv_m
 from ripieno.trainers.merging.methods.ties import ties
-from ripieno.trainers.merging.methods.tsv_m import tsv_m
-from ripieno.trainers.merging.methods.uniform import uniform
+from ripieno.trainers.merging.methods.uniform_soup import uniform
+from ripieno.trainers.merging.methods.weighted_average import linear
 from ripieno.trainers.merging.methods.wise_ft import wise_ft
-from ripieno.trainers.merging.methods.wudi import wudi
+from ripieno.trainers.merging.methods.wudi_merging import wudi
 
 BUILT_IN_METHODS = {
     method.name: method

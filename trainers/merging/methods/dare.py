@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ripieno.trainers.merging.method_interface import Strength, merge_method
 from ripieno.trainers.merging.sign_election import merge_by_sign_election
-from ripieno.trainers.merging.sparsify import keep_at_random
+from ripieno.trainers.merging.task_vector_sparsification import keep_at_random
 from ripieno.trainers.merging.task_vectors import add_to_base, sum_rows
 
 Density: TypeAlias = Annotated[float, Meta(gt=0, le=1)]

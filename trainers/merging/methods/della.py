@@ -11,7 +11,7 @@ from torch import Tensor
 from ripieno.trainers.merging.method_interface import Strength, merge_method
 from ripieno.trainers.merging.methods.dare import Density, Seed
 from ripieno.trainers.merging.sign_election import merge_by_sign_election
-from ripieno.trainers.merging.sparsify import compute_l1_ratios, keep_by_rank, scale_models
+from ripieno.trainers.merging.task_vector_sparsification import compute_l1_ratios, keep_by_rank, scale_models
 
 
 @merge_method("della", source="arXiv:2406.11617", needs_base=True, scratch=16, whole=2)

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ripieno.trainers.merging.method_interface import Strength, merge_method
 from ripieno.trainers.merging.sign_election import merge_by_sign_election
-from ripieno.trainers.merging.sparsify import keep_largest
+from ripieno.trainers.merging.task_vector_sparsification import keep_largest
 
 
 @merge_method("ties", source="arXiv:2306.01708", needs_base=True, scratch=7, whole=3)

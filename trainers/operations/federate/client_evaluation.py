@@ -10,8 +10,8 @@ import torch
 
 from ripieno.trainers.errors import ClientTooSmall
 from ripieno.trainers.operations.evaluate import collect_metrics
-from ripieno.trainers.operations.federate.local_update import SimulatedClient
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.federate.local_client_training import SimulatedClient
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import SAMPLES, WEIGHT
 from ripieno.trainers.tensors.safetensors_encoding import Tensors

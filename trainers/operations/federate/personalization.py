@@ -9,13 +9,13 @@ import msgspec
 
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.evaluate import collect_metrics
-from ripieno.trainers.operations.federate.local_update import LocalUpdateParams, get_client_samples
-from ripieno.trainers.operations.operation_type import Json, Kind, Outputs
+from ripieno.trainers.operations.federate.local_client_training import LocalUpdateParams, get_client_samples
+from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from ripieno.trainers.weights.personalized_parameters import (
     find_personal_spans,
     gather_spans,

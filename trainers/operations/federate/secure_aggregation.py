@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.errors import ClientTooSmall, SecureSumRefused
-from ripieno.trainers.operations.federate.local_update import get_update_schema, run_local_update
-from ripieno.trainers.operations.operation_type import Json, Outputs, ResultSchema
-from ripieno.trainers.secure import Party, unmask_sum
-from ripieno.trainers.secure.aggregation_protocol import ENCRYPTED_SHARES_BYTES, SECRET_BYTES
-from ripieno.trainers.secure.shamir import SHARE_BYTES
+from ripieno.trainers.operations.federate.local_client_training import get_update_schema, run_local_update
+from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
+from ripieno.trainers.secure_aggregation import Party, unmask_sum
+from ripieno.trainers.secure_aggregation.masking_protocol import ENCRYPTED_SHARES_BYTES, SECRET_BYTES
+from ripieno.trainers.secure_aggregation.shamir_secret_sharing import SHARE_BYTES
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import select_mutable
+from ripieno.trainers.weights.flat_parameter_layout import select_mutable
 
 SCALE = 2.0**24
 """Fixed-point scale: a value is sent as the integer nearest to the value times this."""

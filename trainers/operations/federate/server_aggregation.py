@@ -12,14 +12,14 @@ from ripieno.trainers.aggregation import Cohort, Combined, Rule, Update, make_ru
 from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
 from ripieno.trainers.aggregation.update_statistics import measure_updates
 from ripieno.trainers.hooks.step_hooks import HOOK, FlatStep, has_step_hooks, step_with_hooks
-from ripieno.trainers.operations.operation_type import Json, Outputs
-from ripieno.trainers.optimizing.state_dict import STATE
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.optimizing.optimizer_state_serialization import STATE
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.server_dataset import Proxy
+from ripieno.trainers.training.federated_proxy_dataset import Proxy
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS, select_frozen
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_frozen
 
 
 class UpdateInfo(msgspec.Struct, frozen=True):

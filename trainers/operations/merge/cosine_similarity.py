@@ -7,10 +7,10 @@ from collections.abc import Mapping
 import msgspec
 
 from ripieno.trainers.merging.task_vectors import compute_gram
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
 class CosinesParams(msgspec.Struct, frozen=True):

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from ripieno.trainers.merging import Plan, merge_by_products, method_of, of_model
-from ripieno.trainers.operations.merge.calibration import finalize_merge
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.merge.batch_norm_calibration import finalize_merge
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 

@@ -15,14 +15,14 @@ from ripieno.trainers.merging.ensembles.predictions import FOLDS, MemberPredicti
 from ripieno.trainers.merging.ensembles.weighting import fit_ensemble_weights, is_fitted
 from ripieno.trainers.merging.method_registry import ENSEMBLE
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.reserved_arguments import MEMBERS, OUTPUTS, VALUES
+from ripieno.trainers.models.reserved_model_arguments import MEMBERS, OUTPUTS, VALUES
 from ripieno.trainers.operations.evaluate import collect_metrics
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import BUFFER
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER
 
 
 class EnsembleParams(msgspec.Struct, frozen=True):

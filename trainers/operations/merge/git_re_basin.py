@@ -10,12 +10,12 @@ from torch.nn.functional import cosine_similarity
 from ripieno.trainers.merging import InMemory, Kept, Plan, merge, method_of, of_model
 from ripieno.trainers.merging.weight_matching import Symmetries, find_symmetries, match_weights
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.operations.merge.calibration import DataMergeParams, finalize_merge
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.operations.merge.batch_norm_calibration import DataMergeParams, finalize_merge
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 SAMPLES = 2
 """Number of training samples used to trace the model."""

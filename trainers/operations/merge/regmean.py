@@ -11,12 +11,16 @@ from torch import Tensor
 from ripieno.trainers.merging import Kept, Plan, merge, of_model
 from ripieno.trainers.merging.method_interface import merge_method
 from ripieno.trainers.merging.method_registry import REGMEAN, REGMEAN_PLUSPLUS
-from ripieno.trainers.merging.source_interface import InMemory
-from ripieno.trainers.merging.tensor_merge import merge_tensor
+from ripieno.trainers.merging.single_tensor_merge import merge_tensor
+from ripieno.trainers.merging.source_model_interface import InMemory
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.layer_inputs import Layers, find_linear_layers, record_input_grams
-from ripieno.trainers.operations.merge.calibration import DataMergeParams, finalize_merge, select_calibration_samples
-from ripieno.trainers.operations.operation_type import Json, Outputs
+from ripieno.trainers.models.layer_input_gram_matrices import Layers, find_linear_layers, record_input_grams
+from ripieno.trainers.operations.merge.batch_norm_calibration import (
+    DataMergeParams,
+    finalize_merge,
+    select_calibration_samples,
+)
+from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context

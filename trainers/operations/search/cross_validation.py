@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.errors import LabelsMissing, SamplesMissing
-from ripieno.trainers.operations.operation_type import Json, Outputs
-from ripieno.trainers.operations.search.trial import run_trial
-from ripieno.trainers.randomness import derive_seed
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.operations.search.trial_training import run_trial
+from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context

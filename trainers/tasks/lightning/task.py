@@ -28,8 +28,9 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from ripieno.trainers.randomness import seed_rngs
+from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.default_predictions import Targets, make_default_columns
 from ripieno.trainers.tasks.lightning import logged_metrics
 from ripieno.trainers.tasks.lightning.hooks import (
     TRANSFER_HOOKS,
@@ -39,8 +40,7 @@ from ripieno.trainers.tasks.lightning.hooks import (
     overrides,
 )
 from ripieno.trainers.tasks.metrics import MetricValue, Weighted
-from ripieno.trainers.tasks.predictions import Targets, make_default_columns
-from ripieno.trainers.tasks.task import Task
+from ripieno.trainers.tasks.task_base_class import Task
 
 LOADERS = {Split.TRAIN: "train_dataloader", Split.VALIDATION: "val_dataloader", Split.TEST: "test_dataloader"}
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from math import ceil, nan
 from typing import TYPE_CHECKING
 
-from ripieno.orchestrator.core.records import Row
+from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Series, build_band
 
 if TYPE_CHECKING:

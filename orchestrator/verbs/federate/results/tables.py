@@ -12,10 +12,10 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 from torch import Tensor, arange, linspace, tensor
 
-from ripieno.orchestrator.core.records import Row
+from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients, chart_evaluations
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import METRIC
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import Cause, Failure
+from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
 
 MAX_NAMED = 20  # clients listed by name; the rest are only counted
 MAX_REASON_CHARS = 300  # maximum characters of a reason

@@ -7,7 +7,7 @@ from random import Random
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     Cause,
     Counts,
@@ -22,7 +22,7 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
-from ripieno.orchestrator.strategies.worker_metrics import Traffic
+from ripieno.orchestrator.strategies.worker_metric_aggregation import Traffic
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, GlobalModel, Phase
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (

@@ -8,9 +8,19 @@ from typing import Protocol
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.records import AGGREGATOR, NONE, Counts, Json, Model, Place, Ref, Row, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import (
+    AGGREGATOR,
+    NONE,
+    Counts,
+    Json,
+    Model,
+    Place,
+    Ref,
+    Row,
+    WorkResult,
+)
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.evaluation import (
+from ripieno.orchestrator.strategies.model_evaluation import (
     EVALUATED_SPLITS,
     EVALUATIONS,
     Evaluation,

@@ -8,7 +8,7 @@ from random import Random
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     NONE,
     Counts,
@@ -23,9 +23,9 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import MIN_RESULTS
-from ripieno.orchestrator.quorum.requirements import MIN_SITES
+from ripieno.orchestrator.quorum.quorum_config_requirements import MIN_SITES
 from ripieno.orchestrator.strategies.work_request import WorkRequest
-from ripieno.orchestrator.strategies.worker_metrics import Traffic
+from ripieno.orchestrator.strategies.worker_metric_aggregation import Traffic
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy, GlobalModel, Phase
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
@@ -79,7 +79,7 @@ class SecureFederation(FederatedStrategy):
 
     Invariant: a site that misses a stage is left out of the later ones. A round continues while more than half of its
     initial sites remain, and otherwise restarts with new keys. No site is asked to unmask a sum twice.
-    Source: see `trainers.secure.aggregation_protocol`.
+    Source: see `trainers.secure_aggregation.masking_protocol`.
     """
 
     state: State

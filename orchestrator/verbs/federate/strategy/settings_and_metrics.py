@@ -10,10 +10,20 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import AGGREGATOR, NONE, STOP_AFTER, WORKER, Cause, Failure, Json, Place, Ref
+from ripieno.orchestrator.core.event_and_action_types import (
+    AGGREGATOR,
+    NONE,
+    STOP_AFTER,
+    WORKER,
+    Cause,
+    Failure,
+    Json,
+    Place,
+    Ref,
+)
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.trial_score import infer_direction
-from ripieno.orchestrator.strategies.worker_metrics import MIN_STEP_LENGTH, weighted_mean
+from ripieno.orchestrator.strategies.worker_metric_aggregation import MIN_STEP_LENGTH, weighted_mean
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
 from ripieno.orchestrator.verbs.federate.strategy.privacy_spent import CLIPPED
@@ -76,7 +86,7 @@ class FederationSettings:
         model: Arguments of `Task.model`.
         started: Start from the weights START instead of a new initialization.
         min_workers: Sites that must be connected before a round starts, >= 1.
-        compression: Codec for updates: {"name", options…}, see `trainers.compression`; None for none.
+        compression: Codec for updates: {"name", options…}, see `trainers.gradient_compression`; None for none.
         draw: Sampling of simulated clients.
         personal: Patterns of the parameters that stay on clients; see `trainers.operations.federate.personalization`.
         group_size: Simulated clients trained in one work item, >= 1.

@@ -12,21 +12,21 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from ripieno.orchestrator.core.interfaces import Values
-from ripieno.orchestrator.core.records import GIVEN, Ref
-from ripieno.orchestrator.formatting import format_metric
-from ripieno.orchestrator.models.model_references import MLFLOW
+from ripieno.orchestrator.core.engine_interfaces import Values
+from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
+from ripieno.orchestrator.models.model_reference_resolution import MLFLOW
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.model_lineage import Lineage, LocatedRun, build_lineage
 from ripieno.orchestrator.result_files.png_charts import draw_charts
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.trial_score import Mode, to_score
-from ripieno.orchestrator.spec.merge import SourceFile
+from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_cosines
-from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry
-from ripieno.orchestrator.verbs.merge.strategy.diagnostics import AFTER, BEFORE, COSINES
+from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry
 from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.model_similarity_diagnostics import AFTER, BEFORE, COSINES
 from ripieno.orchestrator.verbs.merge.strategy.settings import NEGATIVE_FLIPS
 from ripieno.trainers import fingerprint
 

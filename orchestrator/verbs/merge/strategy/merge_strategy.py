@@ -10,14 +10,29 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.records import NONE, Counts, Model, Place, Ref, Row, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import (
+    NONE,
+    Counts,
+    Model,
+    Place,
+    Ref,
+    Row,
+    Work,
+    WorkerAvailability,
+    WorkResult,
+)
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.merge_options import build_option_space
-from ripieno.orchestrator.strategies.evaluation import EVALUATIONS, Evaluation
-from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry, build_merge_request, make_candidate
-from ripieno.orchestrator.verbs.merge.strategy.diagnostics import AFTER, BEFORE, COSINES, MergeDiagnostics
+from ripieno.orchestrator.searching.merge_search_space import build_option_space
+from ripieno.orchestrator.strategies.model_evaluation import EVALUATIONS, Evaluation
+from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry, build_merge_request, make_candidate
 from ripieno.orchestrator.verbs.merge.strategy.greedy_soup import GreedySoup
-from ripieno.orchestrator.verbs.merge.strategy.option_search import OptionSearch
+from ripieno.orchestrator.verbs.merge.strategy.merge_hyperparameter_search import OptionSearch
+from ripieno.orchestrator.verbs.merge.strategy.model_similarity_diagnostics import (
+    AFTER,
+    BEFORE,
+    COSINES,
+    MergeDiagnostics,
+)
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings
 from ripieno.orchestrator.verbs.merge.strategy.source_models import Sources
 

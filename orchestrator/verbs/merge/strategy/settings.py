@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from math import nan
 from typing import Any
 
-from ripieno.orchestrator.searching.merge_options import EACH, MATCH
+from ripieno.orchestrator.searching.merge_search_space import EACH, MATCH
 from ripieno.orchestrator.searching.trial_score import WORST, Mode, to_score
 
 NEGATIVE_FLIPS = "negative_flips"

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import GIVEN, NONE, Ref, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import GIVEN, NONE, Ref, WorkResult
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.evaluation import read_split_sizes
-from ripieno.orchestrator.verbs.merge.strategy.candidate import MergeEntry, make_entry
+from ripieno.orchestrator.strategies.model_evaluation import read_split_sizes
+from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry, make_entry
 from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings
-from ripieno.orchestrator.verbs.search.strategy.trial_segments import NON_FINITE_DATA_HINT, has_stepped
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import NON_FINITE_DATA_HINT, has_stepped
 
 
 class MergeRequest(NamedTuple):

@@ -18,7 +18,7 @@ from ripieno.orchestrator.result_files.chart_types import (
     build_band,
     classify_values,
 )
-from ripieno.orchestrator.verbs.search.results.trial_rows import format_config_value
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
 
 if TYPE_CHECKING:
     import pyarrow as pa

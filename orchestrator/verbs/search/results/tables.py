@@ -10,20 +10,20 @@ from pathlib import Path
 import pyarrow as pa
 from safetensors import safe_open
 
-from ripieno.orchestrator.core.records import Json, Ref
+from ripieno.orchestrator.core.event_and_action_types import Json, Ref
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts
-from ripieno.orchestrator.result_files.writer_interface import FinishedRun, Pairs, Results
-from ripieno.orchestrator.searching.importance import Importance
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.searching.hyperparameter_importance import Importance
 from ripieno.orchestrator.tracking import ChildRun, ModelFiles
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
-from ripieno.orchestrator.verbs.search.results.trial_rows import (
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     TRIALS,
     TrialRow,
     build_trial_table,
     format_config_value,
 )
-from ripieno.orchestrator.workers.in_process_task import read_model_arguments
+from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers.merging import MergeError, describe_bytes, differences, open_source
 from ripieno.trainers.merging.io.weight_delta_writer import ResidualSummary, write_residual
 

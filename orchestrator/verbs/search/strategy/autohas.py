@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     NONE,
     WORKER,
@@ -31,14 +31,17 @@ from ripieno.orchestrator.core.records import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy, PolicySettings, PolicyState, Sample
-from ripieno.orchestrator.searching.extra_candidates import add_conservative_candidate
-from ripieno.orchestrator.searching.model_costs import ModelCosts
-from ripieno.orchestrator.searching.policy_metrics import compute_policy_metrics
-from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy_metrics
+from ripieno.orchestrator.searching.conservative_retraining_candidate import add_conservative_candidate
+from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.space_discretization import Category, build_config
-from ripieno.orchestrator.strategies.evaluation import read_split_sizes
-from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelection, FinalSelectionSettings
-from ripieno.orchestrator.verbs.search.strategy.policy_search import FORWARD_COST, PolicySearch, compute_reward
+from ripieno.orchestrator.strategies.model_evaluation import read_split_sizes
+from ripieno.orchestrator.verbs.search.strategy.autohas_base_strategy import FORWARD_COST, PolicySearch, compute_reward
+from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import (
+    FinalSelection,
+    FinalSelectionSettings,
+)
 
 ATTEMPTS = 3  # the run fails after all candidates of one update have failed this often
 

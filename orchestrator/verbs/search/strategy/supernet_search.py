@@ -12,18 +12,29 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import Counts, Json, Ref, Row, Work, WorkerAvailability, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import (
+    Counts,
+    Json,
+    Ref,
+    Row,
+    Work,
+    WorkerAvailability,
+    WorkResult,
+)
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, PolicySettings, PolicyState, Sample
-from ripieno.orchestrator.searching.model_costs import ModelCosts
-from ripieno.orchestrator.searching.policy_metrics import compute_policy_metrics
-from ripieno.orchestrator.searching.space import Config
+from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy_metrics
+from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
+from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.space_discretization import Category, build_config
-from ripieno.orchestrator.verbs.search.strategy.final_selection import FinalSelection, FinalSelectionSettings
-from ripieno.orchestrator.verbs.search.strategy.policy_search import FORWARD_COST, PolicySearch, compute_reward
-from ripieno.orchestrator.verbs.train.strategy.state import State as TrainingState
+from ripieno.orchestrator.verbs.search.strategy.autohas_base_strategy import FORWARD_COST, PolicySearch, compute_reward
+from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import (
+    FinalSelection,
+    FinalSelectionSettings,
+)
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
+from ripieno.orchestrator.verbs.train.strategy.training_state import State as TrainingState
 
 WARM_UP = 0.15  # share of the shared training before the architecture policy starts to learn
 TIED = 0.55  # share during which the two best options of each decision stay equally probable

@@ -15,7 +15,7 @@ from statistics import median_low
 
 from msgspec.structs import replace
 
-from ripieno.orchestrator.core.records import (
+from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
     EXPORT,
     JOIN,
@@ -35,15 +35,15 @@ from ripieno.orchestrator.core.records import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
-from ripieno.orchestrator.verbs.train.strategy import step_log, work_items
-from ripieno.orchestrator.verbs.train.strategy.exchange_state import (
+from ripieno.orchestrator.verbs.train.strategy import step_replay_log, work_request_builders
+from ripieno.orchestrator.verbs.train.strategy.all_reduce_gradient_tracking import ReplicaGradients
+from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
     Answer,
     Batch,
     LoggedStep,
 )
 from ripieno.orchestrator.verbs.train.strategy.process_group_membership import ABSENT, Requests
-from ripieno.orchestrator.verbs.train.strategy.replica_gradients import ReplicaGradients
-from ripieno.orchestrator.verbs.train.strategy.state import Phase
+from ripieno.orchestrator.verbs.train.strategy.training_state import Phase
 
 TRAINING = (Phase.GRADIENTS, Phase.AGGREGATE, Phase.EXPORT, Phase.JUDGEMENT)
 BLOCKING = ("connect", "transfer", "measure_link", "reduce")
@@ -98,12 +98,12 @@ class CollectiveTraining(ReplicaGradients):
             if exchange.batch is not None and work.id in exchange.batch.in_flight:
                 rows += self._take_answer(exchange.batch, completed)
             elif exchange.next_snapshot is not None and work.id in exchange.next_snapshot.in_flight:
-                step_log.take_shard(exchange, exchange.next_snapshot, completed, self.collective.snapshot_s)
+                step_replay_log.take_shard(exchange, exchange.next_snapshot, completed, self.collective.snapshot_s)
                 self.state.weights_changed |= exchange.alone
             elif work.kind == JOIN and self._active:
                 self._membership.take_join(completed)
             elif work.counts not in CONTROL:
-                others.append(step_log.add_resident_outputs(completed))
+                others.append(step_replay_log.add_resident_outputs(completed))
         return [*rows, *super().tell(others)]
 
     def list_live_refs(self) -> Iterable[Ref]:
@@ -120,7 +120,7 @@ class CollectiveTraining(ReplicaGradients):
         members = exchange.members
         reduced, exchange.reduced = exchange.reduced, False
         if reduced and members.hosts:
-            return self._start("step", *step_log.request_step(exchange))
+            return self._start("step", *step_replay_log.request_step(exchange))
         self._forget_lost_gradients()
         if not membership.list_holders():
             if members.joining:  # they start together, and one of them may still have the replica
@@ -145,8 +145,8 @@ class CollectiveTraining(ReplicaGradients):
             step = exchange.log[exchange.applied]
             if not all(contribution.worker for contribution in step.contributions):
                 return self._recompute(step)
-            return self._start("reduce", step_log.request_reduce(exchange, self.collective.dtype))
-        snapshot_due = step_log.is_snapshot_due(exchange, self.collective.snapshot_s)
+            return self._start("reduce", step_replay_log.request_reduce(exchange, self.collective.dtype))
+        snapshot_due = step_replay_log.is_snapshot_due(exchange, self.collective.snapshot_s)
         if snapshot_due and (checks := self._verify()):
             return checks
         return (self._take_snapshot() if snapshot_due else []) + (
@@ -240,7 +240,7 @@ class CollectiveTraining(ReplicaGradients):
             contribution = next(each for each in step.contributions if each.work_id == work.id)
             self._locate(contribution, completed)
             if step.params is None and all(gradient.work_id != contribution.id for gradient in state.gradients):
-                (gradient,) = self._collect_gradients([step_log.add_resident_outputs(completed)])
+                (gradient,) = self._collect_gradients([step_replay_log.add_resident_outputs(completed)])
                 state.gradients.append(replace(gradient, work_id=contribution.id))
 
     def _take_failure(self, batch: Batch, completed: WorkResult, failure: Failure) -> None:
@@ -295,7 +295,7 @@ class CollectiveTraining(ReplicaGradients):
         if any(contribution.has_inner and contribution.owner not in self._exchange.inner for contribution in missing):
             return self._load()  # an inner optimizer's state was lost: restart from the snapshot
         requests: list[Work] = []
-        for contribution, worker, inner in step_log.assign(
+        for contribution, worker, inner in step_replay_log.assign(
             self._exchange, missing, by_owner=self.settings.shared is None
         ):
             requests.append(
@@ -319,7 +319,7 @@ class CollectiveTraining(ReplicaGradients):
             gradient.norm2 = metrics.get(f"norm2.{position}", gradient.norm2)
         state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
         step.params = dict(
-            work_items.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params
+            work_request_builders.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params
         )
         step.params["keep"] = settings.lawa.checkpoints - 1 if settings.lawa else 0
         step.params["mean_norm2"] = metrics.get("mean_norm2")
@@ -340,7 +340,7 @@ class CollectiveTraining(ReplicaGradients):
             make_resident_ref(first.work_id, "state"),
         )
         exchange.inner, exchange.applied, exchange.failures = (
-            step_log.find_inner_after(exchange),
+            step_replay_log.find_inner_after(exchange),
             exchange.applied + 1,
             0,
         )
@@ -360,7 +360,7 @@ class CollectiveTraining(ReplicaGradients):
         outputs = dict.fromkeys(("weights", "optimizer", "mean"), exchange.weights)
         if step.params and {"ema", "lawa"} & step.params.keys():
             outputs["average"] = exchange.weights
-        row = self._advance(outputs, step_log.combine_statistics(first, answers))
+        row = self._advance(outputs, step_replay_log.combine_statistics(first, answers))
         self._time_round(step)
         return [row, *self._after_step()]
 
@@ -406,7 +406,7 @@ class CollectiveTraining(ReplicaGradients):
     def _load(self) -> list[Work]:
         """Load the snapshot on one member, which passes it to the others, and replay the log from its start."""
         exchange = self._exchange
-        step_log.rewind(exchange)
+        step_replay_log.rewind(exchange)
         params = {"optimizer": self.settings.step_optimizer} if exchange.alone else {}
         return self._start("load", {next(iter(exchange.members.hosts)): params}, exchange.snapshot.inputs)
 
@@ -414,7 +414,7 @@ class CollectiveTraining(ReplicaGradients):
         """Request a snapshot: each member copies its shard and uploads it while training continues."""
         asked = []
         has_frozen = self.settings.started or self.settings.continues
-        snapshot, requests = step_log.begin_snapshot(self._exchange, has_frozen)
+        snapshot, requests = step_replay_log.begin_snapshot(self._exchange, has_frozen)
         for rank, (worker, params, inputs) in enumerate(requests):
             asked.append(self._request_control(EXPORT, worker, Counts.BACKGROUND, params, inputs))
             snapshot.in_flight[asked[-1].id] = rank

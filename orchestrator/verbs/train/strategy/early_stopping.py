@@ -6,7 +6,7 @@ from math import isfinite
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.records import NONE, Ref
+from ripieno.orchestrator.core.event_and_action_types import NONE, Ref
 from ripieno.orchestrator.searching.trial_score import Mode
 
 

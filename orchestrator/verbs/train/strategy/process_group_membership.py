@@ -8,8 +8,8 @@ from math import inf
 from statistics import median
 from typing import TypeAlias
 
-from ripieno.orchestrator.core.records import HOST, Cause, Failure, Json, WorkerAvailability, WorkResult
-from ripieno.orchestrator.verbs.train.strategy.exchange_state import Answer, Exchange
+from ripieno.orchestrator.core.event_and_action_types import HOST, Cause, Failure, Json, WorkerAvailability, WorkResult
+from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import Answer, Exchange
 
 Requests: TypeAlias = Mapping[str, Mapping[str, Json]]
 """The parameters of a batch, by worker."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Literal, TypeAlias
 
-from ripieno.orchestrator.core.records import Json, Late
+from ripieno.orchestrator.core.event_and_action_types import Json, Late
 from ripieno.orchestrator.searching.trial_score import Mode
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import OnPlateau
 
@@ -140,7 +140,7 @@ class SyncTrainingSettings:
         started: Start from the weights START instead of a new initialization.
         continues: Start from another run's final checkpoint.
         trainer: Engine of multi-process workers, see `trainers.distributed`; None for single-process workers.
-        compression: Codec for results, {"name": …, options}, see `trainers.compression`; None for none.
+        compression: Codec for results, {"name": …, options}, see `trainers.gradient_compression`; None for none.
         on_workers: Workers initialize and validate the model instead of the aggregator, which has no GPU.
         single_worker: The only worker initializes the model, since it may train without the aggregator.
     """

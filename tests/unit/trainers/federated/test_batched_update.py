@@ -19,8 +19,8 @@ from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX, Weighted
 from ripieno.trainers.tensors.deterministic_sums import add_to, weighted_sum
-from ripieno.trainers.training.vmap_passes import check_vmap
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.training.vmap_forward_backward import check_vmap
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 CLIENTS, FIRST_ID = [4, 0, 3, 1], 20
 DIRICHLET = {"kind": "dirichlet", "clients": 6, "seed": 1, "alpha": 0.3, "minimum": 10}

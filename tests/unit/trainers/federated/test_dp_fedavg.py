@@ -13,8 +13,8 @@ from ripieno.trainers import Tensors
 from ripieno.trainers.aggregation import Update
 from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, find_noise_multiplier
-from ripieno.trainers.weights.flat_layout import PARAMETERS
-from ripieno.trainers.weights.privacy_record import PrivacyEvent
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+from ripieno.trainers.weights.privacy_loss_metadata import PrivacyEvent
 
 BASE = {PARAMETERS: torch.ones(200_000)}
 

@@ -10,11 +10,11 @@ from ripieno.testing.example_tasks import ARCHITECTURES, Digits
 from ripieno.testing.federated_rounds import PLAIN_SGD
 from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.errors import ClientTooSmall
-from ripieno.trainers.operations.federate.local_update import CLIPPED
+from ripieno.trainers.operations.federate.local_client_training import CLIPPED
 from ripieno.trainers.training.dp_sgd import SamplePrivacy, train_privately
-from ripieno.trainers.training.local_training import TrainingPlan
+from ripieno.trainers.training.local_training_epochs import TrainingPlan
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.zoo.tasks import Codebook
 
 MODEL = {"architecture": "mlp"}

@@ -15,7 +15,7 @@ from ripieno.trainers import Tensors, fingerprint
 from ripieno.trainers.aggregation import Cohort, Update, make_rule
 from ripieno.trainers.aggregation.fedbuff import FedBuff
 from ripieno.trainers.tensors.deterministic_sums import weighted_mean
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 SIZE = 11
 NO_PROXY: Any = None

@@ -18,10 +18,10 @@ from ripieno.testing.federated_rounds import PLAIN_SGD, Federation
 from ripieno.trainers import Context, Split, decode, encode, fingerprint, run_kind, unflatten
 from ripieno.trainers.data.client_partition import Dirichlet
 from ripieno.trainers.errors import ClientDiverged, OptimizerInvalid, PartitionImpossible
-from ripieno.trainers.operations.federate.local_update import get_update_schema
-from ripieno.trainers.training.local_training import count_effective_steps
+from ripieno.trainers.operations.federate.local_client_training import get_update_schema
+from ripieno.trainers.training.local_training_epochs import count_effective_steps
 from ripieno.trainers.training.subset_loader import SubsetLoader
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 FEDAVG = {"name": "fedavg"}
 

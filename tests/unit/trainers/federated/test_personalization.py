@@ -10,7 +10,7 @@ import torch
 
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Split, Tensors, run_kind
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from ripieno.trainers.weights.personalized_parameters import find_personal_spans, gather_spans, split_holdout
 
 HEAD = ["3.*"]

@@ -16,7 +16,7 @@ from torch import Tensor
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import fingerprint
 from ripieno.trainers.aggregation import Cohort, Combined, Update, make_rule
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 ZERO = torch.zeros(3, dtype=torch.float64)
 

@@ -16,10 +16,10 @@ from torch import Tensor
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import fingerprint
 from ripieno.trainers.aggregation import RULES, ClientRound, Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import Control
 from ripieno.trainers.aggregation.feddyn import FedDyn
-from ripieno.trainers.aggregation.rule_interface import Control
 from ripieno.trainers.data.client_partition import Iid
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.soak_marks import soak_only
 from tests.unit.trainers.federated.quadratic_clients import Quadratics
 

@@ -10,9 +10,9 @@ from torch.nn.functional import cross_entropy
 
 from ripieno.testing.example_tasks import build_mlp
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.operations.merge.atlas import Atlas
-from ripieno.trainers.optimizing.merge_coefficients import Combination
-from ripieno.trainers.weights.flat_layout import PARAMETERS, Layout
+from ripieno.trainers.operations.merge.learned_task_vector_coefficients import Atlas
+from ripieno.trainers.optimizing.merge_coefficient_learning import Combination
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
 
 seeds = st.integers(0, 2**32)
 

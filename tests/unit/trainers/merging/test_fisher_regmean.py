@@ -18,10 +18,10 @@ from ripieno.testing.example_tasks import Digits, build_mlp
 from ripieno.trainers import Context, Split, Tensors, fingerprint, run_kind, unflatten
 from ripieno.trainers.errors import ClientIdsMissing
 from ripieno.trainers.merging.method_registry import RECIPES
-from ripieno.trainers.models.layer_inputs import find_linear_layers, record_input_grams
-from ripieno.trainers.operations.merge.fisher import fisher
+from ripieno.trainers.models.layer_input_gram_matrices import find_linear_layers, record_input_grams
+from ripieno.trainers.operations.merge.fisher_merging import fisher
 from ripieno.trainers.operations.merge.regmean import regmean
-from ripieno.trainers.weights.flat_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.unit.trainers.merging.test_operations import CONTEXT, parents, sources
 
 pytestmark = pytest.mark.slow

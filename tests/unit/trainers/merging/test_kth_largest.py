@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.trainers.merging.sparsify import SAMPLE, find_magnitudes_at_ranks
+from ripieno.trainers.merging.task_vector_sparsification import SAMPLE, find_magnitudes_at_ranks
 
 ORDERS = {
     "at random": lambda draw: torch.randn(3 * SAMPLE + 7, generator=draw),

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from ripieno.trainers.merging.methods import method_of
-from ripieno.trainers.merging.methods.wudi import RIDGE
-from ripieno.trainers.merging.tensor_options import resolve_tensor_options
+from ripieno.trainers.merging.methods.wudi_merging import RIDGE
+from ripieno.trainers.merging.per_tensor_options import resolve_tensor_options
 
 seeds = st.integers(0, 2**32)
 counts = st.integers(2, 5)

@@ -1,0 +1,214 @@
+"""`ripieno controller`: its options, and its subcommands."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from ripieno.orchestrator.cli import admin_commands, scheduling_commands
+from ripieno.orchestrator.cli.interrupt_handling import end_command
+from ripieno.orchestrator.cli.scheduling_commands import Database, require_policy
+from ripieno.orchestrator.cli.shared_options import RUNS, State, parse_address
+from ripieno.orchestrator.text_formatting import format_count
+
+if TYPE_CHECKING:
+    from ripieno.cluster.worker_connections import Address
+    from ripieno.orchestrator.controller.startup import ControllerOptions
+
+LOOPBACK = ("127.", "localhost", "[::1]")
+MAX_LIMIT = 1e6
+T = TypeVar("T", int, float)
+
+Local = Annotated[bool, typer.Option("--local", help="Use this machine's CPUs and GPUs instead of a cluster.")]
+PolicyName = Annotated[
+    str,
+    typer.Option(
+        metavar="NAME",
+        help="Scheduling policy. `goodput` gives spare resources to the runs that speed up most. `las` (least "
+        "attained service) favors the runs that have used the least so far. `fifo` keeps the order of submission. "
+        "`backfill` lets later runs start early if they delay no other run.",
+    ),
+]
+Shares = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=WEIGHT",
+        help="Relative share of the cluster that a user or project gets. Default: 1. Repeatable.",
+    ),
+]
+Quotas = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=NUMBER", help="Maximum CPUs and GPUs that a user or project may hold at once. Repeatable."
+    ),
+]
+Hours = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=NUMBER", help="Maximum CPU-hours and GPU-hours of a user or project in 30 days. Repeatable."
+    ),
+]
+GrowsTo = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KIND=NUMBER",
+        help="Cluster size that the autoscaler can grow to, such as GPU=80 or 'GPU H100=80'. Repeatable.",
+    ),
+]
+EnginesOnRay = Annotated[
+    bool,
+    typer.Option(
+        "--engines-on-ray",
+        help="Start the process that drives a run (its engine) as a Ray job, not on this machine.",
+    ),
+]
+StopEngines = Annotated[
+    bool,
+    typer.Option(
+        "--stop-engines",
+        help="On SIGTERM or Ctrl-C, save and stop the runs whose main process (engine) is on this machine. The next "
+        "controller resumes those runs. Use this in a container, where all processes end with the controller.",
+    ),
+]
+Tasks = Annotated[
+    list[str] | None,
+    typer.Option(metavar="MODULE", help="Accept only runs whose Task class is in this module or package. Repeatable."),
+]
+Listen = Annotated[str, typer.Option(metavar="HOST:PORT", help="Address to listen on; port 0 picks a free port.")]
+Metrics = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")]
+Tracking = Annotated[
+    str | None,
+    typer.Option(
+        envvar="MLFLOW_TRACKING_URI", metavar="URI", help="MLflow tracking URI for runs whose spec names none."
+    ),
+]
+
+service = typer.Typer(invoke_without_command=True)
+
+
+@service.callback()
+def controller(
+    context: typer.Context,
+    local: Local = False,
+    policy: PolicyName = "goodput",
+    share: Shares = None,
+    quota: Quotas = None,
+    hours: Hours = None,
+    grows_to: GrowsTo = None,
+    engines_on_ray: EnginesOnRay = False,
+    stop_engines: StopEngines = False,
+    task: Tasks = None,
+    listen: Listen = "127.0.0.1:0",
+    metrics: Metrics = None,
+    database: Database = "",
+    tracking: Tracking = None,
+    state: State = RUNS,
+) -> None:
+    """Start the controller, which queues, schedules and restarts submitted runs.
+
+    It uses the Ray cluster at RAY_ADDRESS. Ctrl-C stops only the controller; runs continue.
+    """
+    if context.invoked_subcommand is not None:
+        return
+    from ripieno.orchestrator.controller.account_limits import Limits
+    from ripieno.orchestrator.controller.database import take_database_password
+    from ripieno.orchestrator.controller.startup import ControllerOptions
+
+    require_policy(policy)
+    limits = Limits(
+        _parse_named_numbers(share or (), float, "the weight of a share must be a positive number, such as ann=3"),
+        _parse_named_numbers(quota or (), int, "a quota must be a positive integer, such as ann=4"),
+        _parse_named_numbers(hours or (), float, "hours must be a positive number, such as ann=100"),
+    )
+    address, metrics_address = str(parse_address(listen)), None if metrics is None else parse_address(metrics)
+    if engines_on_ray and (local or address.startswith(LOOPBACK)):
+        raise typer.BadParameter(
+            "--engines-on-ray needs a Ray cluster and a controller address that the nodes can reach, such as "
+            "--listen 0.0.0.0:7300"
+        )
+    database = take_database_password(database)  # before any process is started
+    max_capacity = _parse_grows_to(grows_to or (), local)
+    if local:
+        os.environ.pop("RAY_ADDRESS", None)  # engines inherit the environment and must stay local too
+    elif "RAY_ADDRESS" not in os.environ:
+        raise typer.BadParameter("set RAY_ADDRESS to use a Ray cluster, or pass --local to use this machine")
+    options = ControllerOptions(
+        os.environ.get("RAY_ADDRESS"), address, policy, limits, max_capacity, task or (), tracking, engines_on_ray
+    )
+    _run_until_interrupted(options, state, database, metrics_address, stop_engines=stop_engines)
+
+
+def _run_until_interrupted(
+    options: ControllerOptions, state: Path, database: str, metrics: Address | None, *, stop_engines: bool
+) -> None:
+    from prometheus_client import start_http_server
+
+    from ripieno.orchestrator.cli.log_config import log_to_stderr
+    from ripieno.orchestrator.controller.engine_processes import stop_local_engines
+    from ripieno.orchestrator.controller.node_pools import describe_pool
+    from ripieno.orchestrator.controller.run_queue import Queue
+    from ripieno.orchestrator.controller.startup import detect_capacity, run_controller
+
+    capacity = detect_capacity(options)
+    log_to_stderr("info")
+    queue = Queue(state.resolve(), database)
+    if metrics is not None:
+        start_http_server(metrics.port, metrics.host)
+    pools = " and ".join(f"{size} {describe_pool(pool)}" for pool, size in capacity.total.items() if size)
+    print(f"managing runs in {state} with {pools or 'no CPUs yet'}", flush=True)
+    try:
+        if stop_engines:
+            signal.signal(signal.SIGTERM, end_command)
+        run_controller(queue, capacity, options, partial(print, flush=True))
+    except KeyboardInterrupt:
+        if stop_engines:
+            print(f"controller stopped, after stopping {format_count(stop_local_engines(queue), 'engines')}")
+        else:
+            print(
+                "controller stopped. Runs in progress continue, and the next controller to start takes over the "
+                f"{len(queue.open())} unfinished runs."
+            )
+        raise typer.Exit(130) from None
+
+
+for command in (
+    admin_commands.policy,
+    admin_commands.hold,
+    admin_commands.drain,
+    admin_commands.release,
+    admin_commands.users,
+    admin_commands.audit,
+    scheduling_commands.replay,
+    scheduling_commands.simulate,
+):
+    service.command()(command)
+
+
+def _parse_named_numbers(texts: Sequence[str], number: Callable[[str], T], option: str) -> Mapping[str, T]:
+    found = {}
+    for text in texts:
+        user, _, value = text.rpartition("=")
+        try:
+            found[user] = number(value)
+        except ValueError:
+            user = ""
+        if not user or not 0 < found[user] <= MAX_LIMIT:
+            raise typer.BadParameter(f"{text!r} is not a valid NAME=NUMBER: {option}")
+    return found
+
+
+def _parse_grows_to(texts: Sequence[str], local: bool) -> Mapping[str, int]:
+    from ripieno.orchestrator.controller.node_pools import KINDS, get_resource_kind
+
+    grows_to = _parse_named_numbers(texts, int, "--grows-to takes a positive number of CPUs or GPUs, such as GPU=80")
+    if others := [kind for kind in grows_to if get_resource_kind(kind) not in KINDS]:
+        raise typer.BadParameter(f"--grows-to {others[0]!r} must be CPU, GPU, or a GPU type such as 'GPU H100=80'")
+    if grows_to and local:
+        raise typer.BadParameter("--grows-to needs an autoscaling cluster; remove either --grows-to or --local")
+    return grows_to

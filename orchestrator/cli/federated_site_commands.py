@@ -1,0 +1,78 @@
+"""`ripieno site`: commands for the sites of a cross-silo federation."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from ripieno.orchestrator.cli.interrupt_handling import end_command
+from ripieno.orchestrator.cli.json_output import print_text_or_json
+from ripieno.orchestrator.cli.shared_options import RUNS, Json, RunName, State, find_run_or_bundle
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.user_code.import_path import add_import_paths
+
+site = typer.Typer(no_args_is_help=True, help="Run or inspect sites: real federated clients, each on its own machine.")
+
+
+@site.command()
+def join(
+    address: Annotated[
+        str,
+        typer.Argument(metavar="HOST:PORT", help="Address of the federated server, as given to `ripieno run --serve`."),
+    ],
+    data: Annotated[
+        Path,
+        typer.Option(
+            "--data",
+            metavar="PATH",
+            help="Path of this site's data. It is passed to the task as its `folder` attribute.",
+        ),
+    ],
+    certificates: Annotated[
+        Path, typer.Option("--certificates", metavar="FOLDER", help="This site's certificate folder from `certs init`.")
+    ],
+    task: Annotated[
+        str, typer.Option("--task", metavar="MODULE:CLASS", help="Accept only runs that use this Task class.")
+    ] = "",
+    device: Annotated[str, typer.Option("--device", help="Torch device to train on.")] = "cpu",
+    processes: Annotated[
+        int, typer.Option("--processes", metavar="N", min=1, help="Number of FSDP processes, one per GPU.")
+    ] = 1,
+    patience: Annotated[
+        float,
+        typer.Option("--patience", metavar="SECONDS", min=0.1, help="How long to keep trying an unreachable server."),
+    ] = 600.0,
+    once: Annotated[bool, typer.Option("--once", help="Exit after one run.")] = False,
+) -> None:
+    """Join a federated server and train on local data. The task is imported from the current folder."""
+    from ripieno.orchestrator.workers.federated_client_process import SiteConfig
+    from ripieno.orchestrator.workers.federated_client_process import join as take_part
+
+    cwd = Path.cwd()
+    add_import_paths(cwd)
+    signal.signal(signal.SIGTERM, end_command)
+    try:
+        take_part(SiteConfig(address, certificates, data, task, (cwd,), device, patience, once, processes), _print_line)
+    except KeyboardInterrupt:
+        _print_line("interrupted; left the federation")
+        raise typer.Exit(130) from None
+
+
+@site.command()
+def status(run: RunName = "last", state: State = RUNS, json: Json = False) -> None:
+    """List a run's connected, lost and missing sites. Run this on the server."""
+    from ripieno.orchestrator.cli.run_rendering import render_sites
+    from ripieno.orchestrator.replay.federated_site_status import read_site_statuses
+    from ripieno.orchestrator.replay.run_status import read_status
+
+    sites = read_site_statuses(read_status(find_run_or_bundle(run, state), verify_models=False))
+    if not sites:
+        raise BadInput(f"run {run} has no sites: its spec does not set `federate: {{clients: sites}}`.")
+    print_text_or_json(sites, render_sites(sites), json)
+
+
+def _print_line(sentence: str) -> None:
+    print(sentence, flush=True)

@@ -1,0 +1,70 @@
+"""The `logs` command, for local and submitted runs."""
+
+from __future__ import annotations
+
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from ripieno.orchestrator.cli.shared_options import RUNS, RunName, State
+
+POLL_S = 0.25
+
+
+def logs(
+    run: RunName,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing until the run ends.")] = False,
+    state: State = RUNS,
+) -> None:
+    """Print what a run's workers printed and, for a submitted run, its progress."""
+    if (folder := _find_local_run(run, state)) is not None:
+        _print_local_output(folder, follow=follow)
+        return
+    from ripieno.orchestrator.cli.watch_command import print_log, watch_run
+    from ripieno.orchestrator.client.controller_client import Client
+
+    if follow:
+        watch_run(Client(state), run, state, live=False)
+    print_log(partial(Client(state).read, run))
+
+
+def _find_local_run(run: str, state: Path) -> Path | None:
+    """Return the run's folder, or None if a controller is to be asked. Raises NoSuchRun if there is neither."""
+    from ripieno.orchestrator.cli.queue_commands import find_submitted
+    from ripieno.orchestrator.client.credentials_file import find_access_file, get_local_access_file
+    from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run_anywhere
+
+    access = find_access_file(state)
+    try:
+        folder = find_run_anywhere(run, state)
+    except NoSuchRun:
+        if access.exists() or access != get_local_access_file(state):
+            return None
+        raise
+    return folder if find_submitted(run, state) is None else None
+
+
+def _print_local_output(folder: Path, *, follow: bool) -> None:
+    """Print the output files of a run, or of each stage of a chain."""
+    from ripieno.orchestrator.replay.run_status import find_engine
+    from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
+    from ripieno.orchestrator.storage.run_folder import RunFolder
+    from ripieno.orchestrator.storage.stdout_log_files import OutputReader
+
+    readers: dict[Path, OutputReader] = {}
+    is_empty = is_running = True
+    while is_running:
+        is_running = follow and find_engine(RunFolder(folder)) is not None  # first, so that no last line is missed
+        for stage in list_stage_folders(folder):
+            reader = readers.setdefault(stage, OutputReader(stage))
+            while data := reader.read():
+                sys.stdout.buffer.write(data)
+                is_empty = False
+        sys.stdout.flush()
+        time.sleep(POLL_S if is_running else 0.0)
+    if is_empty:
+        print(f"the workers of {folder.name} have printed nothing", file=sys.stderr)

@@ -1,0 +1,56 @@
+"""`ripieno predict`: the spec that it derives from a trained run, and its output file."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+
+INHERITED = {"task", "seed", "environment", "tracking", "deterministic", "evaluation_batch_size"}
+INHERITED |= {"evaluation_precision", "tf32"}
+
+
+def read_trained_run(name: str, state: Path) -> RecordedRun:
+    """Return a run, or the last stage of a chain. Raises BadInput if it has no task."""
+    folder = find_run_anywhere(name, state)
+    run = read_run([folder, *list_stage_folders(folder)][-1].absolute())
+    if not run.spec.task:
+        raise BadInput(
+            f"{run.files.run} has no Task class that could load its model. Write a spec with the keys `task` and "
+            "`predict`, and start it with `ripieno run`."
+        )
+    return run
+
+
+def require_new_file(file: Path) -> Path:
+    """Return the absolute path of the output. Raises BadInput if it exists or has no folder."""
+    if os.path.lexists(file):
+        raise BadInput(f"--to {file} already exists; choose a new file.")
+    if not file.absolute().parent.is_dir():
+        raise BadInput(f"--to {file}: the folder {file.parent} does not exist; create it first.")
+    if file.suffix in (".csv", ".tsv", ".json", ".jsonl"):
+        raise BadInput(f"--to {file}: the table is written as Parquet; name it {file.with_suffix('.parquet')}.")
+    return file.absolute()
+
+
+def copy_table(folder: Path, file: Path) -> None:
+    """Copy a run's predictions atomically. Raises OSError."""
+    with RunFolder(folder).predictions.open("rb") as table:
+        write_durably(file, iter(lambda: table.read(1 << 20), b""))
+
+
+def build_predict_spec(run: RecordedRun, section: dict[str, Any]) -> dict[str, Any]:
+    """Return a spec that predicts with the run's model, on workers like the run's but with at most one GPU each."""
+    spec = run.spec.model_dump(mode="json", include=INHERITED)
+    each = run.spec.resources.per_worker
+    per_worker = {**each.model_dump(include={"gpu_type", "labels"}), "gpu": min(each.gpu, 1.0)}
+    if run.spec.trainer is None:
+        per_worker |= each.model_dump(include={"cpu", "memory_gb"})
+    predict = {"start": f"run:{run.files.run}", **section}
+    return {**spec, "resources": {"per_worker": per_worker}, "state": str(run.files.state), "predict": predict}

@@ -1,0 +1,385 @@
+"""Rendering of runs, plans and replays for the terminal. Pure; print the results uncropped."""
+
+from __future__ import annotations
+
+import io
+import json
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rich.console import Console, Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from ripieno.orchestrator.core.event_and_action_types import Cause
+from ripieno.orchestrator.replay.run_status import Run
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
+from ripieno.orchestrator.summary.late_result_detection import compute_quantiles
+from ripieno.orchestrator.summary.run_outcome_types import (
+    EXIT_CODE,
+    MAX_WORKERS_SHOWN,
+    Faults,
+    Outcome,
+    Plan,
+    Replayed,
+    TimeSaved,
+    WorkerStats,
+)
+from ripieno.orchestrator.text_formatting import (
+    format_count,
+    format_duration,
+    format_headline,
+    format_progress,
+    format_seconds,
+    format_task,
+    rank_metric,
+)
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.cli.doctor_command import Finding
+    from ripieno.orchestrator.core.event_and_action_types import Json
+    from ripieno.orchestrator.replay.federated_site_status import SiteStatus
+    from ripieno.orchestrator.replay.run_diff import Difference
+
+LABEL_WIDTH = 13
+"""Width of the label column, which fits "test accuracy"."""
+STATUS_COLORS = {
+    "done": "green",
+    "failed": "red",
+    "interrupted": "yellow",
+    "stopped": "yellow",
+    "running": "cyan",
+    "waiting": "yellow",
+    "paused": "yellow",
+    "stopping": "yellow",
+    "cancelled": "yellow",
+    "damaged": "red",
+}
+
+
+def render_outcome(
+    outcome: Outcome, extra_rows: Sequence[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
+) -> RenderableType:
+    """Render a run's outcome, files and suggested commands.
+
+    Args:
+        extra_rows: Extra (label, value) rows.
+        commands: (command, label) pairs. Default: those for a run whose files are on this machine.
+    """
+    head = render_heading(outcome.run, outcome.outcome, _format_extent(outcome))
+    head.append(format_duration(outcome.elapsed_s))
+    own_row = {"loss"} if "training loss" in dict(outcome.rows) else set()
+    names = sorted(outcome.metrics.keys() - own_row, key=rank_metric)
+    rows = [
+        ("training loss" if name == "loss" else name.replace("_", " "), f"{outcome.metrics[name]:.4g}")
+        for name in names
+    ]
+    if outcome.time_saved is not None:
+        rows.append(("time saved", _format_time_saved(outcome.time_saved)))
+    rows.extend(outcome.rows)
+    if outcome.speed:
+        rows.append(("speed", _format_speed(outcome.speed)))
+    if outcome.rounds or outcome.workers:
+        rows.append(("goodput", _format_goodput(outcome)))
+    rows.extend(_list_fault_rows(outcome.faults))
+    if outcome.peak_memory_bytes:
+        memory = f"{outcome.peak_memory_bytes / 1e6:,.0f} MB peak in the run's main process"
+        if outcome.total_memory_bytes:
+            total = f"{outcome.total_memory_bytes / 1e6:,.0f} MB peak on this host, including shared memory"
+            memory = f"{total}; {outcome.peak_memory_bytes / 1e6:,.0f} MB in the engine"
+        rows.append(("memory", memory))
+    if outcome.model_file is not None:
+        rows.append(("model", f"{_shorten_path(outcome.model_file)} (sha256 {outcome.weights_sha256[:12]}…)"))
+    rows.append(("journal", _shorten_path(RunFolder(outcome.folder).journal)))
+    if outcome.mlflow_run_id:
+        rows.append(("MLflow", f"run {outcome.mlflow_run_id}"))
+    why: list[RenderableType] = [Text(outcome.reason), ""] if outcome.reason else []
+    workers = ["", _render_workers(outcome.workers)] if outcome.workers else []
+    return Group(
+        *why,
+        head,
+        "",
+        render_pairs([*rows, *extra_rows]),
+        *workers,
+        "",
+        render_commands(_suggest_commands(outcome) if commands is None else commands),
+    )
+
+
+def render_plan(plan: Plan) -> RenderableType:
+    """Render the plan that `run --check` prints."""
+    shared = " (processes will share CPUs)" if plan.needs.get("CPU", 0) > plan.has.get("CPU", 0) else ""
+    cluster = f"{plan.cluster}: needs {_format_resources(plan.needs)}; has {_format_resources(plan.has)}{shared}"
+    rows = [
+        *([("task", plan.task)] if plan.task else []),
+        *([("model", f"{plan.parameters:,} parameters")] if plan.task or plan.parameters else []),
+        *plan.rows,
+        *([("cluster", cluster)] if plan.cluster else []),
+        ("state", _shorten_path(plan.state)),
+        ("tracking", plan.tracking_uri or "off"),
+    ]
+    return Group(render_pairs(rows), "", Text("all checks passed; nothing was started", style="dim"))
+
+
+def render_replay(result: Replayed) -> RenderableType:
+    """Render the result of a replay."""
+    verdict = Text("identical", style="green") if result.same else Text("different", style="bold red")
+    if result.unmade and not result.differing:
+        verdict = Text("same decisions", style="yellow")
+    head = Text.assemble((result.run, "bold"), "  ", verdict)
+    rows = [("decisions", f"{result.decisions:,} compared, from {result.wakes:,} journal entries")]
+    rows += [("differs", sentence) for sentence in result.differing]
+    rows.append(("weights", f"not recomputed: {result.unmade}" if result.unmade else result.weights_sha256))
+    if not result.ended:
+        rows.append(("end", "the run did not finish, so the journal has no final weights to compare with"))
+    if result.journalled_sha256 not in ("", result.weights_sha256):
+        rows.append(("recorded", result.journalled_sha256))
+    if not result.exact and result.unmade:
+        rows.append(("compared", "only the run's decisions were compared"))
+    elif not result.exact:
+        rows.append(
+            (
+                "compared",
+                "only the run's decisions (such as which gradients each step used) were compared, because the run's "
+                "`deterministic` or `train.exchange_dtype` setting does not allow bit-identical weights",
+            )
+        )
+    rows += [("written by" if result.same else "needs", sentence) for sentence in result.needs]
+    return Group(head, "", render_pairs(rows))
+
+
+def render_diff(first: str, other: str, differences: Sequence[Difference]) -> RenderableType:
+    """Render a table with one row per difference between two runs."""
+    if not differences:
+        return Text(f"no recorded differences between {first} and {other}")
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="bold")
+    for name in ("", first, other):
+        table.add_column(name, overflow="fold")
+    for name, *values in differences:
+        table.add_row(Text(name, style="dim"), *(Text(_format_value(value)) for value in values))
+    return table
+
+
+def _format_value(value: Json) -> str:
+    if value is None:
+        return "-"
+    return f"{value:.4g}" if isinstance(value, float) else value if isinstance(value, str) else json.dumps(value)
+
+
+def render_runs(runs: Iterable[Run], metric_: str = "") -> RenderableType:
+    """Render one row per run, with its failure reason or the metric `metric_` (default: its main metric)."""
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+    for name in ("run", "status", "task", "result", "took", "started"):
+        table.add_column(name, justify="right" if name == "took" else "left", no_wrap=name not in ("task", "result"))
+    for run in runs:
+        outcome = run.outcome
+        result = run.failure or format_headline(
+            {name: value for name, value in run.metrics.items() if name.endswith(metric_)}
+        )
+        table.add_row(
+            run.name,
+            render_status(run.status),
+            (format_task(run.spec) or "files").rpartition(":")[2],
+            Text(result, no_wrap=True, overflow="ellipsis"),
+            format_duration(outcome.elapsed_s) if outcome else "",
+            datetime.fromtimestamp(run.started_s).strftime("%b %d %H:%M"),
+        )
+    return table
+
+
+def render_sites(sites: Iterable[SiteStatus]) -> RenderableType:
+    """Render one row per federated site."""
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+    for name in ("site", "", "since", "updates", "last update"):
+        table.add_column(name, justify="right" if name in ("since", "updates", "last update") else "left")
+    for site in sites:
+        since, last = ("" if time_s is None else format_duration(time_s) for time_s in (site.since_s, site.last_s))
+        status = f"{site.status}: {site.why}" if site.why else site.status
+        table.add_row(site.name, status, since, f"{site.updates:,}" if site.updates else "", last)
+    return table
+
+
+def render_run(
+    run: Run, extra_rows: Iterable[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
+) -> RenderableType:
+    """Render the details of one run. `extra_rows` and `commands` are as in `render_outcome`."""
+    from ripieno.orchestrator.verbs.spec_summary import describe_stored_spec
+
+    started = datetime.fromtimestamp(run.started_s).strftime("%Y-%m-%d %H:%M:%S")
+    rows = [*extra_rows, ("started", started), *describe_stored_spec(run.spec)]
+    rows.extend(("damaged", problem) for problem in run.problems)
+    if run.outcome is not None and run.status == run.outcome.outcome:
+        return render_outcome(run.outcome, rows, commands)
+    rows.append(("journal", _shorten_path(RunFolder(run.folder).journal)))
+    resume = [("resume {}", "resume")] if run.status == "stopped" or run.problems else []
+    suggestions = (
+        build_commands(run.folder, [*resume, ("show {} --why", "decisions")]) if commands is None else commands
+    )
+    return Group(render_heading(run.name, run.status), "", render_pairs(rows), "", render_commands(suggestions))
+
+
+def render_finding(finding: Finding) -> RenderableType:
+    """Render the result of one `doctor` check."""
+    table = Table.grid(padding=(0, 2))
+    table.add_column(width=1)
+    table.add_column(style="dim", min_width=10)
+    table.add_column(overflow="fold")
+    mark = Text("✓", style="green") if finding.well else Text("!", style="bold yellow")
+    advice = (f"\n{finding.advice}", "yellow") if finding.advice else ""
+    table.add_row(mark, finding.what, Text.assemble(finding.found, advice))
+    return table
+
+
+def render_pairs(rows: Iterable[tuple[str, str]]) -> Table:
+    """Render (label, value) rows as a two-column table."""
+    table = Table.grid(padding=(0, 3))
+    table.add_column(style="dim", no_wrap=True, min_width=LABEL_WIDTH)
+    table.add_column(overflow="fold")
+    for name, value in rows:
+        table.add_row(name, Text(value, overflow="fold"))
+    return table
+
+
+def render_text(report: RenderableType, columns: int = 120) -> str:
+    """Render to plain text without colors."""
+    console = Console(width=columns, file=io.StringIO(), highlight=False, markup=False, emoji=False)
+    console.print(report)
+    return str(console.file.getvalue())  # type: ignore[attr-defined]
+
+
+def render_heading(run: str, status: str, rest: str = "") -> Text:
+    """Render the first line of a run's summary."""
+    return Text.assemble((status, f"bold {STATUS_COLORS.get(status, '')}"), "  ", (run, "bold"), "  ", rest)
+
+
+def render_status(status: str) -> Text:
+    """Render a status in its color."""
+    return Text(status, style=STATUS_COLORS.get(status, ""))
+
+
+def render_commands(commands: Iterable[tuple[str, str]]) -> RenderableType:
+    """Render (command, label) pairs. Commands are never wrapped, so that they can be copied."""
+    lines = (Text.assemble((f"{purpose:<{LABEL_WIDTH}}   ", "dim"), (command, "cyan")) for command, purpose in commands)
+    return Text("\n", no_wrap=True, overflow="ignore").join(lines)
+
+
+def build_commands(folder: Path, verbs: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Build (command, label) pairs for a run, replacing {} by its name and adding --state if needed."""
+    state = folder.parent
+    state_option = (
+        "" if state.absolute() == DEFAULT_STATE.absolute() else f" --state {shlex.quote(_shorten_path(state))}"
+    )
+    return [(f"ripieno {verb.format(folder.name)}{state_option}", purpose) for verb, purpose in verbs]
+
+
+def _format_extent(outcome: Outcome) -> str:
+    """Format the run's progress. The last round may overshoot the total, which is not shown."""
+    done, total, unit = outcome.done, outcome.total, outcome.unit
+    extent = format_progress(done, total, unit) if done < total else format_count(total or done, unit) if done else ""
+    rounds = format_count(outcome.rounds, "rounds") if outcome.rounds and unit != "rounds" else ""
+    return "".join(f"{part} · " for part in (extent, rounds) if part)
+
+
+def _format_time_saved(saved: TimeSaved) -> str:
+    """Format the time saved compared with waiting for all workers.
+
+    The comparison for the same data is the fair one. The one for the same number of rounds is what papers report.
+    """
+    same_data, same_rounds = 1 - saved.actual_s / saved.same_data_s, 1 - saved.actual_s / saved.full_s
+    prefix = "at least " if saved.unfinished else ""
+    source = f"estimated from the timings of {format_count(saved.workers, 'workers')}"
+    if saved.unfinished:
+        source += f", {saved.unfinished} with an unfinished gradient"
+    actual, full = format_duration(saved.actual_s), format_duration(saved.same_data_s)
+    if same_data < 0.005:  # would be shown as 0%
+        return f"none: gradients took {actual}, vs. {prefix}{full} if every round had waited for all workers; {source}"
+    return (
+        f"{prefix}{same_data:.0%} vs. waiting for all workers ({actual} instead of {full} for the same data; "
+        f"{same_rounds:.0%} for the same number of rounds); {source}"
+    )
+
+
+def _format_speed(speed: Mapping[str, float]) -> str:
+    rates = {name: rate for name, rate in speed.items() if name.endswith("_per_s")}
+    text = [f"{rate:,.{0 if rate >= 10 else 1}f} {name.removesuffix('_per_s')}/s" for name, rate in rates.items()]
+    return ", ".join([*text, *([f"{speed['mfu']:.1%} MFU"] if "mfu" in speed else [])])
+
+
+def _format_goodput(outcome: Outcome) -> str:
+    used = f"{outcome.goodput:.0%} of worker results were used"
+    return f"{used} ({outcome.useful_time:.0%} of worker time)" if outcome.workers else used
+
+
+def _list_fault_rows(faults: Faults) -> Iterator[tuple[str, str]]:
+    """Yield rows for failures and recovery times."""
+    if faults.failures:
+        failed = ", ".join(f"{count:,} {cause}" for cause, count in sorted(faults.failures.items()))
+        yield "failed", f"{failed}; {faults.retried:,} retried"
+    if faults.repeats:
+        yield "duplicates", f"{faults.repeats:,} results ignored"
+    if faults.left:
+        yield "workers lost", f"{faults.left:,}; {faults.replaced:,} returned or replaced"
+    for name, failovers_s, until in (
+        ("worker", faults.worker_s, "until a replacement worker took part in a round"),
+        ("aggregator", faults.aggregator_s, "until the next step"),
+        ("engine", faults.engine_s, "from the crash to the first new round"),
+    ):
+        if failovers_s:
+            longest = f" median, {format_seconds(max(failovers_s))} max" if len(failovers_s) > 1 else ""
+            yield f"{name} recovery", f"{format_seconds(compute_quantiles(failovers_s)[0])}{longest}, {until}"
+
+
+def _render_workers(workers: Sequence[WorkerStats]) -> RenderableType:
+    """Render the table of workers, most often late first, limited to `MAX_WORKERS_SHOWN` rows."""
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+    table.add_column("worker", no_wrap=True)
+    for name in ("results", "late", "failed", "round trip p50", "p90", "p99"):
+        table.add_column(name, justify="right", no_wrap=True)
+    for worker in workers[:MAX_WORKERS_SHOWN]:
+        round_trips = (
+            "" if trip_s is None else format_seconds(trip_s) for trip_s in (worker.p50_s, worker.p90_s, worker.p99_s)
+        )
+        late = f"{worker.late:,} ({worker.late_share:.0%})" if worker.late else ""
+        table.add_row(
+            worker.worker, f"{worker.answered:,}", late, f"{worker.failed:,}" if worker.failed else "", *round_trips
+        )
+    if (rest := len(workers) - MAX_WORKERS_SHOWN) > 0:
+        table.add_row(Text(f"{rest:,} more in workers.arrow", style="dim"))
+    return table
+
+
+def _suggest_commands(outcome: Outcome) -> Sequence[tuple[str, str]]:
+    """Return the (command, label) pairs to suggest after a run."""
+    commands = []
+    if outcome.mlflow_run_id and outcome.tracking_uri.startswith(("sqlite", "postgresql", "mysql", "mssql")):
+        commands.append((f"mlflow ui --backend-store-uri {shlex.quote(outcome.tracking_uri)}", "curves"))
+    elif outcome.mlflow_run_id:
+        commands.append((outcome.tracking_uri, "curves"))
+    verbs = [("show {} --why", "decisions")]
+    if EXIT_CODE in outcome.tags:  # a command has no rounds to explain and no weights to reproduce
+        verbs = [*([("resume {}", "after a fix")] if outcome.exit_code else []), ("logs {}", "output")]
+    elif outcome.outcome == "done":
+        verbs.append(("replay {}", "reproduce"))
+    elif outcome.outcome == "interrupted":
+        verbs.insert(0, ("resume {}", "resume"))
+    elif Cause.NON_FINITE not in outcome.faults.failures:  # divergence needs a new learning rate, so a new run
+        verbs.insert(0, ("resume {}", "after a fix"))
+    if outcome.outcome == "failed":
+        verbs.append(("bundle {}", "bug report"))
+    return [*commands, *build_commands(outcome.folder, verbs)]
+
+
+def _format_resources(amounts: Mapping[str, float]) -> str:
+    return ", ".join(f"{amount:g} {name}" for name, amount in amounts.items()) or "nothing"
+
+
+def _shorten_path(path: Path) -> str:
+    """Return the path relative to the current folder if it is inside it."""
+    try:
+        return str(path.absolute().relative_to(Path.cwd()))
+    except ValueError:
+        return str(path)

@@ -1,0 +1,414 @@
+"""The queue of submitted runs and their states, in a database. A run's own history is in its journal."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+from sqlalchemy import (
+    ARRAY,
+    JSON,
+    Boolean,
+    Column,
+    ColumnElement,
+    Connection,
+    Double,
+    Engine,
+    Executable,
+    Integer,
+    MetaData,
+    Row,
+    Select,
+    Table,
+    Text,
+    any_,
+    bindparam,
+    cast,
+    delete,
+    func,
+    insert,
+    literal_column,
+    select,
+    union_all,
+)
+from sqlalchemy import update as change
+from sqlalchemy.exc import DatabaseError, DBAPIError, IntegrityError
+from sqlalchemy.exc import TimeoutError as PoolTimeout
+
+from ripieno.orchestrator.client.credentials_file import FOLDER
+from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
+from ripieno.orchestrator.controller.database import QueueUnusable, SafeString, connect, upgrade
+from ripieno.orchestrator.controller.resource_request import RunResources, count_whole
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.storage.file_permissions import private_files
+
+Amount = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
+Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A run in the queue.
+
+    Attributes:
+        run: The run's name.
+        spec: The validated spec.
+        cwd, folder: The submitter's working directory and the spec's folder. Tasks are imported from both.
+        kind: Node pool selector, such as "CPU" or "GPU H100".
+        base, each: CPUs or GPUs needed once, and per worker.
+        least, most: Minimum and maximum number of workers.
+        cpus, cpus_each: Like `base` and `each`, for the CPUs of a GPU run.
+        hosts: Hosts per worker.
+        memory_each: GB of memory per worker, or 0 if none is reserved.
+        workers: Workers allocated, including those being released; while waiting, the last allocation.
+        part: Node pool of the current or last allocation.
+        why: Reason for waiting or ending.
+        wish: The state that the user requested.
+        user: The submitter.
+        account: The project or user that is charged.
+        pid, born_s: Process id and creation time of the engine.
+        since_s: Time of the last status change.
+        deaths, retries: Consecutive engine deaths, and the number allowed.
+        changed_s: Time of the last allocation change, or 0 if the run never started.
+        served_s: CPU- or GPU-seconds used until `changed_s`.
+        long_s: Time at which `served_s` passed LONG_GPU_S, or 0.
+        waited_s: Total time in the queue until the last start.
+        evictions: Number of preemptions.
+        ran_s: Time with an allocation until `changed_s`, since the run was submitted or resumed after it ended.
+        damage: What is wrong with the stored record, whose unreadable fields then have defaults. Not stored.
+    """
+
+    run: str
+    spec: Mapping[str, Any]
+    cwd: str
+    folder: str
+    kind: str
+    submitted_s: float
+    base: Amount = 0.0
+    each: Amount = 1.0
+    least: Count = 1
+    most: Count = 1
+    cpus: Amount = 0.0
+    cpus_each: Amount = 0.0
+    hosts: Annotated[int, msgspec.Meta(ge=1)] = 1
+    memory_each: Amount = 0.0
+    workers: Count = 0
+    part: str = ""
+    status: Status = Status.WAITING
+    why: str = ""
+    wish: DesiredState = DesiredState.RUN
+    user: str = ""
+    account: str = ""
+    priority: int = 0
+    preemptible: bool = True
+    pid: int = 0
+    born_s: float = 0.0
+    since_s: float = 0.0
+    deaths: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
+    retries: int = 2
+    changed_s: float = 0.0
+    served_s: float = 0.0
+    long_s: float = 0.0
+    waited_s: float = 0.0
+    evictions: Count = 0
+    ran_s: float = 0.0
+    damage: str = ""
+
+    @property
+    def resources(self) -> RunResources:
+        return RunResources(
+            self.kind,
+            self.base,
+            self.each,
+            self.least,
+            self.most,
+            self.cpus,
+            self.cpus_each,
+            self.hosts,
+            self.memory_each,
+        )
+
+    def size(self, workers: int) -> int:
+        """Return the CPUs or GPUs needed for this many workers."""
+        return count_whole(self.base + self.each * workers)
+
+    def get_schedule(self, key: str) -> Any:
+        """Return a key of the spec's `schedule`, or None if it is not set."""
+        schedule = self.spec.get("schedule")
+        return schedule.get(key) if isinstance(schedule, dict) else None
+
+
+class NameTaken(BadInput):
+    """The queue has a run of that name with a different spec."""
+
+    def __init__(self, run: str) -> None:
+        super().__init__(run)
+        self.run = run
+
+    def __str__(self) -> str:
+        return f"run {self.run!r} was already submitted with a different spec; choose another name"
+
+
+_TABLE = Table(
+    "runs",
+    MetaData(),
+    Column("number", Integer, primary_key=True),  # in order of arrival
+    Column("run", SafeString(100), unique=True, nullable=False),
+    Column("spec", JSON, nullable=False),
+    *(
+        Column(name, SafeString, nullable=False)
+        for name in ("cwd", "folder", "kind", "part", "why", "wish", "user", "account")
+    ),
+    Column("status", SafeString, nullable=False),
+    *(
+        Column(name, Integer, nullable=False)
+        for name in ("least", "most", "workers", "pid", "deaths", "retries", "priority", "evictions")
+    ),
+    *(
+        Column(name, Double, nullable=False)
+        for name in ("submitted_s", "base", "each", "born_s", "since_s", "changed_s", "served_s", "long_s", "waited_s")
+    ),
+    Column("preemptible", Boolean, nullable=False),
+    *(Column(name, Double, nullable=False) for name in ("cpus", "cpus_each", "memory_each", "ran_s")),
+    Column("hosts", Integer, nullable=False),
+)
+_FIELDS = tuple(str(column.name) for column in _TABLE.columns if column.name != "number")
+
+
+def _has_status(statuses: Iterable[Status]) -> ColumnElement[bool]:
+    """Compare with constants, since only then can the database use the partial indexes of these conditions."""
+    return _TABLE.c.status.in_([literal_column(f"'{status}'") for status in sorted(statuses)])
+
+
+_UNFINISHED = _has_status(set(Status) - {*FINISHED_STATUSES})
+_ALLOCATED = _has_status((Status.RUNNING, Status.STOPPING)) | (
+    _has_status([Status.WAITING]) & (_TABLE.c.deaths > literal_column("0"))
+)
+_SELECT = select(*(cast(_TABLE.c.spec, Text) if name == "spec" else _TABLE.c[name] for name in _FIELDS))
+"""Selects the spec as text, so that one that cannot be parsed affects only its own row."""
+
+# Building a statement takes longer than executing it, so the frequent ones are built once.
+_INSERT, _UPDATE = insert(_TABLE), change(_TABLE).where(_TABLE.c.run == bindparam("name"))
+_UPDATE_IF_CANCELLED = _UPDATE.where(_TABLE.c.wish == DesiredState.CANCEL)
+_OLDEST, _NEWEST = _SELECT.order_by(_TABLE.c.number), _SELECT.order_by(_TABLE.c.number.desc()).limit(bindparam("most"))
+_BY_NAME = _SELECT.where(_TABLE.c.run == bindparam("run"))
+_LAST_FINISHED = _NEWEST.where(_has_status(FINISHED_STATUSES))
+_COUNT = select(func.count()).where(_UNFINISHED, _TABLE.c.account == bindparam("account"))
+_OPEN, _WITH_ALLOCATION = _OLDEST.where(_UNFINISHED), _OLDEST.where(_ALLOCATED)
+
+
+def _select_first(*groups: ColumnElement[bool]) -> Select[Any]:
+    """Select up to `limit` runs, taking the oldest of each group in turn. At most `limit` of each group are read."""
+    number, limit = _TABLE.c.number, bindparam("most", type_=Integer)
+    oldest = (
+        select(number, literal_column(str(rank)).label("rank")).where(group).order_by(number).limit(limit).subquery()
+        for rank, group in enumerate(groups)
+    )
+    ranked = union_all(*map(select, oldest)).subquery()
+    first = select(ranked.c.number).group_by(ranked.c.number).order_by(func.min(ranked.c.rank), ranked.c.number)
+    return _OLDEST.where(number.in_(first.limit(limit)))
+
+
+_FIRST = _select_first(_ALLOCATED, _UNFINISHED & (_TABLE.c.user == bindparam("user")), _UNFINISHED)
+
+_VERSION = literal_column("runs.xmin", Text)
+"""PostgreSQL's id of the transaction that last wrote a row."""
+
+_VERSIONS = {
+    query: query.with_only_columns(_TABLE.c.run, _VERSION)
+    for query in (_OPEN, _WITH_ALLOCATION, _FIRST, _LAST_FINISHED)
+}
+_BY_NAMES = _SELECT.add_columns(_VERSION).where(_TABLE.c.run == any_(bindparam("runs", type_=ARRAY(Text))))
+MAX_SPARE_CACHED = 2000  # entries beyond those of the latest query
+
+
+class Queue:
+    """The run queue of one state folder. Thread-safe. Every method may raise QueueUnusable.
+
+    Args:
+        url: SQLAlchemy URL. Default: a SQLite file in the state folder.
+
+    Raises:
+        OSError: The folder cannot be written.
+    """
+
+    _autocommit: Engine | None = None
+    _cached: Mapping[str, tuple[str, Entry]] = {}  # row version and entry by run; replaced, never modified
+
+    def __init__(self, state: Path, url: str = "") -> None:
+        self.state, self.folder = state, state / FOLDER
+        with private_files():
+            self.folder.mkdir(parents=True, exist_ok=True)
+            self.engine = connect(url or f"sqlite:///{self.folder / 'queue.db'}")
+            with self.transaction() as connection:
+                upgrade(connection)
+        if self.engine.dialect.name != "sqlite":
+            self._autocommit = connect(url, autocommit=True)
+
+    def add(self, entry: Entry) -> None:
+        """Queue a run. Submitting the same run again resumes it unless it is done. Raises NameTaken."""
+        try:
+            self.execute(_INSERT, {name: getattr(entry, name) for name in _FIELDS})
+        except IntegrityError:
+            before = self.get(entry.run)
+            if not is_same_spec(before.spec, entry.spec):
+                raise NameTaken(entry.run) from None
+            self.set_desired_state(entry.run, DesiredState.RUN, entry.submitted_s)
+
+    def find(self, run: str) -> Entry | None:
+        return next(iter(self._select(_BY_NAME, run=run)), None)
+
+    def find_latest(self, user: str) -> Entry | None:
+        """Return the run that a user submitted last."""
+        return next(iter(self._select(_NEWEST.where(_TABLE.c.user == user), most=1)), None)
+
+    def get(self, run: str) -> Entry:
+        """Return the entry of an existing run."""
+        (entry,) = self._select(_BY_NAME, run=run)
+        return entry
+
+    def open(self) -> Sequence[Entry]:
+        """Return the unfinished runs in submission order."""
+        return self._select_cached(_OPEN)
+
+    def list_allocated(self) -> Sequence[Entry]:
+        """Return the runs that hold an allocation, in submission order."""
+        return self._select_cached(_WITH_ALLOCATION)
+
+    def list_by_user(self, user: str) -> Sequence[Entry]:
+        """Return all runs of a user in submission order."""
+        return self._select(_OLDEST.where(_TABLE.c.user == user))
+
+    def list_first(self, user: str, limit: int) -> Sequence[Entry]:
+        """Return up to `limit` unfinished runs: started ones, then the user's, then the oldest of the others."""
+        return self._select_cached(_FIRST, user=user, most=limit)
+
+    def count_unfinished(self, account: str) -> int:
+        return int(self.execute(_COUNT, {"account": account})[0][0])
+
+    def list_all(self) -> Sequence[Entry]:
+        return self._select(_OLDEST)
+
+    def list_finished(self, limit: int) -> Sequence[Entry]:
+        """Return up to `limit` finished runs, newest first."""
+        return self._select_cached(_LAST_FINISHED, most=limit)
+
+    def set_desired_state(self, run: str, desired: DesiredState, now_s: float) -> None:
+        """Set a run's requested state. Requesting RUN requeues a failed or cancelled run."""
+        with self.transaction() as connection:
+            connection.execute(change(_TABLE).where(_TABLE.c.run == run).values(wish=desired))
+            if desired is DesiredState.RUN:
+                ended = _TABLE.c.status.in_((Status.FAILED, Status.CANCELLED))
+                requeue = change(_TABLE).where(_TABLE.c.run == run, ended)
+                connection.execute(requeue.values(status=Status.WAITING, why="", deaths=0, ran_s=0, since_s=now_s))
+
+    def change(self, run: str, *extra: Executable, **values: Any) -> None:
+        """Update a run's fields. A run that was resumed in the meantime is not set to cancelled.
+
+        Users change only `set_desired_state` and `priority`; the controller changes the rest.
+
+        Args:
+            extra: Statements to execute in the same transaction, if the run is updated.
+        """
+        update = _UPDATE_IF_CANCELLED if values.get("status") is Status.CANCELLED else _UPDATE
+        with self.transaction() as connection:
+            if connection.execute(update, {"name": run, **values}).rowcount:
+                for statement in extra:
+                    connection.execute(statement)
+
+    @contextmanager
+    def removing(self, run: str) -> Iterator[bool]:
+        """Remove a finished run if the context ends without an error. Yield whether there is such a run."""
+        with self.transaction() as connection:
+            yield bool(connection.execute(delete(_TABLE).where(_TABLE.c.run == run, ~_UNFINISHED)).rowcount)
+
+    def explain(self, reasons: Mapping[str, str]) -> None:
+        """Set the waiting reasons of many runs in one transaction; each start moves all later runs up."""
+        if reasons:
+            with self.transaction() as connection:
+                connection.execute(_UPDATE, [{"name": run, "why": why} for run, why in reasons.items()])
+
+    def execute(self, statement: Executable, parameters: Mapping[str, object] = {}) -> Sequence[Row[Any]]:
+        """Execute a statement that is safe to repeat, and return its rows.
+
+        On PostgreSQL this takes one round trip, where a transaction takes four.
+        """
+
+        def attempt(context: AbstractContextManager[Connection]) -> Sequence[Row[Any]]:
+            with context as connection:
+                result = connection.execute(statement, parameters)
+                return result.all() if result.returns_rows else ()
+
+        if self._autocommit is None:
+            return attempt(self.transaction())
+        with self.usable():
+            try:
+                return attempt(self._autocommit.connect())
+            except DBAPIError as error:
+                if not error.connection_invalidated:
+                    raise
+            return attempt(self._autocommit.connect())
+
+    @contextmanager
+    def transaction(self) -> Iterator[Connection]:
+        """Open a transaction."""
+        with self.usable(), self.engine.begin() as connection:
+            yield connection
+
+    @contextmanager
+    def usable(self) -> Iterator[None]:
+        """Convert database errors in this context to QueueUnusable."""
+        try:
+            yield
+        except IntegrityError:
+            raise
+        except PoolTimeout:
+            raise QueueUnusable(self.engine.url.render_as_string(), "all connections are busy") from None
+        except DatabaseError as error:
+            raise QueueUnusable(self.engine.url.render_as_string(), str(error.orig)) from None
+
+    def _select(self, query: Executable, **parameters: object) -> Sequence[Entry]:
+        rows = self.execute(query, parameters)
+        return [_parse_row(row) for row in rows]
+
+    def _select_cached(self, query: Select[Any], **parameters: object) -> Sequence[Entry]:
+        """Select like `_select`, but transfer from PostgreSQL only the rows that changed since they were last read."""
+        if self.engine.dialect.name != "postgresql":
+            return self._select(query, **parameters)
+        cached, versions = self._cached, {row[0]: row[-1] for row in self.execute(_VERSIONS[query], parameters)}
+        if stale := [run for run, version in versions.items() if run not in cached or cached[run][0] != version]:
+            fresh = {row.run: (row[-1], _parse_row(row[:-1])) for row in self.execute(_BY_NAMES, {"runs": stale})}
+            if any(run not in fresh or fresh[run][0] != versions[run] for run in stale):
+                return self._select(query, **parameters)  # a row changed in between, and may no longer match
+            cached = {**cached, **fresh}
+            if len(cached) > len(versions) + MAX_SPARE_CACHED:
+                cached = {run: cached[run] for run in versions}
+            self._cached = cached
+        return [cached[run][1] for run in versions]
+
+
+def _parse_row(row: Sequence[Any]) -> Entry:
+    """Return a row's entry. Unreadable fields get their defaults and are named in `damage`."""
+    fields = dict(zip(_FIELDS, row, strict=True))
+    try:
+        return msgspec.convert({**fields, "spec": msgspec.json.decode(fields["spec"])}, Entry)
+    except (msgspec.MsgspecError, TypeError, RecursionError):  # json reads more than msgspec, such as NaN
+        readable = {"run": fields["run"], "spec": {}, "cwd": "", "folder": "", "kind": "CPU", "submitted_s": 0.0}
+    damaged = []
+    for name, value in fields.items():
+        try:
+            field = {name: json.loads(value) if name == "spec" else value}
+            msgspec.convert(readable | field, Entry)
+            readable |= field
+        except (ValueError, TypeError, RecursionError):
+            damaged.append(name)
+    damage = f"the run's record in the queue is damaged ({', '.join(damaged)}); delete the run and submit it again"
+    return msgspec.convert({**readable, "damage": damage if damaged else ""}, Entry)
+
+
+def is_same_spec(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Compare specs, ignoring `behavior` so that a run can be resubmitted after an upgrade."""
+    return len({json.dumps({**spec, "behavior": None}, sort_keys=True) for spec in (first, other)}) == 1

@@ -1,0 +1,134 @@
+"""Submissions of a run: the first, and later ones that bring new code.
+
+The submitter's commit and secrets are kept in a private file rather than in the queue, which all users can list.
+"""
+
+from __future__ import annotations
+
+import filecmp
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from threading import Lock
+from typing import Any
+
+import msgspec
+
+from ripieno.orchestrator.client.errors import Refused
+from ripieno.orchestrator.client.run_status import DesiredState, Status
+from ripieno.orchestrator.controller.resource_request import RunResources
+from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, is_same_spec
+from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
+from ripieno.orchestrator.environment.secrets import SECRETS_FILE_ENV
+from ripieno.orchestrator.replay.stored_run_reader import Resubmission
+from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
+
+MAX_FILES_SHOWN = 3
+FROM_SPEC = ("account", "priority", "preemptible", "retries", *RunResources._fields)
+"""Fields of an entry that follow from its spec."""
+
+_name_locks = [Lock() for _ in range(64)]
+
+
+class Submission(msgspec.Struct, frozen=True):
+    """A submission's data besides the spec and the code. `commit` is as `get_git_commit` returns it."""
+
+    commit: str = ""
+    secrets: Mapping[str, str] = {}
+
+
+def get_submission_path(folder: Path, run: str) -> Path:
+    """Return the file of a run's `Submission` in the controller's folder. It exists only if that is not empty."""
+    return folder / "submissions" / f"{run}.json"
+
+
+def lock_name(run: str) -> AbstractContextManager[object]:
+    """Return the lock that excludes other submissions of this name."""
+    return _name_locks[hash(run) % len(_name_locks)]
+
+
+def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submission) -> None:
+    """Queue a new run, or resume the known one with the code and environment of `entry`. Hold `lock_name`.
+
+    Raises:
+        NameTaken: The name belongs to a run that started with another spec.
+        Refused: The code or environment differs, and the run is active or done.
+    """
+    changes = {} if known is None else _plan_changes(queue, known, entry)
+    file = get_submission_path(queue.folder, entry.run)
+    if submission == Submission():
+        file.unlink(missing_ok=True)
+    else:
+        with private_files():
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+            write_durably(file, [msgspec.json.encode(submission)])
+    if changes:
+        if (files := RunFolder(queue.state / entry.run)).journal.exists():
+            code = Resubmission(changes["cwd"], changes["folder"], entry.spec.get("environment", {}))
+            write_durably(files.resubmission, [msgspec.json.encode(code)])
+        queue.change(entry.run, **changes)
+    queue.add(entry)
+
+
+def _plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
+    """Return the fields that a resubmission changes. Raises as `submit`."""
+    is_idle = known.status in (Status.FAILED, Status.CANCELLED) or (
+        known.status is Status.PAUSED and known.wish is DesiredState.PAUSE
+    )
+    code = {"spec": new.spec, "cwd": new.cwd, "folder": new.folder}
+    if is_idle and not RunFolder(queue.state / known.run).journal.exists():  # such as one that failed its checks
+        unchanged = is_same_spec(known.spec, new.spec)
+        return code | ({"spec": known.spec} if unchanged else {name: getattr(new, name) for name in FROM_SPEC})
+    spec = {key: value for key, value in known.spec.items() if key != "environment"}
+    spec |= {key: value for key, value in new.spec.items() if key == "environment"}
+    if not is_same_spec(spec, new.spec) or not (is_idle or is_same_spec(known.spec, new.spec)):
+        raise NameTaken(new.run)
+    if is_idle:
+        cwd = known.cwd if known.folder == new.folder else new.cwd  # relative paths to data stay valid
+        return {} if (known.folder, known.spec) == (new.folder, spec) else code | {"spec": spec, "cwd": cwd}
+    if _is_uploaded(queue.folder, new) and (files := _list_changed_files(Path(known.cwd), Path(new.cwd))):
+        suffix = f" and {len(files) - MAX_FILES_SHOWN} more" if len(files) > MAX_FILES_SHOWN else ""
+        stop = "" if known.status is Status.DONE else f", or stop it first with `ripieno pause {known.run}`"
+        raise Refused(
+            f"run {known.run} is {known.status} with different code: {', '.join(files[:MAX_FILES_SHOWN])}{suffix} "
+            f"changed. Choose another name{stop}."
+        )
+    return {}
+
+
+def _list_changed_files(old: Path, new: Path) -> Sequence[str]:
+    """List the files that differ, and the Python files that only one side has. Other new files may be outputs."""
+    if old == new:
+        return ()
+    before, after = ({file.relative_to(top) for file in top.rglob("*") if file.is_file()} for top in (old, new))
+    changed = {name for name in before & after if not filecmp.cmp(old / name, new / name, shallow=False)}
+    changed |= {name for name in before ^ after if name.suffix == ".py"}
+    return sorted(str(name) for name in changed if "__pycache__" not in name.parts)
+
+
+def _is_uploaded(folder: Path, entry: Entry) -> bool:
+    return Path(entry.cwd).is_relative_to(folder / PACKAGES)
+
+
+def make_submission_environment(folder: Path, entry: Entry) -> Mapping[str, str]:
+    """Return the variables that give an engine its secrets and, for uploaded code, the submitter's commit."""
+    commit = {COMMIT_ENV: _read_submission(folder, entry.run).commit} if _is_uploaded(folder, entry) else {}
+    return {**commit, **make_secrets_environment(folder, entry.run)}
+
+
+def make_secrets_environment(folder: Path, run: str) -> Mapping[str, str]:
+    """Return the variable from which a `ripieno` process loads a run's secrets, if it has any."""
+    return {SECRETS_FILE_ENV: str(get_submission_path(folder, run))} if _read_submission(folder, run).secrets else {}
+
+
+def _read_submission(folder: Path, run: str) -> Submission:
+    file = get_submission_path(folder, run)
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=Submission)
+    except FileNotFoundError:
+        return Submission()
+    except msgspec.DecodeError:
+        raise OSError(f"{file} is damaged; submit the run again") from None

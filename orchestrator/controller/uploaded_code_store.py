@@ -1,0 +1,119 @@
+"""Code packages that users upload with their specs, stored by SHA-256."""
+
+from __future__ import annotations
+
+import io
+import re
+import shutil
+import time
+import zipfile
+from collections.abc import Sequence
+from hashlib import sha256
+from pathlib import Path
+from threading import RLock
+
+from ripieno.cluster.zip_archives import extract_files
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.user_code_archive import MAX_PACKAGE_BYTES
+
+PACKAGES = "packages"
+"""The packages' subfolder of the controller's folder."""
+
+NAME = re.compile(r"[0-9a-f]{64}")
+
+CLAIM_S = 600.0
+"""Time for which a package is kept after a client asked for it, since its run may not be in the queue yet."""
+
+_lock = RLock()
+
+
+class PackageInvalid(BadInput):
+    """An upload has the wrong hash, is too large, or is not a ZIP file."""
+
+    def __str__(self) -> str:
+        return "the uploaded code package is corrupt or too large; submit the run again"
+
+
+class Packages:
+    """Package store: NAME.part during the upload, then the unpacked folder NAME/. Thread-safe.
+
+    The modification time of NAME.claim is when a client last asked for the package.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def take(self, name: str, size: int, offset: int, data: bytes) -> int:
+        """Append a chunk if it continues the upload, and return the number of bytes received so far.
+
+        Raises:
+            PackageInvalid: The complete package is invalid. It is deleted.
+        """
+        with _lock, private_files():
+            if self.claim(name) is not None:
+                return size
+            if size > 2 * MAX_PACKAGE_BYTES or not NAME.fullmatch(name):
+                raise PackageInvalid
+            self._folder.mkdir(exist_ok=True)
+            part = self._folder / f"{name}.part"
+            with part.open("ab") as file:
+                if file.tell() == offset:
+                    file.write(data[: size - offset])
+                received = file.tell()
+            if received == size:
+                self._unpack(part, name)
+                self.claim(name)
+            return received
+
+    def find(self, name: str) -> Path | None:
+        """Return the folder of a completely uploaded package, or None."""
+        folder = self._folder / name
+        return folder if NAME.fullmatch(name) and folder.is_dir() else None
+
+    def claim(self, name: str) -> Path | None:
+        """Like `find`, and protect the package from removal for CLAIM_S."""
+        with _lock, private_files():
+            if (folder := self.find(name)) is not None:
+                folder.with_suffix(".claim").touch()
+            return folder
+
+    def list_unchanged(self, since_s: float) -> Sequence[str]:
+        """List the packages, complete or not, of which nothing has changed since a Unix time."""
+        with _lock:
+            paths = [path for path in self._folder.glob("*") if NAME.fullmatch(path.stem)]
+            changed = {path.stem for path in paths if path.suffix != ".old" and path.stat().st_mtime > since_s}
+        return sorted({path.stem for path in paths} - changed)
+
+    def remove(self, name: str) -> None:
+        """Remove a package and the remains of its uploads, unless it is claimed or being uploaded."""
+        folder = self._folder / name
+        files, renamed = [folder.with_suffix(".claim"), folder.with_suffix(".part")], folder.with_suffix(".old")
+        shutil.rmtree(renamed, ignore_errors=True)
+        with _lock:
+            if any(file.exists() and time.time() - file.stat().st_mtime < CLAIM_S for file in files):
+                return
+            for file in files:
+                file.unlink(missing_ok=True)
+            shutil.rmtree(folder.with_suffix(".new"), ignore_errors=True)
+            if folder.exists():
+                folder.rename(renamed)  # so that no half-removed package is found
+        shutil.rmtree(renamed, ignore_errors=True)
+
+    def _unpack(self, part: Path, name: str) -> None:
+        temporary = self._folder / f"{name}.new"
+        try:
+            data = part.read_bytes()
+            if sha256(data).hexdigest() != name:
+                raise PackageInvalid
+            temporary.mkdir(exist_ok=True)  # a controller may have died while unpacking
+            with zipfile.ZipFile(io.BytesIO(data)) as package:
+                if sum(file.file_size for file in package.infolist()) > MAX_PACKAGE_BYTES:
+                    raise PackageInvalid
+                extract_files(package, temporary)
+            temporary.rename(self._folder / name)
+        except (zipfile.BadZipFile, ValueError):
+            raise PackageInvalid from None
+        finally:
+            part.unlink()
+            shutil.rmtree(temporary, ignore_errors=True)

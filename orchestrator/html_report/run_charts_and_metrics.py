@@ -1,0 +1,177 @@
+"""The charts, headline metrics and texts of one run, for reports and the web UI."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from math import ceil, nan
+from pathlib import Path
+
+import pyarrow as pa
+import yaml
+
+from ripieno.orchestrator.html_report.chart_data import ENTROPY, EVALUATION_PREFIXES, History, Point, split_into_cells
+from ripieno.orchestrator.replay.run_status import Run
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.result_files.chart_types import PALETTE, TIME, Chart, Heatmap, Series
+from ripieno.orchestrator.result_files.timing_charts import chart_rounds
+from ripieno.orchestrator.strategies.worker_metric_aggregation import HOOK_PREFIXES
+from ripieno.orchestrator.summary.late_result_detection import Verdict
+from ripieno.orchestrator.text_formatting import format_duration, rank_metric
+from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
+from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients
+from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_classes, chart_cosines
+from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance, chart_policy
+
+SINGLE_MODEL_VERBS = ("train", "federate")
+"""Verbs that train one model and thus have learning curves. The others report through tables."""
+
+MAX_HEADLINE_METRICS = 4
+
+TABLE_CHARTS: Mapping[str, Callable[[pa.Table], Iterable[Chart]]] = {
+    "trials.arrow": TrialCharts,
+    "importance.arrow": chart_importance,
+    "policy.arrow": chart_policy,
+    "candidates.arrow": chart_candidates,
+    "classes.arrow": chart_classes,
+    "cosines.arrow": chart_cosines,
+    "sizes.arrow": chart_sizes,
+    "layers.arrow": chart_layers,
+    "rounds.arrow": chart_clients,
+    "lambda.arrow": chart_client_weights,
+}
+
+SPLITS = ("validation", "test")
+MAX_WORKERS = 40
+"""Maximum rows in the worker timeline."""
+
+STATES = {"idle": "pale", "computing (used)": "blue", "computing (late)": "orange", "failed": "red"}
+VERDICTS = Verdict.IN_TIME, Verdict.LATE, Verdict.FAILED
+"""The verdicts that correspond to the states after the first."""
+
+
+def load_tables(results: Path) -> Mapping[str, pa.Table]:
+    """Load the tables that have charts from a run's results folder, by file name."""
+    files = [results / name for name in TABLE_CHARTS]
+    return {file.name: pa.ipc.open_file(str(file)).read_all() for file in files if file.exists()}
+
+
+def build_run_charts(
+    run: Run, history: History, tables: Mapping[str, pa.Table], *, with_learning: bool = True
+) -> Sequence[Chart]:
+    """Return all charts of a run. `tables` are its results so far; `with_learning=False` omits the learning curves."""
+    _, _, waited_for, _ = history.rounds.columns
+    return [
+        *(chart_learning({run.name: history}) if with_learning and run.verb in SINGLE_MODEL_VERBS else ()),
+        *(chart for name, build in TABLE_CHARTS.items() if tables.get(name) for chart in build(tables[name])),
+        *(chart_hooks(history) if run.verb in SINGLE_MODEL_VERBS else ()),
+        *chart_entropy(history),
+        *(chart_rounds(history.rounds) if max(waited_for, default=0) > 1 else ()),  # a search waits for single results
+        *chart_workers(history),
+    ]
+
+
+def select_headline_metrics(run: Run, history: History) -> Mapping[str, str]:
+    """Return the headline metrics: those of the final model, or else the latest."""
+    metrics = run.metrics or history.newest
+    evaluated = sorted((name for name in metrics if name.startswith(EVALUATION_PREFIXES)), key=rank_metric)
+    values = {name.replace("_", " "): f"{metrics[name]:.4g}" for name in evaluated[:MAX_HEADLINE_METRICS]}
+    elapsed_s = run.outcome.elapsed_s if run.outcome else history.elapsed_s
+    saved = run.outcome.time_saved if run.outcome else None
+    if saved is not None and saved.actual_s < saved.same_data_s:
+        values["time saved by not waiting for the slowest workers"] = f"{1 - saved.actual_s / saved.same_data_s:.0%}"
+    count = history.newest.get("round", history.rounds.count)  # a federation counts model versions
+    rounds = {"rounds": f"{count:,.0f}"} if count else {}  # a chain has no rounds of its own
+    return {**values, **rounds, "time": format_duration(elapsed_s)}
+
+
+def collect_details(run: Run, words: str) -> Mapping[str, str]:
+    """Return the collapsible texts by heading. `words` is the output of `ripieno show`. Raises JournalDamaged."""
+    started = read_run(run.folder).started
+    spec = yaml.safe_dump(dict(run.spec), sort_keys=False, allow_unicode=True)
+    machine = yaml.safe_dump(started.fingerprint, sort_keys=False, allow_unicode=True)
+    return {"Summary": words, "Spec": spec, "Machine": f"{machine}code: {started.code}\ncommit: {started.commit}\n"}
+
+
+def chart_learning(histories: Mapping[str, History]) -> Iterator[Chart]:
+    """Chart the loss and each evaluation metric, by step and by time. `histories` is keyed by run name."""
+    names = [name for history in histories.values() for name in history.curves]
+    evaluated = {name.partition("_")[2] for name in names if name.startswith(SPLITS)}
+    several = len(histories) > 1
+    unit = "round" if all("round" in history.newest for history in histories.values()) else "step"
+    for metric in ["loss", *sorted(evaluated - {"loss"})]:
+        title, by_step, by_time = metric.replace("_", " "), [], []
+        for number, (run, history) in enumerate(histories.items()):
+            for place, split in enumerate(("", *SPLITS)):
+                if curve := history.curves.get(f"{split}_{metric}" if split else metric):
+                    name = (f"{run}: " if several else "") + (split or "training")
+                    color, dashed = PALETTE[(number if several else place) % len(PALETTE)], several and bool(split)
+                    by_step.append(_build_line(curve.points, "step", name, color, dashed=dashed))
+                    by_time.append(_build_line(curve.points, "at_s", name, color, dashed=dashed))
+        if by_step:
+            yield Chart(f"{title} by {unit}", "", by_step, unit, title, per_row=2)
+            yield Chart(f"{title} by time", "", by_time, TIME, title, per_row=2)
+
+
+def chart_entropy(history: History) -> Iterator[Chart]:
+    """Chart the entropy of a search's policy, if it has one."""
+    curves = {name.removeprefix(ENTROPY): curve for name, curve in history.curves.items() if name.startswith(ENTROPY)}
+    if data := [
+        _build_line(curve.points, "at_s", name, PALETTE[place % len(PALETTE)])
+        for place, (name, curve) in enumerate(curves.items())
+    ]:
+        caption = (
+            "entropy of the search policy for each hyperparameter; 0 means that the policy always picks the same value"
+        )
+        yield Chart("policy entropy", caption, data, TIME, "nats", y_range=(0, None))
+
+
+def chart_hooks(history: History) -> Iterator[Chart]:
+    """Chart the metrics of step hooks. Those named "<hook>/<quantity>/<layer>" get one line per layer."""
+    charts: dict[str, list[Series]] = {}
+    for name, curve in history.curves.items():
+        if name.startswith(HOOK_PREFIXES):
+            hook, quantity, *layer = name.split("/", 2)
+            lines = charts.setdefault(f"{hook}: {quantity.replace('_', ' ')}", [])
+            lines.append(_build_line(curve.points, "step", "".join(layer), PALETTE[len(lines) % len(PALETTE)]))
+    unit = "round" if "round" in history.newest else "step"
+    for title, lines in sorted(charts.items()):
+        yield Chart(title, "", lines, unit, title.partition(": ")[2], per_row=2)
+
+
+def chart_workers(history: History) -> Iterator[Chart]:
+    """Chart the worker timeline from the first round on. With many workers, show those that were late most often."""
+    timeline, started_s = history.timeline, history.started_s
+    if started_s is None or history.elapsed_s == started_s or not history.connected:
+        return
+    names = sorted(history.connected, key=lambda worker: (-timeline.late(worker), worker))[:MAX_WORKERS]
+    cells = ceil((history.elapsed_s - started_s) / timeline.cell_s)
+    x = [round(started_s + (cell + 0.5) * timeline.cell_s, 3) for cell in range(cells)]
+    z = [_compute_states(history, name, started_s, cells) for name in names]
+    caption = "what each worker spent most of its time on, from the first round on"
+    if len(names) < len(history.connected):
+        caption += f"; showing the {len(names)} of {len(history.connected)} workers that were late most often"
+    heatmap = Heatmap(x, names, z, list(STATES.values()), (0, len(STATES) - 1), list(STATES))
+    yield Chart("worker timeline", caption, heatmap, TIME, height=100 + 24 * len(names))
+
+
+def _compute_states(history: History, worker: str, started_s: float, cells: int) -> Sequence[float]:
+    """Return the worker's dominant state in each time cell, or NaN where it was not connected."""
+    timeline = history.timeline
+    connected_s = [0.0] * cells
+    for joined_s, left_s in history.connected[worker]:
+        start_s, end_s = max(joined_s - started_s, 0.0), min(left_s, history.elapsed_s) - started_s
+        for cell, part_s in split_into_cells(start_s, end_s, timeline.cell_s):
+            connected_s[cell] += part_s
+    zeros = [0.0] * cells
+    spent_s = [timeline.spent_s.get(worker, {}).get(verdict, zeros) for verdict in VERDICTS]
+    states: list[float] = []
+    for present_s, *seconds in zip(connected_s, *spent_s, strict=False):  # `spent_s` has spare cells
+        seconds.insert(0, max(0.0, present_s - sum(seconds)))
+        states.append(nan if present_s < timeline.cell_s / 2 else max(range(len(STATES)), key=seconds.__getitem__))
+    return states
+
+
+def _build_line(points: Sequence[Point], by: str, name: str, color: str, *, dashed: bool = False) -> Series:
+    points = sorted(points, key=lambda point: getattr(point, by))
+    x, y = [round(getattr(point, by), 3) for point in points], [point.value for point in points]
+    return Series(x, y, name, color, "dashed" if dashed else "line")

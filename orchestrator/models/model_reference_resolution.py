@@ -1,0 +1,285 @@
+"""Resolution of model references such as run:RUN or mlflow:RUN_ID to local files."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+from pathlib import Path
+from tempfile import gettempdir
+from typing import Any, NamedTuple
+
+import msgspec
+from safetensors import SafetensorError, safe_open
+
+from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.spec.stored_spec_loading import read_stored
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
+from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.summary.model_hash_verification import ModelFileChanged, verify_model_file
+from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
+from ripieno.trainers import Tensors, TrainersError
+from ripieno.trainers.merging import Source, open_source
+from ripieno.trainers.merging.errors import SourceInvalid
+from ripieno.trainers.merging.io.checkpoint_reader import needs_base
+from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
+from ripieno.trainers.merging.io.peft_base_checkpoint import write_with_base
+from ripieno.trainers.merging.io.shard_writer import MANIFEST
+from ripieno.trainers.merging.io.torch_checkpoint_reader import TorchFile
+from ripieno.trainers.merging.io.weight_delta_reader import SETTINGS as RESIDUAL
+from ripieno.trainers.merging.io.weight_delta_reader import WEIGHTS as CHANGES
+from ripieno.trainers.merging.io.weight_delta_reader import Residual
+from ripieno.trainers.weights.peft_adapter_file import BASE
+
+MLFLOW = "mlflow:"
+"""Prefix of a reference to an MLflow run."""
+
+FORMS = (
+    "run:RUN, search:RUN/top:N, start:RUN, mlflow:RUN_ID, models:/NAME@ALIAS, hf:OWNER/NAME, a .safetensors file, or a "
+    "folder of shards or a DeepSpeed checkpoint"
+)
+REGISTERED = re.compile(r"models:/[^/@]+(@[^/@]+|/[0-9]+|/latest)")
+MLFLOW_QUERIES = "ripieno.orchestrator.tracking.mlflow_queries"
+FETCH_TIMEOUT_S = 600.0
+SQLITE = "sqlite:///"
+SEARCH_REFERENCE = re.compile(r"(?P<run>[^/]+)(/top:(?P<top>[1-9][0-9]*))?")
+
+
+class SourceMissing(BadInput):
+    """A model reference cannot be resolved. The message is `source`, as the user wrote it, then `problem`."""
+
+    def __init__(self, source: str, problem: str) -> None:
+        super().__init__(source, problem)
+        self.source, self.problem = source, problem
+
+    def __str__(self) -> str:
+        return f"{self.source!r} {self.problem}"
+
+
+class FoundModel(NamedTuple):
+    """A model on disk.
+
+    Attributes:
+        arguments: Arguments of Task.model, or None if the file does not record them.
+        run: ID of the run that produced the model, or "".
+    """
+
+    name: str
+    path: Path
+    arguments: Mapping[str, Any] | None
+    task: str
+    run: str
+
+    def open(self, base: Source | None = None) -> Source:
+        """Open the model, applying an adapter or signature to `base`. Raises SourceInvalid."""
+        return open_source(self.name, self.path, base)
+
+
+def find_models(source: str, state: Path, tracking_uri: str = "", *, with_base: bool = True) -> Sequence[FoundModel]:
+    """Resolve a reference to one model, or to a search's best kept models.
+
+    Args:
+        state: The folder of runs.
+        tracking_uri: The MLflow tracking URI.
+        with_base: False returns a run's adapter file as it is, instead of a copy that includes its base model.
+    Raises:
+        SourceMissing: The reference is invalid, or its model does not exist yet.
+    """
+    kind, _, rest = source.partition(":")
+    if kind == "run":
+        files = _find_run_folder(source, state, rest)
+        if (files.merged / MANIFEST).is_file():
+            for file in files.merged.glob("*.safetensors"):
+                _require_unmodified(source, files, file)
+            return [_read_metadata(source, files.merged, files.run)]
+        if not files.model.exists() and (stages := sorted(state.glob(f"{files.run}.*-*/model.safetensors"))):
+            raise SourceMissing(
+                source, f"is a run with several stages; specify one of its stages, such as run:{stages[-1].parent.name}"
+            )
+        if not files.model.exists():
+            raise SourceMissing(source, f"has not saved a model yet; see `ripieno show {rest}`")
+        _require_unmodified(source, files, files.model)
+        return [_read_metadata(source, files.model, files.run, with_base)]
+    if kind == "search":
+        return _find_trial_models(source, state, rest)
+    if kind == "start":
+        return find_models(_read_start(source, _find_run_folder(source, state, rest)), state, tracking_uri)
+    if kind == "models":
+        run = f"{MLFLOW}{_resolve_registered(source, tracking_uri)}"
+        return [_read_metadata(run, _download_model(run, tracking_uri), "")]
+    if kind == "mlflow":
+        return [_read_metadata(source, _download_model(source, tracking_uri), "")]
+    try:
+        path = resolve_model_path(source)
+    except SourceInvalid as error:
+        raise SourceMissing(source, error.problem) from error
+    if not os.path.lexists(path):
+        raise SourceMissing(source, f"does not exist; specify a model as {FORMS}")
+    return [_read_metadata(source, _convert_deepspeed(source, path) or path, "")]
+
+
+def find_model_file(source: str, state: Path, tracking_uri: str = "") -> Path:
+    """Return the path of the referenced model, or of a search's best. Raises SourceMissing."""
+    return find_models(source, state, tracking_uri)[0].path
+
+
+def load_model_tensors(path: Path) -> Tensors:
+    """Load all tensors of a file or a folder of shards. Raises SourceInvalid."""
+    source = open_source(str(path), path)
+    return {name: source.tensor(name) for name in source.headers}
+
+
+def download_search(source: str, tracking_uri: str) -> RunFolder:
+    """Download the spec and trials of the search `mlflow:RUN_ID`. Raises SourceMissing."""
+    run_id = _parse_run_id(source, tracking_uri)
+    query = MLFLOW_QUERIES, "search", tracking_uri, run_id
+    return RunFolder(_create_cached(source, f"{run_id}-search", "downloaded from MLflow", *query))
+
+
+def _find_run_folder(source: str, state: Path, name: str, verb: str = "") -> RunFolder:
+    try:
+        return RunFolder(find_run(state, name, verb))
+    except NoSuchRun as error:
+        raise SourceMissing(source, f"cannot be found: {error}") from error
+
+
+def _read_start(source: str, files: RunFolder) -> str:
+    """Return the `start` reference in a run's spec."""
+    start = getattr(read_stored(files.spec).section, "start", None)
+    if not isinstance(start, str):
+        raise SourceMissing(source, "refers to a run that started from random weights")
+    return start
+
+
+def _find_trial_models(source: str, state: Path, rest: str) -> Sequence[FoundModel]:
+    match = SEARCH_REFERENCE.fullmatch(rest)
+    if match is None:
+        raise SourceMissing(source, "is not of the form search:RUN/top:N, with N >= 1")
+    files = _find_run_folder(source, state, match["run"], "search")
+    models = sorted(files.models.glob("*-trial-*"), key=lambda model: (model.name.index("-"), model.name))
+    if not models:
+        raise SourceMissing(source, "has no saved trial models; use a search that has finished")
+    best = models[: int(match["top"] or len(models))]
+    for model in best:
+        for file in (model / RESIDUAL, model / CHANGES) if model.is_dir() else (model,):
+            _require_unmodified(source, files, file)
+    return [_read_metadata(f"{files.run}/{model.stem}", model, files.run) for model in best]
+
+
+def _require_unmodified(source: str, files: RunFolder, file: Path) -> None:
+    try:
+        verify_model_file(files, file)
+    except ModelFileChanged as error:
+        raise SourceMissing(source, f"cannot be used: {error}") from error
+
+
+def _read_metadata(name: str, path: Path, run: str, with_base: bool = True) -> FoundModel:
+    """Read a model's metadata. Among folders, only residuals have any."""
+    metadata: Mapping[str, str] = {}
+    if needs_base(path):  # cannot be opened without its base
+        return FoundModel(name, path, None, "", run)
+    try:
+        source = open_source(name, path)
+        weights_file = path / CHANGES if isinstance(source, Residual) else path
+        if weights_file.is_file() and not isinstance(source, TorchFile):
+            with safe_open(weights_file, "np") as file:  # "pt" fails on files larger than memory
+                metadata = file.metadata() or {}
+        arguments = msgspec.json.decode(metadata.get(ARGUMENTS, "null"), type=dict[str, Any] | None)
+    except SourceInvalid as error:
+        raise SourceMissing(name, f"cannot be used: {error.problem}") from error
+    except (SafetensorError, msgspec.MsgspecError) as error:
+        raise SourceMissing(name, f"cannot be used: its metadata is corrupt ({error})") from error
+    path = _add_base(name, path) if with_base and BASE in metadata else path
+    return FoundModel(name, path, arguments, metadata.get(TASK, ""), run)
+
+
+def _add_base(source: str, file: Path) -> Path:
+    """Return a cached, complete copy of a model file that refers to its base checkpoint."""
+    complete = _open_cache(source, "completed") / f"{sha256(file.read_bytes()).hexdigest()}.safetensors"
+    if not complete.exists():
+        part = complete.with_suffix(f".{os.getpid()}")
+        try:
+            write_with_base(file, part)
+            part.replace(complete)
+        except (TrainersError, OSError, msgspec.MsgspecError) as error:
+            raise SourceMissing(source, f"is an adapter whose base model cannot be used: {error}") from error
+        finally:
+            part.unlink(missing_ok=True)
+    return complete
+
+
+def _resolve_registered(source: str, tracking_uri: str) -> str:
+    """Return the MLflow run of a registered model. Never cached, because aliases can move."""
+    if not REGISTERED.fullmatch(source):
+        raise SourceMissing(source, "is not of the form models:/NAME@ALIAS or models:/NAME/VERSION")
+    _require_database(source, tracking_uri)
+    return _run_module(source, "resolved in MLflow", MLFLOW_QUERIES, "source-run", tracking_uri, source).strip()
+
+
+def _download_model(source: str, tracking_uri: str) -> Path:
+    """Download the model of `mlflow:RUN_ID` and return its path."""
+    run_id = _parse_run_id(source, tracking_uri)
+    query = MLFLOW_QUERIES, "model", tracking_uri, run_id
+    return _create_cached(source, f"{run_id}.safetensors", "downloaded from MLflow", *query)
+
+
+def _parse_run_id(source: str, tracking_uri: str) -> str:
+    run_id = source.removeprefix(MLFLOW)
+    if not re.fullmatch(r"[A-Za-z0-9]{1,64}", run_id):
+        raise SourceMissing(source, "is not of the form mlflow:RUN_ID")
+    _require_database(source, tracking_uri)
+    return run_id
+
+
+def _require_database(source: str, tracking_uri: str) -> None:
+    database = Path(tracking_uri.removeprefix(SQLITE))
+    if tracking_uri.startswith(SQLITE) and not database.exists():  # MLflow would create an empty one
+        raise SourceMissing(source, f"cannot be downloaded from MLflow: {database} does not exist; check tracking.uri")
+
+
+def _convert_deepspeed(source: str, folder: Path) -> Path | None:
+    """Convert the latest DeepSpeed checkpoint in a folder and return the file, or None if there is none."""
+    newest = folder / "latest"
+    folder = folder / newest.read_text("utf-8").strip() if newest.is_file() else folder
+    if not any(folder.glob("*_model_states.pt")):
+        return None
+    files = [(str(file), file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(folder.rglob("*.pt"))]
+    name = sha256(repr(files).encode()).hexdigest()
+    action, program = "read as a DeepSpeed checkpoint", "ripieno.orchestrator.models.deepspeed_checkpoint_conversion"
+    return _create_cached(source, f"{name}.safetensors", action, program, str(folder))
+
+
+def _create_cached(source: str, name: str, action: str, program: str, *arguments: str) -> Path:
+    """Return a cached file or folder. If it is missing, run `program` with its path as the last argument."""
+    cached = _open_cache(source, action) / name
+    if not cached.exists():
+        _run_module(source, action, program, *arguments, str(cached))
+    return cached
+
+
+def _open_cache(source: str, action: str) -> Path:
+    folder = Path(gettempdir()) / f"ripieno-fetched-{os.getuid()}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    if folder.stat().st_uid != os.getuid():
+        raise SourceMissing(source, f"cannot be {action}: {folder} belongs to another user")
+    return folder
+
+
+def _run_module(source: str, action: str, program: str, *arguments: str) -> str:
+    """Run one of our modules and return its output. On failure, raise SourceMissing with "cannot be {action}"."""
+    command = make_python_command(program, *arguments)
+    environment = os.environ | make_pythonpath_env()
+    try:
+        done = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise SourceMissing(source, f"could not be {action} within {FETCH_TIMEOUT_S:g} s") from None
+    if done.returncode:
+        why = (done.stderr.strip().splitlines() or ["no reason given"])[-1]
+        raise SourceMissing(source, f"cannot be {action}: {redact_credentials(why)}")
+    return done.stdout

@@ -1,0 +1,59 @@
+"""Preflight check of cluster capacity. Ray is imported lazily, so an unreadable spec fails without it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+
+from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.validation_errors import Violation
+from ripieno.orchestrator.workers.ray_prestart import Prestart
+
+
+def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violation]]:
+    """Return a check that reports why the cluster can never fit a spec's run."""
+
+    def iter_violations(spec: Spec) -> Iterator[Violation]:
+        from ripieno.cluster.launchers import CannotFit, ClusterError
+        from ripieno.orchestrator.workers.federated_server_settings import check_site_address
+
+        try:
+            _check_fits(spec, prestart)
+        except CannotFit as error:
+            yield Violation(((spec.verb, "workers"), ("resources", "per_worker")), f"{spec.verb}.workers: {error}")
+        except ClusterError as error:
+            yield Violation(((),), str(error))
+        if why := check_site_address(spec):
+            yield Violation((("serve", "address"),), f"serve.address: {why}")
+
+    return iter_violations
+
+
+def require_capacity(spec: Spec, prestart: Prestart) -> Mapping[str, float]:
+    """Return the cluster's total resources, after checking that the run fits.
+
+    Raises:
+        NoPlace: The cluster is unreachable or can never fit the run, or the address for sites cannot be bound.
+    """
+    from ripieno.cluster.launchers import ClusterError
+    from ripieno.orchestrator.workers.federated_server_settings import check_site_address
+
+    if why := check_site_address(spec):
+        raise NoPlace(why)
+    try:
+        return _check_fits(spec, prestart)
+    except ClusterError as error:
+        raise NoPlace(str(error)) from error
+
+
+def _check_fits(spec: Spec, prestart: Prestart) -> Mapping[str, float]:
+    """Check capacity. If a controller placed the run, absent nodes are ignored: the run waits for them."""
+    if spec.of_files:  # merged in this process
+        return {}
+    from ripieno.cluster.launchers import check_fits
+    from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, list_initial_resources
+
+    if prestart.address is not None:
+        prestart.wait()
+    return check_fits(prestart.address, () if NODES_VARIABLE in os.environ else list_initial_resources(spec))

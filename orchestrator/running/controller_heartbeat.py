@@ -1,0 +1,105 @@
+"""Heartbeats from an engine to its controller: they report progress and receive resize and stop orders."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+
+import msgspec
+
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, ControllerUnreachable
+from ripieno.orchestrator.client.errors import Refused
+from ripieno.orchestrator.core.engine_interfaces import Observer
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.progress import Frame, View
+from ripieno.orchestrator.progress.live_view import ProgressUpdate
+from ripieno.orchestrator.running.stop_signal import Stop
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
+from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.workers.worker_launch import Resize, Scaling, request_all_workers
+from ripieno.protos import controller_pb2 as pb
+
+HEARTBEAT_INTERVAL_S = 0.5
+
+
+@contextmanager
+def send_heartbeats(spec: Spec, stop: Stop) -> Iterator[tuple[Scaling, Sequence[Observer], Stop]]:
+    """Send heartbeats during the block. Yield the run's scaling policy, extra observers and stop signal.
+
+    Without a controller, all workers are requested at once and `stop` is passed through.
+    """
+    if (access := os.environ.get(ENGINE_VARIABLE)) is None:
+        yield request_all_workers, (), stop
+        return
+    heartbeat = _Heartbeat(Client(access=access), stop)
+    with View(get_verb(spec).goal(spec), heartbeat.beat, HEARTBEAT_INTERVAL_S) as view:
+        yield heartbeat.scaling, (view, heartbeat), heartbeat
+
+
+class _Heartbeat:
+    """The heartbeat client, which is also a stop signal. If the controller is down, the run keeps its workers."""
+
+    def __init__(self, client: Client, stop: Stop) -> None:
+        self._client, self._stop = client, stop
+        self._stopped, self._callbacks = False, list[Callable[[], None]]()
+        self._run, self._workers = "", 0  # empty until workers are launched
+        self._resize: Resize = lambda workers: None
+        self._metrics_s = 0.0  # run clock at the last metric update
+        self._recorded_s: Callable[[], float] = lambda: inf  # run clock up to which MLflow has the metrics
+
+    def __call__(self) -> bool:
+        return self._stopped or self._stop()
+
+    def notify(self, callback: Callable[[], None]) -> None:
+        self._callbacks.append(callback)
+        self._stop.notify(callback)
+        if self._stopped:
+            callback()
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        if actions.rows or actions.closed:
+            self._metrics_s = batch.now_s
+
+    def scaling(self, started: Started, spec: Spec, resize: Resize) -> None:
+        """Start with the minimum number of workers; the controller decides from then on."""
+        self._run, self._resize = started.parent or started.run, resize
+        if spec.tracking.enabled:
+            state = Path(spec.state).resolve()
+            self._recorded_s = partial(load_recorded_s, state / started.run, spec.tracking_uri(state))
+        resize(spec.section.initial_worker_count)
+        self._workers = spec.section.initial_worker_count  # from here on the heartbeat thread may resize
+
+    def beat(self, frame: Frame, _: Sequence[ProgressUpdate]) -> None:
+        """Send progress to the controller and apply its reply. Called periodically on the view's thread."""
+        if not self._run:
+            return
+        with suppress(ControllerUnreachable, Refused):
+            order = self._client.beat(self._describe_progress(frame))
+            while self._workers and order.workers not in (0, self._workers):
+                self._resize(order.workers)
+                self._workers = order.workers  # report immediately: other runs wait for the freed resources
+                order = self._client.beat(self._describe_progress(frame))
+            if order.stop and not self._stopped:
+                self._stopped = True
+                for callback in self._callbacks:
+                    callback()
+
+    def _describe_progress(self, frame: Frame) -> pb.Progress:
+        return pb.Progress(
+            run=self._run,
+            done=frame.done,
+            total=frame.total,
+            unit=frame.unit,
+            present=frame.ready,
+            workers=self._workers,
+            frame=msgspec.msgpack.encode(frame),
+            doubled_speed=frame.doubled_speed,
+            unrecorded_s=max(0.0, self._metrics_s - self._recorded_s()),
+        )

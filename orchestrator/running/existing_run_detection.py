@@ -1,0 +1,137 @@
+"""Detection of an existing run under a given name. A run exists once its journal has a first record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from shutil import rmtree
+
+from ripieno.cluster.shared_memory import SharedMemoryFull
+from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
+from ripieno.orchestrator.journal.lock import JournalLock
+from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.models.previous_stage_files import resolve_previous
+from ripieno.orchestrator.replay.run_diff import diff_json
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.running.last_run_lookup import resolve_last
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.verbs.registry import get_verb
+
+MAX_KEYS_SHOWN = 5
+"""Maximum number of differing spec keys listed in an error."""
+
+MUTABLE_KEYS = ("state", "resources", "environment", "threads", "behavior")
+"""Spec keys that may differ on resume.
+
+The state folder, resources and environment may change. A resumed run keeps its original thread count, which preserves
+bit-exact results, and its behavior version.
+"""
+
+STARTUP_FILES = frozenset({"spec.json", "spec.json.tmp", "journal", "kept", "snapshots", "values", "resubmission.json"})
+"""Files that a run folder may contain before the first journal record is written."""
+
+
+class FolderOccupied(BadInput):
+    """The path for a new run is occupied by something that is not a run."""
+
+    def __init__(self, run: str, folder: str) -> None:
+        super().__init__(run, folder)
+        self.run, self.folder = run, folder
+
+    def __str__(self) -> str:
+        return f"{self.folder} already exists and is not a run folder. It was not modified; choose another run name."
+
+
+class SpecMismatch(BadInput):
+    """A run of this name exists with a different spec. `differing` lists the keys."""
+
+    def __init__(self, run: str, folder: str, differing: tuple[str, ...]) -> None:
+        super().__init__(run, folder, differing)
+        self.run, self.folder, self.differing = run, folder, differing
+
+    def __str__(self) -> str:
+        named = ", ".join(self.differing[:MAX_KEYS_SHOWN])
+        suffix = f" and {len(self.differing) - MAX_KEYS_SHOWN} more" if len(self.differing) > MAX_KEYS_SHOWN else ""
+        return (
+            f"run {self.run!r} in {self.folder} was started with a different spec: {named}{suffix} changed. Resume it "
+            f"with its original spec (ripieno resume {self.run}), or choose another name."
+        )
+
+
+def find_existing_run(spec: Spec, name: str) -> Path | None:
+    """Return the folder of the run with this name, or None if it has not been started.
+
+    Raises:
+        SpecMismatch: The run was started with a spec that differs in a key outside `MUTABLE_KEYS`.
+        JournalHeld: Another engine is starting the run.
+        JournalDamaged: The journal cannot be read.
+    """
+    files = RunFolder(Path(spec.state).resolve() / name)
+    if not has_started(files):
+        return None
+    stored, requested = (resolve_last(each, before=name) for each in (read_run(files.path).spec, spec))
+    requested = requested if requested.previous == stored.previous else resolve_previous(requested)
+    requested = requested if spec.then else get_verb(spec).resolved(requested)
+    found = diff_json(stored.model_dump(mode="json"), requested.model_dump(mode="json"))
+    keys = tuple(difference.name for difference in found if difference.name.partition(".")[0] not in MUTABLE_KEYS)
+    if keys:
+        raise SpecMismatch(name, str(files.path), keys)
+    return files.path
+
+
+def has_started(files: RunFolder) -> bool:
+    """Return whether the folder holds a run. Delete the remains of one that died before its first record.
+
+    Raises:
+        JournalHeld: Another engine is starting the run.
+        FolderOccupied: The path holds something else.
+        JournalDamaged: The journal cannot be read.
+    """
+    if not files.path.exists():
+        return False
+    if _has_first_record(files):
+        return True
+    names = {path.name for path in files.path.iterdir()} if files.path.is_dir() else {""}
+    if names and (not names <= STARTUP_FILES or names.isdisjoint({"spec.json", "spec.json.tmp"})):
+        raise FolderOccupied(files.run, str(files.path))
+    files.journal.mkdir(exist_ok=True)
+    lock = JournalLock(files.journal)
+    try:
+        if _has_first_record(files):
+            return True
+        rmtree(files.path)
+        return False
+    finally:
+        lock.release()
+
+
+def _has_first_record(files: RunFolder) -> bool:
+    return files.journal.exists() and JournalReader(files.journal, files.run).started() is not None
+
+
+@contextmanager
+def clean_up_failed_start(files: RunFolder) -> Iterator[None]:
+    """Delete the run folder if the block fails before the first journal record is written.
+
+    Out-of-space errors gain a hint that says whether to restart or resume the run.
+
+    Raises:
+        ValueStoreFull: Shared memory is full.
+    """
+    try:
+        yield
+    except BaseException as error:
+        started = True  # never delete a run whose journal is merely unreadable
+        with suppress(JournalDamaged):
+            started = _has_first_record(files)
+        if not started:
+            rmtree(files.path, ignore_errors=True)
+        if isinstance(error, SharedMemoryFull | ValueStoreFull):
+            raise ValueStoreFull(
+                files.run, error.reason if isinstance(error, ValueStoreFull) else str(error), started
+            ) from error
+        if isinstance(error, OSError):
+            error.add_note(describe_recovery(files.run, started))
+        raise

@@ -1,0 +1,181 @@
+"""The final status and outputs of a run, collected as they are produced, and reported to MLflow and to the caller."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from resource import RUSAGE_SELF, getrusage
+from traceback import format_exc
+from typing import Literal
+
+import structlog
+
+from ripieno.orchestrator.running.run_folder_creation import get_model_files
+from ripieno.orchestrator.running.run_storage_handles import OpenRun
+from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.summary.late_result_detection import compute_quantiles
+from ripieno.orchestrator.summary.run_outcome_file import save_outcome
+from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome
+from ripieno.orchestrator.summary.run_statistics import Summary, select_latest_metrics
+from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
+from ripieno.orchestrator.verbs.registry import Results, list_used_splits
+
+TRACKER_TIMEOUT_S = 60.0  # time allowed for logging the model and final metrics
+
+_log = structlog.get_logger()
+
+
+def report_outcome(
+    run: OpenRun, ending: RunEnd, summary: Summary, tracker: Tracker | None, total_memory_bytes: int = 0
+) -> Outcome:
+    """Finish the MLflow run and save the outcome in the run folder."""
+    peak_memory_bytes = getrusage(RUSAGE_SELF).ru_maxrss * 1024
+    recorded = None
+    if tracker is not None:
+        recorded = tracker.finish(_build_final(run, ending, summary, peak_memory_bytes), TRACKER_TIMEOUT_S)
+        if not recorded.complete:
+            _log.warning("tracking_incomplete", message=recorded.message)
+            ending.missing.append(("not recorded", recorded.message))
+    outcome = _build_outcome(run, ending, summary, peak_memory_bytes, recorded)
+    outcome = replace(outcome, total_memory_bytes=total_memory_bytes)
+    save_outcome(outcome)
+    return outcome
+
+
+def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_bytes: int) -> FinalRecord:
+    results = ending.results
+    return FinalRecord(
+        ending.outcome,
+        ending.metrics(summary),
+        get_model_files(run.spec, run.files) if ending.weights_sha256 else None,
+        run.files.results if run.files.results.exists() else None,
+        results.children,
+        run.spec.section.registered_as,
+        results.tags,
+        figures={**compute_run_metrics(summary, peak_memory_bytes), **ending.training_loss(summary)},
+        measured=summary.measured,
+        splits=list_used_splits(run.spec, summary.metrics),
+        parents=tuple(results.parents),
+        divided=results.partition_tags,
+    )
+
+
+def _build_outcome(
+    run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_bytes: int, recorded: TrackingReport | None
+) -> Outcome:
+    goal = run.verb.goal(run.spec)
+    done = summary.metrics.get(goal.metric, 0.0)
+    losses = [("training loss", f"{loss:.4g} in the last round") for loss in ending.training_loss(summary).values()]
+    description = (
+        *ending.results.rows,
+        *_describe_registration(run, ending, recorded),
+        *ending.missing,
+        *_describe_tracking_remark(recorded),
+    )
+    return Outcome(
+        run=run.files.run,
+        folder=run.files.path,
+        outcome=ending.outcome,
+        reason=ending.reason,
+        metrics={**ending.metrics(summary), **ending.training_loss(summary)},
+        rounds=0 if run.spec.searches_objective else summary.rounds,
+        done=done,
+        total=goal.total_at(done) if goal.metric in summary.metrics or ending.outcome != "done" else 0.0,
+        unit=goal.unit,
+        elapsed_s=summary.elapsed_s,
+        goodput=summary.goodput,
+        useful_time=summary.useful_time,
+        speed=summary.speed.metrics,
+        workers=summary.workers if run.spec.has_aggregator else (),
+        faults=summary.faults,
+        peak_memory_bytes=peak_memory_bytes,
+        time_saved=summary.time_saved,
+        weights_sha256=ending.weights_sha256,
+        model_file=(run.files.merged if run.spec.of_files else run.files.model) if ending.weights_sha256 else None,
+        tracking_uri=redact_credentials(run.spec.tracking_uri(run.files.state)) if recorded else "",
+        mlflow_run_id=(recorded.mlflow_run_id or "") if recorded else "",
+        tags=ending.results.tags,
+        rows=(*losses, *description),
+    )
+
+
+def _describe_registration(run: OpenRun, ending: RunEnd, recorded: TrackingReport | None) -> Iterator[tuple[str, str]]:
+    name = run.spec.section.registered_as
+    if name is not None and recorded is not None and ending.weights_sha256:
+        uri = f"models:/{name}" if "@" in name else f"models:/{name}/latest"
+        yield ("registered", uri) if recorded.registered else ("not registered", f"{name}; the reason follows")
+
+
+def _describe_tracking_remark(recorded: TrackingReport | None) -> Iterator[tuple[str, str]]:
+    if recorded is not None and recorded.remark:
+        yield "in MLflow", recorded.remark
+
+
+def compute_run_metrics(summary: Summary, peak_memory_bytes: int) -> dict[str, float]:
+    """Return the run-level metrics. Per-worker metrics are included for up to `MAX_WORKERS_SHOWN` workers."""
+    faults, workers = summary.faults, summary.workers
+    metrics = {
+        "run/goodput": summary.goodput,
+        "run/useful_time": summary.useful_time,
+        "run/elapsed_s": summary.elapsed_s,
+        "run/retried": float(faults.retried),
+        "run/rejected": float(faults.rejected),
+        "run/repeats": float(faults.repeats),
+        "run/workers_left": float(faults.left),
+        "run/workers_replaced": float(faults.replaced),
+        "run/peak_memory_megabytes": peak_memory_bytes / 1e6,
+        **{f"run/{name}": metric for name, metric in summary.speed.metrics.items()},
+    }
+    metrics |= {f"run/failures/{cause.replace(' ', '_')}": float(count) for cause, count in faults.failures.items()}
+    for name, seconds in (
+        ("worker", faults.worker_s),
+        ("aggregator", faults.aggregator_s),
+        ("engine", faults.engine_s),
+    ):
+        if seconds:
+            metrics |= {f"run/failovers/{name}": float(len(seconds)), f"run/failover_{name}_max_s": max(seconds)}
+            metrics[f"run/failover_{name}_p50_s"] = compute_quantiles(seconds)[0]
+    for worker in workers if len(workers) <= MAX_WORKERS_SHOWN else ():
+        metrics[f"run/late/{worker.worker}"] = float(worker.late)
+        metrics[f"run/late_share/{worker.worker}"] = worker.late_share
+        if worker.p50_s is not None:
+            for name in ("p50_s", "p90_s", "p99_s"):
+                metrics[f"run/round_trip_{name}/{worker.worker}"] = getattr(worker, name)
+    return metrics
+
+
+@dataclass(slots=True)
+class RunEnd:
+    """The final status and outputs of a run.
+
+    Attributes:
+        weights_sha256: Hash of the model, once it is saved.
+        final_metrics: Metrics of the saved model.
+        missing: Summary rows (label, reason) for outputs that could not be produced.
+    """
+
+    outcome: Literal["done", "failed", "interrupted"]
+    reason: str = ""
+    weights_sha256: str = ""
+    final_metrics: Mapping[str, float] | None = None
+    results: Results = field(default_factory=Results)
+    missing: list[tuple[str, str]] = field(default_factory=list)
+
+    def metrics(self, summary: Summary) -> Mapping[str, float]:
+        """Return the saved model's metrics, or the latest value of each metric if there is no model."""
+        return select_latest_metrics(summary.metrics) if self.final_metrics is None else self.final_metrics
+
+    def training_loss(self, summary: Summary) -> Mapping[str, float]:
+        """Return the last round's loss, which belongs to earlier weights. Empty if `metrics` already includes it."""
+        return {} if self.final_metrics is None else {n: v for n, v in summary.metrics.items() if n == "loss"}
+
+    @contextmanager
+    def tolerate_failure(self, artifact: str) -> Iterator[None]:
+        """Record an exception from an optional step in `missing` instead of failing the run."""
+        try:
+            yield
+        except Exception as error:
+            # `exc_info` would log locals, including passwords
+            _log.warning("not_written", what=artifact, exception=format_exc())
+            self.missing.append(("not written", f"{artifact}: {type(error).__name__}: {error}"))

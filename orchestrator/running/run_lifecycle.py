@@ -1,0 +1,398 @@
+"""The lifecycle of a single run on real workers, from start or resume to its outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import structlog
+
+from ripieno.cluster.forkserver import ForkServer
+from ripieno.orchestrator.core import Core
+from ripieno.orchestrator.core.engine_interfaces import Observer, Pool, Strategy
+from ripieno.orchestrator.core.event_and_action_types import DEVICE, Actions, EventBatch
+from ripieno.orchestrator.errors import JournalDamaged, RunFailed
+from ripieno.orchestrator.journal.code_version import get_code_version
+from ripieno.orchestrator.journal.file_journal import FileJournal
+from ripieno.orchestrator.journal.records import Ended, Record, Resumed
+from ripieno.orchestrator.models.previous_stage_files import resolve_previous
+from ripieno.orchestrator.replay.journal_replay import ReplayCheck
+from ripieno.orchestrator.replay.stored_run_reader import read_replayable, require_folders, require_records
+from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
+from ripieno.orchestrator.running.callback_runner import CallbackRunner
+from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles
+from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
+from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
+from ripieno.orchestrator.running.final_artifacts import (
+    finish_failed_run,
+    write_model,
+    write_results,
+    write_table,
+    write_timing_results,
+)
+from ripieno.orchestrator.running.final_status_reporting import RunEnd, report_outcome
+from ripieno.orchestrator.running.journal_retention import JournalRetention
+from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
+from ripieno.orchestrator.running.model_writer import ModelWriter
+from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
+from ripieno.orchestrator.running.restore_from_journal import (
+    log_device_change,
+    recompute,
+    recover_optimizer_state,
+    restore_core,
+)
+from ripieno.orchestrator.running.run_folder_creation import (
+    build_start_record,
+    create_run_folder,
+    describe_this_machine,
+    end_journal,
+    format_now,
+    get_done_outcome,
+    get_model_files,
+    name_device,
+)
+from ripieno.orchestrator.running.run_storage_handles import OpenRun, open_run
+from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
+from ripieno.orchestrator.running.streaming_merge_run import merge_files
+from ripieno.orchestrator.running.worker_log_collection import RunOutput
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.shared_sections import Resources
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs, find_root_refs
+from ripieno.orchestrator.tracking import Tracker
+from ripieno.orchestrator.tracking.mlflow_destination import get_destination
+from ripieno.orchestrator.tracking.mlflow_preflight import warn_of_deleted_experiment
+from ripieno.orchestrator.user_code.callback_api import Callback
+from ripieno.orchestrator.user_code.working_folder import use_original_directory
+from ripieno.orchestrator.verbs.registry import Verb, get_verb
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
+from ripieno.trainers import hash_sources, make_deterministic
+
+MIN_INTERVAL_S = 30.0
+MAX_TIME_FRACTION = 0.03
+"""By default, snapshots are at least `MIN_INTERVAL_S` apart and take at most this fraction of the run time."""
+
+AFTER_FAILURE_S = 10.0
+"""Time to wait for a worker that saves a failed run's model. The run may have failed because there is none."""
+
+SLOW_S = 5.0
+"""A snapshot that takes longer is logged."""
+
+_log = structlog.get_logger()
+
+
+TRUNCATED_NOTE = (
+    "the rounds, timings and workers from before the last resume, because `keep_journal: since_snapshot` deleted "
+    "their records"
+)
+
+
+@private_files()
+def start(
+    spec: Spec,
+    *,
+    open_pool: OpenPool,
+    observers: Sequence[Observer] = (),
+    name: str | None = None,
+    stop: Stop | None = None,
+    parent: str = "",
+    fork_server: ForkServer | None = None,
+    gpu: str = "",
+    callbacks: Sequence[Callback] = (),
+) -> Outcome:
+    """Start a run and drive it until it finishes, fails or is stopped.
+
+    Args:
+        name: Run ID; generated if None.
+        parent: See `Started`.
+        fork_server: This host's fork server, used to start the tracker process.
+        callbacks: Called after those that the spec names.
+        gpu: The name of the workers' GPU, if it is known.
+
+    Raises:
+        RunExists: A run of that name exists in the state folder.
+        RunExistsInStorage: A run of that name exists in the spec's storage.
+        OSError: The state folder is not writable, or the storage is not readable.
+        BadInput: An input named by the spec is missing or invalid.
+    """
+    make_deterministic(spec.threads, spec.deterministic)
+    spec = get_verb(spec).resolved(resolve_previous(spec))
+    files = create_run_folder(spec, name)
+    with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
+        started = build_start_record(spec, files.run, parent, gpu)
+        with open_run(files, spec, started, journal) as run:
+            checksums = run.store_inputs()
+            journal.append(started._replace(given=run.values.checksums(checksums)))
+            journal.sync()
+            return _run_to_outcome(
+                run,
+                None if spec.of_files else build_core(spec),
+                RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks),
+            )
+
+
+@private_files()
+def resume(
+    folder: Path,
+    resources: Resources | None = None,
+    *,
+    open_pool: OpenPool,
+    observers: Sequence[Observer] = (),
+    stop: Stop | None = None,
+    fork_server: ForkServer | None = None,
+    callbacks: Sequence[Callback] = (),
+) -> Outcome:
+    """Resume a run from the end of its journal. Return the stored outcome if it is already done.
+
+    A failed run resumes from just before the failure, since the cause may have been fixed.
+
+    Args:
+        resources: New resources; None keeps the original ones.
+
+    Raises:
+        JournalHeld: Another engine is running it.
+        JournalDamaged: Neither a valid snapshot nor a complete journal remains.
+    """
+    recorded = read_replayable(folder)
+    files = RunFolder(recorded.files.path.absolute())
+    require_folders(files)  # report damage before writing anything
+    if (before := load_outcome(files.path)) is None or before.outcome != "done":
+        require_records(recorded)
+    with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
+        started = recorded.started
+        (last,) = journal.records(since=journal.position - 1)
+        if (outcome := get_done_outcome(last, files)) is not None:
+            return outcome
+        with use_original_directory(started):
+            spec = parse_stored(started.spec)
+            warn_of_deleted_experiment(spec)
+            spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
+            make_deterministic(spec.threads, spec.deterministic)
+            with open_run(files, spec, started, journal) as run:
+                return _run_to_outcome(
+                    run, None, RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks)
+                )
+
+
+@dataclass(frozen=True, slots=True)
+class RunHooks:
+    """The caller's hooks into a run: worker pool, observers, stop signal, fork server and callbacks."""
+
+    open_pool: OpenPool
+    observers: Sequence[Observer]
+    stop: Stop
+    fork_server: ForkServer | None
+    callbacks: Sequence[Callback] = ()
+
+
+def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome:
+    """Run until the end, a failure or a stop. If `core` is None, restore it from the journal."""
+    if run.spec.of_files:
+        return _run_file_merge(run, hooks)
+    ending, resumed, session_summary = RunEnd("interrupted"), core is None, Summary()
+    tracker = _start_tracker(run, hooks.fork_server)
+    callbacks = CallbackRunner(run, hooks.callbacks)
+    recording = [tracker] if tracker else []
+    executor = DirectExecutor(run.spec, run.started.paths, run.values)
+    writer = ModelWriter(executor)
+    memory = MemoryMonitor(
+        hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
+    )
+    with memory, RunOutput(run.files), ExitStack() as workers:
+        try:
+            restored, lost = (core, None) if core else restore_core(run, tracker)
+            # the workers of a finished run still describe its model
+            pool = None if restored.finished and not run.spec.task else _open_pool(run, hooks, executor, workers)
+            device = _check_device(run, restored, executor) if resumed else ""
+            if lost is not None:
+                recompute(lost, executor, find_live_refs(restored), "the previous engine")
+            core = restored
+            watching = [*hooks.observers, session_summary, *recording, callbacks, WarningLog(run.verb, core.strategy)]
+            watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
+            if (
+                pool is None
+                or core.finished
+                or _drive_core(run, core, pool, hooks.stop, watching, callbacks, resumed_on=device)
+            ):
+                ending = RunEnd("done")
+                write_model(run, ending, core.strategy, writer)
+                if tracker and (model := get_model_files(run.spec, run.files)):
+                    tracker.trained(model)
+                if run.spec.search is None:  # the results of a search include more models
+                    workers.close()
+                write_table(run, core.strategy)
+                write_results(run, ending, core.strategy, writer)
+                end_journal(run.journal, _build_end_record(run, ending, core))
+                # a later run may continue from these
+                run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
+        except RunFailed as failed:
+            executor.patience_s = AFTER_FAILURE_S
+            ending = finish_failed_run(run, core, failed, writer)
+            if core is not None:  # otherwise the restore failed and the journal is unchanged
+                end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))
+    summary = _summarize_whole_run(run, ending, session_summary) if resumed else session_summary
+    if run.verb.detects_stragglers:
+        with ending.tolerate_failure("the time saved by backup workers"):
+            summary.time_saved = estimate_time_saved(
+                run.spec, summary.timings, {} if core is None else core.strategy.signals
+            )
+    write_timing_results(run, ending, summary)
+    callbacks.report_end(ending, summary, "" if core is None else core.state.stopped_by)
+    return report_outcome(run, ending, summary, tracker, memory.peak_bytes)
+
+
+def _run_file_merge(run: OpenRun, hooks: RunHooks) -> Outcome:
+    """Run a merge of files, which needs no core or workers."""
+    summary, tracker = Summary(), _start_tracker(run, hooks.fork_server)
+    ending, models = merge_files(run, [*hooks.observers, summary, *([tracker] if tracker else [])], hooks.stop)
+    if ending.outcome != "interrupted":
+        end_journal(run.journal, Ended(ending.outcome, ending.reason, ending.weights_sha256, "", models))
+    CallbackRunner(run, hooks.callbacks).report_end(ending, summary)
+    return report_outcome(run, ending, summary, tracker)
+
+
+def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers: ExitStack) -> Pool:
+    """Start the run's workers, which `executor` uses too. They stop when the `workers` stack exits."""
+    pool = workers.enter_context(closing(hooks.open_pool(run.started, run.spec, run.shared)))
+    hooks.stop.notify(pool.interrupt)
+    if isinstance(pool, RemotePool):
+        pool.persist, pool.recover = run.values.persist, partial(recover_optimizer_state, run, executor)
+        executor.pool = pool
+        workers.callback(setattr, executor, "pool", None)
+    return pool
+
+
+def _check_device(run: OpenRun, core: Core, executor: DirectExecutor) -> str:
+    """Return the device of a resumed run's workers, and warn if it has changed."""
+    device = "cpu" if executor.pool is None else name_device(run.spec, "")
+    if device != "cpu" and executor.pool is not None:
+        device = (executor.pool.wait_for_worker(run.spec.times.patience_s) or {}).get(DEVICE, device)
+    if run.spec.task:
+        log_device_change(run, core, device)
+    return device
+
+
+def _drive_core(
+    run: OpenRun,
+    core: Core,
+    pool: Pool,
+    stop: Stop,
+    watching: Sequence[Observer],
+    callbacks: CallbackRunner,
+    *,
+    resumed_on: str,
+) -> bool:
+    """Drive the core. Return True if it finished, or False if it was stopped and snapshotted.
+
+    `resumed_on` is the workers' device if the run is being resumed, and otherwise "".
+    """
+    if resumed_on:
+        sources = hash_sources(run.spec.task)
+        run.journal.append(
+            Resumed(run.journal.fence, describe_this_machine(resumed_on), format_now(), get_code_version(), sources)
+        )
+        reconcile(core, pool)
+    interval = SnapshotInterval(run.spec.times.snapshot_s)
+    with (
+        JournalRetention(run.spec, run.files, run.journal, run.snapshots) as retention,
+        ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
+    ):
+
+        def taken(now_s: float, duration_s: float) -> None:
+            interval.restart(now_s, duration_s)
+            retention.snapshot_taken()
+
+        background = writer.submit if isinstance(pool, RemotePool) else run_now  # other pools' clocks are virtual
+        engine = Engine(
+            core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, taken, background
+        )
+        engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
+        can_end_early = hasattr(core.strategy, "stop")
+
+        def is_stopped() -> bool:
+            return stop() or (not can_end_early and bool(callbacks.stop_request and core.state.stopped_by))
+
+        with freeze_gc():
+            done = engine.run(is_stopped) or engine.finish_gracefully()
+        if done and isinstance(pool, RemotePool):
+            pool.gather(find_root_refs(core))
+        engine.snapshot()
+    return done
+
+
+def _build_end_record(run: OpenRun, ending: RunEnd, core: Core, reason: str = "") -> Ended:
+    models = hash_model_files(run.files) if ending.weights_sha256 else {}
+    return Ended(ending.outcome, reason, ending.weights_sha256, core.state.decisions, models)
+
+
+def _summarize_whole_run(run: OpenRun, ending: RunEnd, session_summary: Summary) -> Summary:
+    """Summarize the whole run from its journal, including the part that earlier engines ran."""
+    try:
+        return summarize_journal(run.spec, run.journal.records())
+    except JournalDamaged:
+        if run.spec.keep_journal == "all":
+            raise
+        ending.missing.append(("not counted", TRUNCATED_NOTE))
+        return session_summary
+
+
+def _start_tracker(run: OpenRun, fork_server: ForkServer | None) -> Tracker | None:
+    if not run.spec.tracking.enabled:
+        return None
+    destination = get_destination(run.spec, run.files, run.started)
+    return Tracker.start(run.started, run.files.path, destination, fork_server)
+
+
+def summarize_journal(spec: Spec, records: Iterable[Record]) -> Summary:
+    """Replay a whole journal into a summary. Cost: about 50 µs per result, plus repeating each decision."""
+    summary = Summary()
+    ReplayCheck(build_core(spec), [summary], summary.failovers.observe_record).run(records)
+    return summary
+
+
+class SnapshotInterval:
+    """The time from the end of one snapshot to the start of the next, on the run clock.
+
+    Args:
+        interval_s: `times.snapshot_s`. If None, it is derived from the duration of the last snapshot.
+    """
+
+    def __init__(self, interval_s: float | None) -> None:
+        self._interval_s = interval_s
+        self._due_s = interval_s or MIN_INTERVAL_S
+
+    def is_due(self, batch: EventBatch) -> bool:
+        return batch.now_s >= self._due_s
+
+    def restart(self, now_s: float, duration_s: float) -> None:
+        """Schedule the next snapshot after one that ended at `now_s` and took `duration_s`."""
+        interval_s = self._interval_s or max(MIN_INTERVAL_S, duration_s / MAX_TIME_FRACTION)
+        self._due_s = now_s + interval_s
+        if duration_s > SLOW_S:
+            _log.info("snapshot_written", took_s=round(duration_s, 1), next_in_s=round(interval_s))
+
+
+class WarningLog:
+    """An observer that logs each new warning of the strategy once."""
+
+    def __init__(self, verb: Verb, strategy: Strategy) -> None:
+        self._verb, self._strategy = verb, strategy
+        self._logged = set(verb.warnings(strategy))
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        for warning in self._verb.warnings(self._strategy):
+            if warning not in self._logged:
+                self._logged.add(warning)
+                _log.warning("training_warning", message=warning)

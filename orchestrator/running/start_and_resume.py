@@ -1,0 +1,139 @@
+"""Entry points that start or resume a run or a chain of runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Protocol, TypeAlias
+
+from ripieno.orchestrator.core.engine_interfaces import Observer
+from ripieno.orchestrator.environment.environment_activation import activate_environment
+from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check, require_capacity
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.running import run_lifecycle
+from ripieno.orchestrator.running.command_worker_launch import describe_command_members
+from ripieno.orchestrator.running.controller_heartbeat import send_heartbeats
+from ripieno.orchestrator.running.existing_run_detection import has_started
+from ripieno.orchestrator.running.legacy_run_resume import name_successor, plan_remainder
+from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
+from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
+from ripieno.orchestrator.user_code.callback_api import Callback
+from ripieno.orchestrator.workers.python_hash_seed import ensure_hash_seed
+from ripieno.orchestrator.workers.ray_prestart import Prestart
+from ripieno.orchestrator.workers.worker_launch import make_ray_pool_opener
+
+Runner: TypeAlias = Callable[[Sequence[Observer], Stop], Outcome]
+"""A callable that executes a run with the given observers and stop signal."""
+
+
+class RunWrapper(Protocol):
+    """A wrapper that executes one run and displays its progress. Called once per stage of a chain."""
+
+    def __call__(self, spec: Spec, runner: Runner) -> Outcome: ...
+
+
+def run_unobserved(spec: Spec, runner: Runner) -> Outcome:
+    """Execute a run without observers or a stop signal."""
+    return runner((), NeverStop())
+
+
+def launch_run(
+    spec: Spec,
+    prestart: Prestart,
+    *,
+    name: str | None = None,
+    watch: RunWrapper = run_unobserved,
+    callbacks: Sequence[Callback] = (),
+) -> Outcome:
+    """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `lifecycle.start`."""
+    prestart.begin(spec)
+    require_experiment(spec)
+    engine = _Launcher(prestart, watch, callbacks)
+    if spec.then:
+        return run_chain(spec, do=engine.run_stage, name=name, fork_server=prestart.fork_server)
+    return engine.start(spec, name)
+
+
+def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_unobserved) -> Outcome:
+    """Resume a run or chain with the resources in its spec. Return the stored outcome if it is already done.
+
+    Cluster capacity is checked again, because the cluster may have changed. May re-execute this process; see
+    `ensure_hash_seed`.
+
+    Raises:
+        NoPlace: The cluster cannot hold the run. See also `lifecycle.resume`.
+    """
+    if run.journal.is_first_release():
+        return _continue_first_release(run, prestart, watch)
+    ensure_hash_seed(run.started.hash_seed)
+    folder, before = run.files.path, load_outcome(run.files.path)
+    if before is None or before.outcome != "done":
+        activate_environment(run.spec, run.files.state, Path(run.started.folder))
+        prestart.begin(run.spec)
+    require_capacity(run.spec, prestart)
+    engine = _Launcher(prestart, watch)
+    if run.spec.then:
+        return resume_chain(folder, run.spec.resources, do=engine.run_stage, fork_server=prestart.fork_server)
+    return engine.resume(run.spec, folder)
+
+
+def _continue_first_release(run: RecordedRun, prestart: Prestart, watch: RunWrapper) -> Outcome:
+    """Finish a run of release 06598dc as a new run, or resume that new run if it exists."""
+    outcome = load_outcome(run.files.path)
+    if outcome is not None and outcome.outcome == "done":
+        return watch(run.spec, lambda observers, stop: outcome)
+    successor = RunFolder(run.files.path.with_name(name_successor(run.files.run)))
+    if has_started(successor):
+        continued = read_run(successor.path)
+        spec = continued.spec.model_copy(update={"resources": run.spec.resources})
+        return resume_run(continued._replace(spec=spec), prestart, watch=watch)
+    return launch_run(
+        check(plan_remainder(run), (), make_capacity_check(prestart), cluster=prestart),
+        prestart,
+        name=successor.run,
+        watch=watch,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Launcher:
+    """Starts and resumes single runs under a `RunWrapper`."""
+
+    prestart: Prestart
+    watch: RunWrapper
+    callbacks: Sequence[Callback] = ()
+
+    def run_stage(self, spec: Spec, run: str, parent: str) -> Outcome:
+        """Start or resume one stage of a chain; implements `StageRunner`."""
+        files = RunFolder(Path(spec.state).resolve() / run)
+        return self.resume(spec, files.path) if has_started(files) else self.start(spec, run, parent)
+
+    def start(self, spec: Spec, name: str | None, parent: str = "") -> Outcome:
+        return self._run_observed(
+            spec, partial(run_lifecycle.start, spec, name=name, parent=parent, gpu=self.prestart.gpu)
+        )
+
+    def resume(self, spec: Spec, folder: Path) -> Outcome:
+        return self._run_observed(spec, partial(run_lifecycle.resume, folder, spec.resources))
+
+    def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
+        def go(observers: Sequence[Observer], stop: Stop) -> Outcome:
+            with send_heartbeats(spec, stop) as (scaling, heartbeat, stop_signal):
+                describe = partial(describe_command_members, stopped=stop_signal) if spec.command else None
+                return execute(
+                    open_pool=make_ray_pool_opener(self.prestart, scaling, stop_signal, describe),
+                    observers=[*observers, *heartbeat],
+                    stop=stop_signal,
+                    callbacks=self.callbacks,
+                    fork_server=self.prestart.fork_server,
+                )
+
+        return self.watch(spec, go)

@@ -1,0 +1,291 @@
+"""`goodput`: each GPU goes to the job with the highest measured speed-up from it, favoring short jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain, compress
+from typing import Annotated, Literal, NamedTuple, TypeAlias
+
+import numpy as np
+from msgspec import Meta
+from numpy.typing import NDArray
+
+from ripieno.orchestrator.scheduling.fair_share import Precedence
+from ripieno.orchestrator.scheduling.free_gpu_allocation import FreeGpus
+from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, State
+
+HORIZON_S = 300.0  # time within which a resize must pay off
+FRESH_S = 3600.0  # a rigid job is not preempted for this long after it starts
+YOUNG_GPU_S = 300.0
+UNKNOWN = (np.nan,)  # speed at the smallest size
+
+Flags: TypeAlias = NDArray[np.bool_]
+Rank: TypeAlias = Literal["left", "served"]
+
+Floats = NDArray[np.float64]
+Ints = NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True)
+class Goodput:
+    """Gives each GPU to the job that it speeds up most, favoring short jobs.
+
+    Maximizes Σ wᵢ·sᵢ(gᵢ) over the GPU counts gᵢ, where s is the speed-up over one GPU, with one sort of the concave
+    envelopes. w = √(fraction of jobs with at least as much work left), or (GPU-seconds served + YOUNG_GPU_S)^-¼ when
+    ranking by service. Unmeasured jobs, and jobs that have waited longer than `patience_h`, go first at their smallest
+    size. A rigid job runs for at least FRESH_S after it starts.
+    Source: our own rule, evaluated on the workload of Qiao et al. 2021, OSDI (Pollux); for the ranking, Berg et al.
+        2020 (heSRPT).
+    Cost: 0.03 s for 10,000 jobs on 10,000 GPUs.
+    """
+
+    by: Annotated[
+        Rank,
+        Meta(
+            description="which jobs get priority. `left` favors jobs with the least remaining work, and "
+            "`served` favors jobs that have used the least GPU time"
+        ),
+    ] = "left"
+    patience_h: Annotated[
+        float,
+        Meta(
+            gt=0,
+            le=10_000,
+            description="hours that a job may wait without a GPU before it moves to the front of the queue",
+        ),
+    ] = 4.0
+
+    def place(self, state: State) -> Mapping[str, Gpus]:
+        if not state.jobs:
+            return {}
+        offers, rights = _JobArrays.from_jobs(state.jobs), Precedence(state)
+        protected = offers.protected & (offers.held > 0)
+        since_s = state.now_s - offers.since_s
+        fresh = offers.rigid & (offers.held > 0) & (since_s < FRESH_S)
+        overdue = (offers.held == 0) & (since_s > 3600 * self.patience_h)
+        urgent, guaranteed = protected | offers.unknown | fresh | overdue, protected | overdue
+        values = self._compute_values(state, offers)
+        steps = compute_allocation_steps(offers.sizes, values, urgent, guaranteed, rights.groups, state.gpus)
+        kept = protected[steps.job] & (steps.size == steps.gpus)
+        granted = steps.select(rights.order(steps.job, steps.gpus, kept))
+        placed, free = place_on_nodes(state, _grant_steps(state, granted), offers.held)
+        _assign_leftovers(state, steps, placed, free)
+        return placed
+
+    def _compute_values(self, state: State, offers: _JobArrays) -> Floats:
+        """Return the value of each size: the job's weight times its speed-up, discounted by the cost of resizing."""
+        with np.errstate(invalid="ignore", divide="ignore"):
+            lasts_s = np.minimum(offers.left / offers.speeds, HORIZON_S)
+            moves = (offers.held > 0) & (offers.sizes != offers.held)
+            discount = lasts_s / (lasts_s + state.change_s)
+            np.putmask(discount, ~moves, 1.0)
+            values = self._compute_weights(state.jobs, offers) * (discount * offers.speeds / offers.single_speed)
+        values[0, offers.unknown] = 0.0
+        np.putmask(values, np.isnan(values), -np.inf)
+        return values
+
+    def _compute_weights(self, jobs: Sequence[Job], offers: _JobArrays) -> Floats:
+        if self.by == "served":
+            return np.asarray((np.array([job.served_gpu_s for job in jobs]) + YOUNG_GPU_S) ** -0.25)
+        work = np.where(offers.unknown, 0.0, offers.left / offers.single_speed)  # GPU-seconds
+        return np.asarray(np.sqrt(1 - np.searchsorted(np.sort(work), work, "left") / len(work)))
+
+
+@dataclass(frozen=True, slots=True)
+class _JobArrays:
+    """Jobs as arrays.
+
+    Attributes:
+        sizes, speeds: [max sizes, jobs], padded with 0 and NaN.
+        single_speed: Speed on one GPU.
+        since_s: Time of the last allocation change, or of arrival.
+    """
+
+    sizes: Floats
+    speeds: Floats
+    single_speed: Floats
+    unknown: Flags
+    left: Floats
+    held: Floats
+    since_s: Floats
+    rigid: Flags
+    protected: Flags
+
+    @classmethod
+    def from_jobs(cls, jobs: Sequence[Job]) -> _JobArrays:
+        kinds: dict[tuple[int, ...], int] = {}  # few entries: most jobs have the same sizes
+        kind = [kinds.setdefault(tuple(job.sizes if job.speeds else job.sizes[:1]), len(kinds)) for job in jobs]
+        sizes = _pad_columns([*kinds], padding=0.0)[:, kind]
+        speeds = _pad_columns([job.speeds or UNKNOWN for job in jobs], padding=np.nan)
+        return cls(
+            sizes,
+            speeds,
+            speeds[0] / sizes[0],
+            np.isnan(speeds[0]),
+            np.array([job.left for job in jobs], dtype=float),
+            np.array([sum(job.held.values()) if job.held else 0 for job in jobs], dtype=float),
+            np.array([job.arrived_s if job.changed_s is None else job.changed_s for job in jobs], dtype=float),
+            np.asarray((sizes[1:] == 0).all(axis=0)),
+            np.array([job.keeps for job in jobs]),
+        )
+
+
+def _pad_columns(rows: Sequence[Sequence[float]], padding: float) -> Floats:
+    """Pad rows and transpose them to [longest row, rows]."""
+    counts = np.fromiter(map(len, rows), int, len(rows))
+    valid = np.arange(counts.max()) < counts[:, None]
+    table = np.full(valid.shape, padding)
+    table[valid] = np.fromiter(chain.from_iterable(rows), float, counts.sum())
+    return np.ascontiguousarray(table.T)
+
+
+def _grant_steps(state: State, steps: AllocationSteps) -> Ints:
+    """Grant steps in order until no GPUs are left, and return each job's size.
+
+    A job whose step does not fit takes what it can use of the remainder and gets no further step.
+    """
+    fit = int(np.searchsorted(np.cumsum(steps.gpus), state.gpus, "right"))
+    sizes = np.zeros(len(state.jobs), dtype=np.int64)
+    np.maximum.at(sizes, steps.job[:fit], steps.size[:fit])
+    left, missed = state.gpus - int(steps.gpus[:fit].sum()), set[int]()
+    for gpus, job, size in zip(*(column[fit:].data for column in steps[1:]), strict=True):
+        if not left:
+            break
+        if gpus <= left and job not in missed:
+            sizes[job] = size
+            left -= gpus
+        elif job not in missed:
+            missed.add(job)
+            current = int(sizes[job])
+            sizes[job] = max(
+                (size for size in state.jobs[job].sizes if current < size <= current + left), default=current
+            )
+            left -= sizes[job] - current
+    return sizes
+
+
+def _assign_leftovers(state: State, steps: AllocationSteps, placed: dict[str, Gpus], free_gpus: FreeGpus) -> None:
+    """Give leftover GPUs to elastic jobs that would have none, at their smallest size."""
+    for number in steps.job[steps.size == steps.gpus].data:  # in order of first steps
+        if not free_gpus.gpus:
+            return
+        job = state.jobs[number]
+        if job.id not in placed and not job.rigid and (gpus := free_gpus.allocate_packed(job.sizes[0])):
+            placed[job.id] = gpus
+
+
+class AllocationSteps(NamedTuple):
+    """Allocation steps, one per row: value per GPU, GPUs added, job index and the job's resulting size."""
+
+    gain: Floats
+    gpus: Ints
+    job: Ints
+    size: Ints
+
+    def select(self, rows: Ints) -> AllocationSteps:
+        return AllocationSteps(self.gain[rows], self.gpus[rows], self.job[rows], self.size[rows])
+
+
+def compute_allocation_steps(
+    sizes: Floats, values: Floats, urgent: NDArray[np.bool_], protected: NDArray[np.bool_], groups: Ints, gpus: int
+) -> AllocationSteps:
+    """Compute the steps of each job's least concave majorant from (0, 0), so that a dip between sizes blocks no job.
+
+    Args:
+        sizes: float64 [max sizes, jobs], ascending and padded with 0.
+        values: Value of each size; -inf if it is unavailable.
+        urgent: Jobs whose first step precedes all others.
+        protected: Urgent jobs whose first step must be their smallest size.
+        groups: Group of each job. Within a group, only value decides.
+        gpus: Cluster size. Steps that can never be granted are omitted.
+    Returns:
+        Steps by descending value. Ties go to first steps, then to the earlier job.
+    """
+    jobs, cutoff, budget = np.arange(sizes.shape[1]), np.zeros(sizes.shape[1]), gpus + sizes.max()
+    size, value = np.zeros(len(jobs)), np.zeros(len(jobs))  # size and value that each job has reached
+    found: list[tuple[Floats, Floats, Ints, Floats]] = []
+    while sizes.size:
+        extra = sizes - size
+        with np.errstate(invalid="ignore", divide="ignore"):
+            slopes = (values - value) / extra
+        np.putmask(slopes, extra <= 0, -np.inf)
+        best = slopes.argmax(axis=0)
+        if not found:
+            best[protected] = 0
+        gain = slopes[best, np.arange(len(jobs))]
+        if not found:
+            gain[urgent] = np.inf
+        selected = np.flatnonzero((gain > 0) & (gain >= cutoff[jobs]))
+        jobs, best, gain = jobs[selected], best[selected], gain[selected]
+        sizes, values = sizes.take(selected, axis=1), values.take(selected, axis=1)
+        reached = sizes[best, np.arange(len(jobs))]
+        found.append((gain, reached - size[selected], jobs, reached))
+        size, value = reached, values[best, np.arange(len(jobs))]
+        if len(found) == 1:
+            for group in np.flatnonzero(np.bincount(groups[jobs], found[0][1]) >= budget):
+                in_group = groups[jobs] == group
+                cutoff[groups == group] = _find_cutoff_value(gain[in_group], found[0][1][in_group], budget)
+        sizes, values = sizes[1:], values[1:]  # every job is past its smallest size
+    gain, extra, jobs, reached = (np.concatenate(column) for column in zip(*found, strict=True))
+    return AllocationSteps(gain, extra.astype(np.int64), jobs, reached.astype(np.int64)).select(
+        _argsort_descending(gain)
+    )
+
+
+def _argsort_descending(values: Floats) -> Ints:
+    """Argsort in descending order. Equal to a stable sort but three times faster, by fixing the few ties afterward."""
+    order = np.argsort(-values)
+    follows = np.append(False, values[order][1:] == values[order][:-1])
+    equals = np.flatnonzero(follows | np.append(follows[1:], False))
+    order[equals] = order[equals][np.lexsort((order[equals], np.cumsum(~follows)[equals]))]
+    return order
+
+
+def _find_cutoff_value(values: Floats, gpus: Floats, budget: float) -> float:
+    """Return the value below which no step can be granted, judging by first steps. Later steps only raise it."""
+    order = np.argsort(-values)
+    last = values[order[np.searchsorted(np.cumsum(gpus[order]), budget)]]
+    return float(last) if np.isfinite(last) else 0.0
+
+
+def place_on_nodes(state: State, sizes: Ints, current: NDArray[np.float64]) -> tuple[dict[str, Gpus], FreeGpus]:
+    """Place each job at its new size, given the GPU counts `current` now. Return the placement and the free GPUs.
+
+    A job that keeps its size stays where it is. Multi-node jobs take empty nodes, so that no two share one; smaller
+    jobs use best fit. If there are too few empty nodes, the nodes least used by small jobs are cleared. A job that
+    still does not fit shrinks or, if it is rigid, is spread over nodes.
+    """
+    node_size, unchanged = state.gpus_per_node, (sizes > 0) & (sizes == current)
+    placed = {job.id: job.held for job in compress(state.jobs, unchanged)}
+    free = FreeGpus(state, placed.values())
+    new = np.flatnonzero((sizes > 0) & ~unchanged)
+    missing = int((-(-sizes[new] // node_size))[sizes[new] >= node_size].sum()) - free.empty_nodes
+    if missing > 0:
+        new = np.append(new, _clear_nodes(state, sizes, unchanged, placed, free, missing))
+    for number in new[np.lexsort((new, -sizes[new]))].tolist():
+        job, size = state.jobs[number], int(sizes[number])
+        gpus = free.allocate_packed(size)
+        if gpus is None and not job.rigid:
+            smaller = (free.allocate_packed(offered) for offered in reversed(job.sizes) if offered < size)
+            gpus = next(filter(None, smaller), None)
+        if gpus is None and job.rigid:
+            gpus = free.spread(size)
+        if gpus is not None:
+            placed[job.id] = gpus
+    return placed, free
+
+
+def _clear_nodes(
+    state: State, sizes: Ints, unchanged: NDArray[np.bool_], placed: dict[str, Gpus], free_gpus: FreeGpus, missing: int
+) -> Ints:
+    """Evict the small jobs from `missing` nodes and return their indices."""
+    node_size = state.gpus_per_node
+    whole = {node for job in compress(state.jobs, unchanged & (sizes >= node_size)) for node in job.held}
+    shared = (node for node, free in enumerate(free_gpus.free) if free < node_size and node not in whole)
+    cleared = set(sorted(shared, key=lambda node: (-free_gpus.free[node], node))[:missing])
+    small = np.flatnonzero(unchanged & (sizes < node_size)).tolist()
+    evicted = [number for number in small if not cleared.isdisjoint(state.jobs[number].held)]
+    for job in (state.jobs[number] for number in evicted):
+        free_gpus.release(placed.pop(job.id))
+    return np.array(evicted, dtype=np.int64)

@@ -1,0 +1,54 @@
+"""Targets and limits for a model's parameters, FLOPs and latency in an AutoHAS search."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from heapq import nlargest
+
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.searching.autohas_policy import Cell, Policy
+from ripieno.orchestrator.searching.autohas_policy_metrics import find_most_likely
+
+MAX_REMEMBERED = 200  # configurations within the limits that are remembered, besides as many as there are finalists
+
+
+@dataclass(frozen=True, slots=True)
+class ModelCosts:
+    """The wanted costs of the model.
+
+    Attributes:
+        targets: Positive costs, by name.
+        weight: Reward penalty for missing a target by 100%.
+        limit: The targets are upper limits: a cheaper model has no penalty, and no finalist exceeds them.
+    """
+
+    targets: Mapping[str, float] = field(default_factory=dict)
+    weight: float = 0.0
+    limit: bool = False
+
+    def penalize(self, reward: float, metrics: Mapping[str, float]) -> float:
+        """Return the reward less the penalty for the costs in `metrics`."""
+        for name, target in self.targets.items():
+            excess = metrics[name] / target - 1
+            reward -= self.weight * (max(excess, 0.0) if self.limit else abs(excess))
+        return reward
+
+    def remember(self, within: list[Cell], cell: Cell, metrics: Mapping[str, float], policy: Policy, top: int) -> None:
+        """Add a scored configuration to `within` if it keeps the limits. The least probable ones are dropped."""
+        if self.limit and cell not in within and all(metrics[name] <= limit for name, limit in self.targets.items()):
+            within.append(cell)
+            if len(within) > 2 * (MAX_REMEMBERED + top):
+                within[:] = nlargest(MAX_REMEMBERED + top, within, key=policy.log_probability)
+
+    def list_finalists(self, within: list[Cell], policy: Policy, top: int) -> list[Cell]:
+        """Return the `top` most probable configurations, with limits only among `within`. Raises RunFailed."""
+        if not self.limit:
+            return [likely.cell for likely in find_most_likely(policy, top)]
+        if not within:
+            limits = " and ".join(f"{limit:,g} {name}" for name, limit in self.targets.items())
+            raise RunFailed(
+                f"no scored configuration has at most {limits}. Raise the limit or the weight in "
+                "search.method.autohas.cost, or add smaller models to search.space"
+            )
+        return nlargest(top, within, key=policy.log_probability)

@@ -1,0 +1,247 @@
+"""Search spaces: parameters, their ranges and their conditions.
+
+A parameter name is a dotted path into a trial's settings, such as `model.width`, `optimizer.lr` or `batch_size`, so one
+space covers architecture and training hyperparameters. A configuration maps the active names to values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import exp, floor, inf, log, prod
+from random import Random
+from typing import Any, TypeAlias
+
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space_constraints import satisfies
+
+Config: TypeAlias = Mapping[str, Json]
+"""Values of the active parameters by name, in declaration order."""
+
+
+def _locate(value: float, low: float, high: float) -> float:
+    """Return the position of `value` between `low` and `high`, which may be equal after rounding."""
+    return 0.5 if low == high else (value - low) / (high - low)
+
+
+@dataclass(frozen=True, slots=True)
+class Float:
+    """A real-valued range.
+
+    Args:
+        low: Lower bound, inclusive.
+        high: Upper bound, inclusive.
+        log: Sample uniformly on a log scale. Requires low > 0.
+    """
+
+    low: float
+    high: float
+    log: bool = False
+
+    def at(self, place: float) -> float:
+        """Return the value at position `place` in [0, 1], where 0 is `low` and 1 is `high`."""
+        if place <= 0 or place >= 1:
+            return self.low if place <= 0 else self.high
+        if self.log:
+            value = exp(log(self.low) + place * (log(self.high) - log(self.low)))
+        else:
+            value = self.low + place * (self.high - self.low)
+        return min(max(value, self.low), self.high)
+
+    def place(self, value: Any) -> float:
+        """Return the position of `value` in [0, 1]; the inverse of `at`, up to rounding."""
+        scale = log if self.log else float
+        return _locate(scale(value), scale(self.low), scale(self.high))
+
+    def __contains__(self, value: object) -> bool:
+        return isinstance(value, int | float) and not isinstance(value, bool) and self.low <= value <= self.high
+
+
+@dataclass(frozen=True, slots=True)
+class Int:
+    """An integer range.
+
+    Args:
+        low: Lower bound, inclusive.
+        high: Upper bound, inclusive.
+        log: Sample uniformly on a log scale. Requires low >= 1.
+    """
+
+    low: int
+    high: int
+    log: bool = False
+
+    def at(self, place: float) -> int:
+        """Return the value at position `place` in [0, 1]. Values get equal intervals (in log space if `log`)."""
+        if self.log:
+            ends = log(self.low - 0.5), log(self.high + 0.5)
+            value = round(exp(ends[0] + place * (ends[1] - ends[0])))
+        else:
+            value = self.low + floor(place * (self.high - self.low + 1))
+        return min(max(value, self.low), self.high)
+
+    def place(self, value: Any) -> float:
+        """Return the middle of the interval of [0, 1] that maps to `value`."""
+        if self.log:
+            return _locate(log(value), log(self.low - 0.5), log(self.high + 0.5))
+        return float((value - self.low + 0.5) / (self.high - self.low + 1))
+
+    def __contains__(self, value: object) -> bool:
+        return isinstance(value, int) and not isinstance(value, bool) and self.low <= value <= self.high
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """One option of a `Choice`.
+
+    Args:
+        value: Any JSON value.
+        then: Conditional parameters, active only if this option is chosen.
+    """
+
+    value: Json
+    then: tuple[Parameter, ...] = ()
+
+    def is_(self, value: object) -> bool:
+        """Return True if `value` equals this option's value and has the same type (True is not 1)."""
+        return type(self.value) is type(value) and self.value == value
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """A categorical parameter.
+
+    Args:
+        options: One or more distinct options.
+    """
+
+    options: tuple[Option, ...]
+
+    @classmethod
+    def of(cls, *values: Json) -> Choice:
+        """Create a choice without conditional parameters.
+
+        Args:
+            values: One or more distinct JSON values.
+        Returns:
+            The choice.
+        """
+        return cls(tuple(Option(value) for value in values))
+
+    def at(self, place: float) -> Json:
+        """Return the value at position `place` in [0, 1]. Options get equal intervals."""
+        return self.options[min(floor(place * len(self.options)), len(self.options) - 1)].value
+
+    def place(self, value: object) -> float:
+        """Return the middle of the interval of [0, 1] that maps to `value`.
+
+        Raises:
+            ValueError: `value` is not an option.
+        """
+        return (self.index(value) + 0.5) / len(self.options)
+
+    def index(self, value: object) -> int:
+        """Return the index of the option with this value.
+
+        Raises:
+            ValueError: `value` is not an option.
+        """
+        for number, option in enumerate(self.options):
+            if option.is_(value):
+                return number
+        raise ValueError(f"{value!r} is not one of the options")
+
+    def __contains__(self, value: object) -> bool:
+        return any(option.is_(value) for option in self.options)
+
+
+Domain: TypeAlias = Float | Int | Choice
+
+
+@dataclass(frozen=True, slots=True)
+class Parameter:
+    """A named range or choice."""
+
+    name: str
+    domain: Domain
+
+
+@dataclass(frozen=True, slots=True)
+class Space:
+    """A search space; `read_space` builds one from a declaration.
+
+    Attributes:
+        parameters: In declaration order. A name may repeat under different options of one choice.
+        constraints: Expressions that a configuration must satisfy. Samples may violate them.
+        legacy_constraints: Evaluate them as behavior version 1 did; see `satisfies`.
+    """
+
+    parameters: tuple[Parameter, ...]
+    constraints: tuple[str, ...] = ()
+    legacy_constraints: bool = False
+
+    def sample(self, random: Random) -> Config:
+        """Sample each parameter independently and uniformly."""
+        return self.complete({}, random)
+
+    def complete(self, config: Config, random: Random) -> Config:
+        """Keep the active, in-range values of `config` and sample the other active parameters."""
+        whole: dict[str, Json] = {}
+        _fill(self.parameters, config, random, whole)
+        return whole
+
+    def allows(self, config: Config) -> bool:
+        """Return True if the configuration satisfies all constraints."""
+        return all(satisfies(text, config, legacy=self.legacy_constraints) for text in self.constraints)
+
+    @property
+    def size(self) -> float:
+        """Number of distinct configurations; inf if there is a real-valued range."""
+        return _count_configs(self.parameters)
+
+    def active(self, config: Config) -> Iterator[Parameter]:
+        """Yield the parameters that are active in a configuration."""
+        yield from _iterate_active(self.parameters, config)
+
+    def __contains__(self, config: object) -> bool:
+        """Return True if `config` has exactly its active parameters, all in range, and is feasible."""
+        if not isinstance(config, Mapping):
+            return False
+        try:
+            active = {parameter.name: parameter.domain for parameter in self.active(config)}
+        except (KeyError, ValueError):
+            return False
+        return (
+            active.keys() == config.keys()
+            and all(config[name] in domain for name, domain in active.items())
+            and self.allows(config)
+        )
+
+
+def _count_configs(parameters: Sequence[Parameter]) -> float:
+    return prod((_count_values(parameter.domain) for parameter in parameters), start=1.0)
+
+
+def _count_values(domain: Domain) -> float:
+    """Count a domain's values, including the combinations of its conditional parameters."""
+    if isinstance(domain, Choice):
+        return sum(_count_configs(option.then) for option in domain.options)
+    if domain.low == domain.high:
+        return 1
+    return inf if isinstance(domain, Float) else domain.high - domain.low + 1
+
+
+def _fill(parameters: Sequence[Parameter], partial: Config, random: Random, whole: dict[str, Json]) -> None:
+    for parameter in parameters:
+        name, domain = parameter.name, parameter.domain
+        whole[name] = partial[name] if name in partial and partial[name] in domain else domain.at(random.random())
+        if isinstance(domain, Choice):
+            _fill(domain.options[domain.index(whole[name])].then, partial, random, whole)
+
+
+def _iterate_active(parameters: Sequence[Parameter], config: Config) -> Iterator[Parameter]:
+    for parameter in parameters:
+        yield parameter
+        if isinstance(parameter.domain, Choice):
+            chosen = parameter.domain.options[parameter.domain.index(config[parameter.name])]
+            yield from _iterate_active(chosen.then, config)

@@ -1,0 +1,65 @@
+"""Base class of searchers without early stopping, which differ only in their sampler."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals, Sampler
+from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment, TrialRecord
+from ripieno.orchestrator.searching.trial_score import WORST
+
+
+class State(Struct):
+    """Searcher state. `scores` has None for running trials; `others` holds the scores of additional objectives."""
+
+    configs: Configs = []
+    scores: list[float | None] = []
+    others: dict[int, tuple[float, ...]] = {}
+    running: int = 0
+
+
+class FullBudgetSearcher:
+    """A `Searcher` that trains every trial for the full budget. Diverged and failed trials count as the worst."""
+
+    def __init__(self, scope: Scope, draw: Sampler, *, model_based: bool = True) -> None:
+        """Use the sampler `draw`, which receives the history only if `model_based` is set."""
+        self._scope, self._model_based = scope, model_based
+        self._proposals = Proposals(scope, draw)
+        self.state = State()
+
+    def next(self) -> Segment | None:
+        state = self.state
+        history = self._list_history() if self._model_based else ()
+        if (trial := self._proposals.next(state.configs, history)) is None:
+            return None
+        state.scores.append(None)
+        state.running += 1
+        return Segment(trial, state.configs[trial], self._scope.epochs)
+
+    def told(self, trial: int, score: float, *others: float) -> None:
+        """Record a score. Only searchers of this class receive `others`, the scores of additional objectives."""
+        self.state.scores[trial] = score
+        if others:
+            self.state.others[trial] = others
+        self.state.running -= 1
+
+    def failed(self, trial: int) -> None:
+        self.told(trial, WORST)
+
+    @property
+    def epochs(self) -> float:
+        return self._proposals.trials * self._scope.epochs
+
+    @property
+    def finished(self) -> bool:
+        return not self.state.running and len(self.state.configs) == self._proposals.trials
+
+    def needed(self) -> Iterable[Checkpoint]:
+        return ()
+
+    def _list_history(self) -> list[TrialRecord]:
+        state = self.state
+        trials = zip(state.configs, state.scores, strict=True)
+        return [TrialRecord(config, score, state.others.get(trial, ())) for trial, (config, score) in enumerate(trials)]

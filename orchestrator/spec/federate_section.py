@@ -1,0 +1,449 @@
+"""The `federate` section: federated learning."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Annotated, Any, Literal, TypeAlias
+
+from pydantic import BeforeValidator, Field, WithJsonSchema
+
+from ripieno.orchestrator.quorum.quorum_config_requirements import MIN_SITES
+from ripieno.orchestrator.spec.generated_component_options import LoopSection, add_choices
+from ripieno.orchestrator.spec.gradient_compression import Compression
+from ripieno.orchestrator.spec.performance_options import PRECISION, read_switch
+from ripieno.orchestrator.spec.quorum_options import Quorum
+from ripieno.orchestrator.spec.shared_sections import (
+    START,
+    EveryRounds,
+    OneOf,
+    Optimizer,
+    Section,
+    VerbSection,
+    Workers,
+)
+from ripieno.trainers.aggregation import RULES, Rule, make_rule
+from ripieno.trainers.model_execution_options import Precision
+from ripieno.trainers.training.privacy_accounting import compute_sampling
+
+Sites: TypeAlias = Annotated[Literal["sites"], WithJsonSchema({"enum": ["sites"]})]
+
+
+PROXY_RULES = " and ".join(name for name, rule in RULES.items() if rule.uses_proxy)
+BUFFERED_RULES = " and ".join(name for name, rule in RULES.items() if rule.is_buffered)
+
+
+BY = Field(
+    default="",
+    max_length=1000,
+    description="name of the dataset column whose values decide how samples are split among clients. Default: the "
+    "class labels",
+)
+
+
+class IidOptions(Section):
+    """IID clients of equal size, up to one sample."""
+
+    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="minimum samples per client")
+
+
+class DirichletOptions(Section):
+    """Non-IID clients: each class is split among them in Dirichlet-distributed proportions."""
+
+    alpha: float = Field(
+        default=0.5,
+        gt=0,
+        le=1e6,
+        description="concentration of the Dirichlet distribution of classes. For example, 0.1 gives each client one "
+        "or two classes, and 100 gives a nearly IID split",
+    )
+    minimum: int = Field(default=10, ge=1, le=1_000_000_000, description="minimum samples per client")
+    by: str = BY
+
+
+class ShardsOptions(Section):
+    """Non-IID clients: samples are sorted by label and cut into equal shards, and each client gets a few."""
+
+    each: int = Field(
+        default=2,
+        ge=1,
+        le=1_000_000,
+        description="number of shards that each client gets after the data is sorted by label. For example, 2 gives "
+        "each client about two classes",
+    )
+    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="minimum samples per client")
+    by: str = BY
+
+
+class QuantityOptions(Section):
+    """Clients with the same label distribution but unequal amounts of data."""
+
+    alpha: float = Field(
+        default=0.5,
+        gt=0,
+        le=1e6,
+        description="concentration of the Dirichlet distribution of client sizes. For example, 0.1 gives nearly all "
+        "samples to a few clients, and 100 gives nearly equal sizes",
+    )
+    minimum: int = Field(default=1, ge=1, le=1_000_000_000, description="minimum samples per client")
+
+
+class DrawnOptions(Section):
+    """Each client samples its data independently, so clients may overlap. Scales to any number of clients."""
+
+    samples: int = Field(default=100, ge=1, le=1_000_000_000, description="samples per client")
+    alpha: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e6,
+        description="concentration of the Dirichlet distribution of each client's classes. Smaller values give each "
+        "client fewer classes. Default: samples are drawn IID",
+    )
+    by: str = BY
+
+
+class NaturalOptions(Section):
+    """The dataset's own assignment of samples to clients."""
+
+
+class Partition(OneOf):
+    """The split of the training data among simulated clients."""
+
+    iid: IidOptions | None = None
+    dirichlet: DirichletOptions | None = None
+    shards: ShardsOptions | None = None
+    quantity: QuantityOptions | None = None
+    drawn: DrawnOptions | None = None
+    natural: NaturalOptions | None = None
+
+    @property
+    def min_samples(self) -> int:
+        """Minimum number of samples that each client needs exclusively."""
+        return 0 if self.drawn else 1 if self.natural else self.options.minimum
+
+    @property
+    def by_classes(self) -> bool:
+        """True if the partition needs the samples' labels."""
+        return bool(self.dirichlet or self.shards or (self.drawn and self.drawn.alpha is not None))
+
+
+class GaussianMechanism(Section):
+    """Noise level and privacy budget of the Gaussian mechanism."""
+
+    delta: float = Field(default=1e-5, gt=0, lt=1, description="delta of (epsilon, delta) differential privacy")
+    noise_multiplier: float = Field(
+        default=1.0, ge=0, le=1e6, description="standard deviation of the noise, as a multiple of clip_norm"
+    )
+    epsilon: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e6,
+        description="privacy budget: the epsilon of differential privacy that training may spend. Default: no limit",
+    )
+
+
+class PriorSteps(Section):
+    """Earlier private training steps on the same samples."""
+
+    part: float = Field(
+        gt=0,
+        le=1,
+        description="sampling rate of the earlier training: the probability that a sample was in a step's batch",
+    )
+    times: int = Field(ge=1, le=1_000_000_000_000, description="number of steps")
+    noise_multiplier: float = Field(ge=0, le=1e6, description="DP-SGD noise multiplier of the earlier training steps")
+
+
+class SamplePrivacy(GaussianMechanism):
+    """Sample-level differential privacy (DP-SGD)."""
+
+    clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="clipping norm for per-sample gradients")
+    before: list[PriorSteps] = Field(
+        default=[],
+        description="earlier differentially private training on the same samples, which counts toward the privacy "
+        "budget: the epsilon of differential privacy that training may spend. Default: read from the runs that "
+        "produced the model in federate.start",
+    )
+
+
+class Local(Section):
+    """Local training of a client in one round."""
+
+    epochs: int = Field(default=1, ge=1, le=1_000_000_000, description="local epochs per round")
+    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples per step")
+    drop_last: bool = Field(default=False, description=LoopSection.model_fields["drop_last"].description)
+    optimizer: Optimizer = Field(
+        default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
+        description="optimizer that each client trains with, and its options. The optimizer's state is reset in "
+        "every round",
+    )
+    precision: Precision = PRECISION
+    proximal: float = Field(default=0.0, ge=0, le=1e6, description="weight of FedProx's proximal term (mu)")
+    decay: float = Field(
+        default=1.0, gt=0, le=1, description="factor by which the clients' learning rate is multiplied after each round"
+    )
+    privacy: SamplePrivacy | None = Field(
+        default=None,
+        description="sample-level differential privacy (DP-SGD). Default: off",
+    )
+
+
+@add_choices(RULES)
+class Aggregation(OneOf):
+    """The rule that combines the clients' models."""
+
+    @property
+    def rule(self) -> type[Rule]:
+        return RULES[self.name]
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """Name and options, as `make_rule` takes them."""
+        return {"name": self.name, **self.options.model_dump()}
+
+    @property
+    def proximal(self) -> float:
+        """Weight of the rule's own proximal term, or 0."""
+        return make_rule(self.settings).get_proximal()
+
+    def check_cohort_size(self, clients: int) -> str:
+        """Return the rule's warning for a round with so few updates, if it has one."""
+        return make_rule(self.settings).check_cohort_size(clients)
+
+
+Round: TypeAlias = Annotated[int, Field(ge=0, le=1_000_000_000)]
+
+
+class Draw(Section):
+    """Sampling and availability of simulated clients."""
+
+    by: Literal["chance", "samples"] = Field(
+        default="chance",
+        description="how clients are sampled. `chance` gives every client the same probability. `samples` picks "
+        "clients in proportion to their number of samples, and then weights their updates equally",
+    )
+    day: list[Annotated[float, Field(gt=0, le=1)]] = Field(
+        default=[],
+        max_length=10_000,
+        description="fraction of the clients that is available, as a repeating list with one value per round. For "
+        "example, [1.0, 0.2] makes only 20% available in every second round",
+    )
+    trace: dict[str, list[Annotated[list[Round], Field(min_length=2, max_length=2)]]] = Field(
+        default={},
+        description="mapping from a client's number to the [first, last] ranges of rounds in which it is available. "
+        "Clients that are not listed are always available",
+    )
+    dropout: float = Field(default=0.0, ge=0, lt=1, description="probability that a sampled client never answers")
+    speeds: list[Annotated[float, Field(gt=0, le=1e6)]] = Field(
+        default=[],
+        max_length=10_000,
+        description="relative speeds of the simulated clients. For example, [1, 0.5] makes every second client half "
+        "as fast. When federate.over_sample is above 1, the slowest sampled clients are left out of the round",
+    )
+
+
+class Privacy(GaussianMechanism):
+    """Client-level differential privacy."""
+
+    clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="clipping norm for client updates")
+    quantile: float | None = Field(
+        default=None,
+        gt=0,
+        lt=1,
+        description="if set, clip_norm is adjusted during training to follow this quantile of the norms of client "
+        "updates. Default: clip_norm stays fixed",
+    )
+
+
+class Proxy(Section):
+    """A small class-balanced labeled dataset that the server holds."""
+
+    samples: int = Field(
+        default=200,
+        ge=1,
+        le=1_000_000_000,
+        description="maximum number of labeled samples that the server holds (the proxy set)",
+    )
+    split: Literal["train", "validation", "test"] = Field(
+        default="validation",
+        description="data split that the server's own samples come from. Only validation is allowed, because train "
+        "would expose client data and test would bias the final metrics",
+    )
+
+
+class EvaluateClients(Section):
+    """Federated evaluation: clients score the global model on their own held-out data and return only metrics."""
+
+    every: EveryRounds | None = Field(
+        default=None, description="how often to evaluate, written as {rounds: N}. Default: only the final model"
+    )
+    clients: int = Field(
+        default=1000,
+        ge=1,
+        le=100_000,
+        description="maximum number of clients that evaluate the model on their own data",
+    )
+    split: Literal["validation", "test"] = Field(
+        default="validation",
+        description="split of each real client (site) to evaluate. A simulated client holds out a tenth of its "
+        "training samples instead",
+    )
+
+
+class Federate(VerbSection):
+    """Federated learning over simulated clients or real sites."""
+
+    workers: Workers = Field(
+        description="number of worker processes that train the simulated clients. With `clients: sites`, it is the "
+        "number of real clients expected to connect"
+    )
+    clients: Annotated[int, Field(ge=1, le=1_000_000)] | Sites = Field(
+        default=20,
+        description="number of simulated clients. Write `sites` instead to use real clients on their own machines",
+    )
+    clients_per_round: int | None = Field(
+        default=None,
+        ge=1,
+        le=1_000_000,
+        description="number of clients sampled in each round. Default: all clients. Asynchronous aggregation "
+        f"({BUFFERED_RULES}) has no rounds. In that case, this key sets how many clients train at once (default: one "
+        "per worker)",
+    )
+    over_sample: float = Field(
+        default=1.0,
+        ge=1,
+        le=10_000,
+        description="factor by which a round samples more clients than it needs. The round uses the clients that "
+        "answer first. For example, 1.3 samples 30% more",
+    )
+    prefetch: int = Field(
+        default=1,
+        ge=1,
+        le=64,
+        description="number of simulated clients queued on each worker. Raise it to keep workers busy if a client "
+        "trains in only milliseconds",
+    )
+    together: int = Field(
+        default=1,
+        ge=1,
+        le=100_000,
+        description="number of simulated clients that a worker trains at once with torch.vmap. Values above 1 speed "
+        "up small models",
+    )
+    rounds: int = Field(
+        default=20,
+        ge=1,
+        le=1_000_000_000,
+        description="number of federated rounds. Each round updates the global model once",
+    )
+    draw: Draw = Field(default=Draw(), description="sampling and availability of simulated clients")
+    quorum: Quorum = Field(
+        default=Quorum.model_validate("full"),
+        description="rule for how many client updates each round waits for. `full` waits for "
+        "federate.clients_per_round updates",
+    )
+    deadline_s: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e9,
+        description="seconds after which a round stops waiting and uses the client updates that have arrived. "
+        "Default: no deadline",
+    )
+    at_least: int = Field(
+        default=1,
+        ge=1,
+        le=1_000_000,
+        description="minimum number of client updates per round. With fewer updates, the round keeps waiting after "
+        "federate.deadline_s has passed",
+    )
+    partition: Partition = Field(
+        default=Partition.model_validate("iid"), description="how the training data is split among simulated clients"
+    )
+    local: Local = Field(default=Local(), description="local training of each client")
+    aggregation: Aggregation = Field(
+        default=Aggregation.model_validate("fedlaw"), description="rule that combines the clients' models"
+    )
+    secure_aggregation: bool = Field(
+        default=False,
+        description="if true, real clients (sites) mask their updates, so that the server learns only the sum of all "
+        "updates",
+    )
+    personal: list[Annotated[str, Field(min_length=1)]] = Field(
+        default=[],
+        max_length=1000,
+        description="name patterns of the parameters that each client keeps for itself and does not share. For "
+        "example, ['head.*']",
+    )
+    privacy: Privacy | None = Field(
+        default=None,
+        description="client-level differential privacy. Default: off",
+    )
+    server_optimizer: Optimizer | None = Field(
+        default=None,
+        description="optimizer with which the server applies the averaged client update, as in FedAvgM or FedAdam. "
+        "Default: the update is applied unchanged",
+    )
+    compression: Compression | None = Field(
+        default=None, description="method for compressing the updates that clients send. Default: uncompressed"
+    )
+    proxy: Proxy = Field(
+        default=Proxy(),
+        description=f"a small labeled dataset on the server, used by the aggregation rules {PROXY_RULES}",
+    )
+    start: str | None = START
+    evaluate_every: EveryRounds = Field(
+        default=EveryRounds(rounds=1),
+        description="how often to evaluate on the validation data, written as {rounds: N}. The final model is always "
+        "evaluated",
+    )
+    evaluate_clients: Annotated[EvaluateClients | None, BeforeValidator(read_switch)] = Field(
+        default=None,
+        description="federated evaluation on the clients' own held-out data. Write true, or a mapping of options. "
+        "Default: off",
+    )
+
+    @property
+    def has_real_sites(self) -> bool:
+        """True if the clients are real sites with their own data."""
+        return self.clients == "sites"
+
+    @property
+    def slots(self) -> int:
+        return self.prefetch
+
+    @property
+    def min_worker_count(self) -> int:
+        """Number of workers below which the run pauses; at least what secure aggregation needs."""
+        return max(super().min_worker_count, MIN_SITES if self.secure_aggregation else 1)
+
+    @property
+    def population(self) -> int:
+        """Total number of clients."""
+        return self.max_worker_count if isinstance(self.clients, str) else self.clients
+
+    @property
+    def updates_per_round(self) -> int:
+        """Number of client updates in one global update."""
+        if self.aggregation.rule.is_buffered:
+            buffer: int = self.aggregation.options.buffer
+            return buffer
+        return self.clients_per_round or self.population
+
+    @property
+    def part(self) -> float:
+        """Fraction of the clients that a round samples."""
+        return min(1.0, self.sampled_clients / self.population)
+
+    def steps(self, samples: int) -> tuple[float, int]:
+        """Return the sampling rate and step count of a client with `samples` samples that is in every round."""
+        return compute_sampling(samples, self.local.batch_size, self.rounds * self.local.epochs)
+
+    def count_client_samples(self, samples: int) -> int:
+        """Return the mean number of samples per simulated client, for a training set of `samples` samples."""
+        return self.partition.drawn.samples if self.partition.drawn else samples // self.population
+
+    @property
+    def sampled_clients(self) -> int:
+        """Number of clients sampled per round, or training concurrently with a buffered rule."""
+        if self.aggregation.rule.is_buffered:
+            return self.clients_per_round or min(self.max_worker_count, self.population)
+        return ceil(self.updates_per_round * self.over_sample - 1e-9)

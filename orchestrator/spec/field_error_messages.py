@@ -1,0 +1,182 @@
+"""Validation of single values: pydantic's errors as readable messages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from itertools import pairwise
+from typing import Any
+
+from pydantic import ValidationError
+from pydantic_core import ErrorDetails
+
+from ripieno.orchestrator.spec.json_schema_lookup import (
+    describe_allowed,
+    get_description,
+    list_child_keys,
+    list_enum_values,
+    suggest_key,
+)
+from ripieno.orchestrator.spec.size_limits import InvalidValue, SanitizedData
+from ripieno.orchestrator.spec.top_level import BEHAVIOR, VERBS, Spec
+from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, format_keys, format_value
+from ripieno.orchestrator.spec.yaml_loading import Source
+from ripieno.orchestrator.text_formatting import did_you_mean, format_suggestion
+
+PLACEHOLDERS: Mapping[Keys, object] = {
+    ("task",): "",
+    ("command", "args"): ["program"],
+    ("serve", "sites"): ["site"],
+    ("optimizer", "name"): "sgd",
+    ("optimizer", "lr"): 1.0,
+    **{(verb, "workers"): 1 for verb in VERBS},
+}
+"""Placeholders for invalid required values, by path suffix, so that the rest can still be validated."""
+
+INTERVAL_FORMS: Mapping[str, str] = {"train": "{epochs: X} or {rounds: N}", "federate": "{rounds: N}"}
+"""Valid forms of evaluate_every, by verb."""
+
+
+MERGEKIT: Keys = ("merge_method",)
+"""A key that identifies a mergekit configuration."""
+
+MAX_REPORTED = 100
+"""Maximum number of single-value errors reported."""
+
+DEPENDENT_DEFAULT_ERROR = "default_factory_not_called"
+"""Pydantic's error type for a default that depends on invalid values."""
+
+MAX_PASSES = 50
+"""Maximum number of validation passes. Each removes invalid values, which can expose others."""
+
+
+def validate_fields(source: Source) -> tuple[Spec, tuple[Problem, ...]]:
+    """Validate single values.
+
+    Returns:
+        The spec, with defaults or placeholders for invalid values, and one problem per invalid value.
+
+    Raises:
+        SpecInvalid: The data cannot be repaired, has too many values, or is a mergekit configuration.
+    """
+    if MERGEKIT[0] in source.data:
+        why = "this is a mergekit configuration, not a spec. Merge it with `ripieno merge FILE --out FOLDER`."
+        raise SpecInvalid((Problem(source.place(MERGEKIT), MERGEKIT, f"{format_keys(MERGEKIT)}: {why}"),))
+    sanitized = SanitizedData(source)
+    data = sanitized.data
+    problems: dict[Keys, Problem] = {}
+    for _ in range(MAX_PASSES):
+        try:
+            return Spec.model_validate(data), (*sanitized.problems, *problems.values())
+        except ValidationError as invalid:
+            found = (error for error in invalid.errors(include_url=False) if error["type"] != DEPENDENT_DEFAULT_ERROR)
+            errors = [(_convert_location(error["loc"], data), error) for error in found]
+        if not problems:  # later passes find only errors caused by the repairs
+            sentences = (_describe_error(keys, error, data) for keys, error in errors[:MAX_REPORTED])
+            problems = {keys: Problem(source.place(keys), keys, message) for keys, message in sentences}
+            if hidden := len(errors[MAX_REPORTED:]):
+                problems[()] = Problem("", (), f"{hidden:,} more values are invalid. Fix the listed ones first.")
+        for keys, error in errors:
+            _repair(data, keys[:-1] if error["type"] == "missing" and _get_placeholder(keys) is None else keys)
+    raise SpecInvalid((*sanitized.problems, *problems.values()))
+
+
+def _convert_location(loc: Sequence[str | int], data: Any) -> Keys:
+    """Convert a pydantic error location to a key path, without the union and type steps."""
+    keys: list[str | int] = []
+    for number, step in enumerate(loc, start=1):
+        if data == step and number < len(loc):  # a bare name that lacks a required option
+            keys.append(step)
+            data = {}
+        elif step in data if isinstance(data, dict) else isinstance(data, list) and isinstance(step, int):
+            keys.append(step)
+            data = data[step]
+    missing = loc and loc[-1] not in keys[-1:] and isinstance(data, dict) and loc[-1] in list_child_keys(tuple(keys))
+    return (*keys, loc[-1]) if missing else tuple(keys)
+
+
+def _repair(data: Any, keys: Keys) -> None:
+    """Remove the innermost mapping key on the path, or insert its placeholder. An invalid stage is emptied."""
+    while isinstance(keys[-1], int) and keys[:-1] != ("then",):
+        keys = keys[:-1]
+    for key, following in pairwise(keys):
+        if isinstance(data, dict) and data.get(key) == following:  # a bare name that lacks a required option
+            del data[key]
+            return
+        if isinstance(data, list) and isinstance(key, int):
+            data = data[key]
+        else:
+            data = data.get(key, {}) if isinstance(data, dict) else {}
+    if (stand_in := _get_placeholder(keys)) is not None:
+        data[keys[-1]] = deepcopy(stand_in)
+    elif isinstance(keys[-1], int):  # an invalid stage keeps its index
+        data[keys[-1]] = {}
+    elif isinstance(data, dict):  # unless a placeholder replaced the parent
+        data.pop(keys[-1], None)
+
+
+def _get_placeholder(keys: Keys) -> object:
+    """Return the placeholder for a required value, or None."""
+    return next((value for last, value in PLACEHOLDERS.items() if keys[-len(last) :] == last), None)
+
+
+def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, str]:
+    """Return the key path and the message for a pydantic error."""
+    if isinstance(error["input"], InvalidValue):
+        return keys, f"{format_keys(keys)} {error['input'].why}"
+    kind, value = error["type"], format_value(error["input"])
+    if keys[:2] == ("command", "args") and kind in ("list_type", "string_type"):
+        expected = "a list" if kind == "list_type" else "a string"
+        example = "[python, train.py, --out, '{checkpoint_dir}']"
+        return keys, f"{format_keys(keys)}: {value} is not {expected}. No shell reads a command; write {example}."
+    if keys == ("behavior",):
+        return keys, (
+            f"behavior: {value} is not supported; this Ripieno release supports 1 to {BEHAVIOR}. Remove the "
+            "`behavior` key, which Ripieno sets itself, or upgrade Ripieno."
+        )
+    if keys[0] in INTERVAL_FORMS and keys[1:2] == ("evaluate_every",) and _is_about_the_choice(keys, kind):
+        return (
+            keys[:2],
+            f"{format_keys(keys[:2])}: "
+            f"{format_value(data[keys[0]]['evaluate_every'])} is not {INTERVAL_FORMS[str(keys[0])]}.",
+        )
+    if kind == "value_error" and isinstance(error["input"], dict) and error["input"]:
+        return keys, (
+            f"{format_keys(keys)}: {value} has {len(error['input'])} keys, but these are alternatives; give exactly "
+            "one."
+        )
+    # A bare name, which `OneOf` expanded to a mapping.
+    if kind == "extra_forbidden" and error["loc"][-1] not in keys[-1:]:
+        unknown, known = str(error["loc"][-1]), list_child_keys(keys)
+        return (
+            keys,
+            f"{format_keys(keys)}: "
+            f"{format_value(unknown)} is not one of {', '.join(known)}{did_you_mean(unknown, known)}",
+        )
+    if kind == "extra_forbidden":
+        return (
+            keys,
+            f"{format_keys(keys)}: no such key{format_suggestion(suggest_key(keys))} Allowed: "
+            f"{', '.join(list_child_keys(keys[:-1])) or 'none'}.",
+        )
+    if kind == "missing":
+        return keys, f"{format_keys(keys)}: missing; expected {describe_allowed(keys)} ({get_description(keys)})."
+    if kind == "finite_number":
+        return keys, f"{format_keys(keys)}: {value} is not finite; expected {describe_allowed(keys)}."
+    if kind == "too_long":
+        return (
+            keys,
+            f"{format_keys(keys)}: has {len(error['input']):,} entries; the maximum is {error['ctx']['max_length']:,}.",
+        )
+    if kind == "less_than_equal":
+        return keys, f"{format_keys(keys)}: {value} is not {describe_allowed(keys, whole_range=True)}."
+    return (
+        keys,
+        f"{format_keys(keys)}: {value} is not "
+        f"{describe_allowed(keys)}{did_you_mean(str(error['input']), list_enum_values(keys))}",
+    )
+
+
+def _is_about_the_choice(keys: Keys, kind: str) -> bool:
+    """Return whether an error concerns the key of a one-key mapping, not its value."""
+    return len(keys) == 2 or (len(keys) == 3 and kind in ("missing", "extra_forbidden"))

@@ -1,0 +1,182 @@
+"""The `merge` section: model merging and ensembles."""
+
+from __future__ import annotations
+
+from itertools import product
+from math import prod
+from typing import Annotated, Any, TypeAlias
+
+from pydantic import Discriminator, Field, JsonValue, Tag, WithJsonSchema, field_validator
+
+from ripieno.orchestrator.searching.merge_search_space import is_range
+from ripieno.orchestrator.spec.generated_component_options import LoopSection
+from ripieno.orchestrator.spec.performance_options import PRECISION
+from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer, Section, VerbSection, Workers
+from ripieno.trainers.model_execution_options import Precision
+
+ANY_ARCHITECTURE = frozenset({"ensemble"})
+"""Methods whose sources may have different architectures."""
+
+
+class SourceFile(Section):
+    """A model on disk, with metadata that the file may lack."""
+
+    path: str = Field(
+        min_length=1,
+        description="path of a .safetensors file, or of a folder with safetensors shards and their index file",
+    )
+    name: str = Field(default="", description="name under which this model is shown. Default: its path")
+    model: dict[str, JsonValue] | None = Field(
+        default=None,
+        description="arguments of Task.model that this model was built with. Default: the arguments stored in the "
+        "file, or merge.model if the file stores none",
+    )
+    run: str = Field(
+        default="",
+        description="name of the run that produced this model. It is used only to record where the model came from",
+    )
+
+
+Source: TypeAlias = Annotated[
+    Annotated[str, Tag("<name>"), Field(min_length=1)] | Annotated[SourceFile, Tag("<file>")],
+    Discriminator(lambda given: "<file>" if isinstance(given, dict | SourceFile) else "<name>"),
+]
+
+
+class Parents(LoopSection):  # type: ignore[misc]
+    """Source models trained in this run, from one base and each with its own data order."""
+
+    count: int = Field(default=4, ge=2, le=10_000, description="number of models to train")
+    start_epochs: float = Field(
+        default=1.0,
+        ge=0,
+        le=1e6,
+        description="epochs of training for the base model that all the models are fine-tuned from",
+    )
+    epochs: float = Field(
+        default=1.0, gt=0, le=1e6, description="epochs for which each model is fine-tuned from the base model"
+    )
+    optimizer: Optimizer = Field(
+        default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
+        description="optimizer class and its options",
+    )
+    precision: Precision = PRECISION
+
+
+Recipes: TypeAlias = Annotated[
+    list[dict[str, dict[str, JsonValue]]],
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "string", "minLength": 1},
+                {"type": "object", "additionalProperties": {"type": "object"}},
+                {"type": "array", "items": {"anyOf": [{"type": "string"}, {"type": "object"}]}},
+            ]
+        }
+    ),
+]
+
+
+class Merge(ByMetric, VerbSection):
+    """Model merging and ensembles."""
+
+    workers: Workers = Field(
+        default=2,
+        description="number of worker processes that build and evaluate merged models. If the spec has no task, it "
+        "is the number of tensors merged in parallel",
+    )
+    sources: list[Source] = Field(
+        default=[],
+        max_length=1000,
+        description="the models to merge. Each is run:RUN, search:RUN/top:N, mlflow:RUN_ID, models:/NAME@ALIAS, "
+        "hf:OWNER/NAME, a .safetensors file, a folder of shards, or {path: …, model: {…}}. Default: the models "
+        "trained by merge.parents or by the previous stage",
+    )
+    base: Source | None = Field(
+        default=None,
+        description="model that the models in merge.sources were fine-tuned from. Write it like an entry of "
+        "merge.sources, or as start:RUN for the initial weights of a run",
+    )
+    parents: Parents | None = Field(
+        default=None,
+        description="if set, this run trains a base model and fine-tunes the models to merge from it, instead of "
+        "loading existing models",
+    )
+    method: Recipes = Field(
+        default=[{"greedy_soup": {}}],
+        description="merge method, written as a name or as {name: {option: value}}. Give a list of methods, or a "
+        "list of values for an option, to try each one. Give an option a range, such as {float: [0.1, 0.9]}, to "
+        "search it",
+    )
+    trials: int = Field(
+        default=30,
+        ge=1,
+        le=1000,
+        description="maximum number of merged models to try for each method that has an option given as a range",
+    )
+    negative_flips: float | None = Field(
+        default=None,
+        ge=0,
+        lt=1,
+        description="limit on negative flips: the fraction of validation samples that the base model classifies "
+        "correctly but the merged model gets wrong. Default: no limit",
+    )
+    allow_unrelated: bool = Field(
+        default=False,
+        description="if true, models are merged even if their weights seem to come from different random "
+        "initializations",
+    )
+
+    @field_validator("method", mode="before")
+    @classmethod
+    def _normalize_methods(cls, value: Any) -> Any:
+        return normalize_methods(value)
+
+    @property
+    def recipes(self) -> int:
+        """Number of candidates, counting a greedy soup as one. Cost: does not expand the grid."""
+        return sum(
+            prod(len(value) for value in options.values() if isinstance(value, list))
+            * (self.trials if any(map(is_range, options.values())) else 1)
+            for recipe in self.method
+            for options in recipe.values()
+        )
+
+    @property
+    def grid(self) -> list[tuple[str, dict[str, JsonValue]]]:
+        """Every (method, options) combination in written order. Each option is a single value or a range."""
+        return [
+            (name, dict(zip(options, values, strict=True)))
+            for recipe in self.method
+            for name, options in recipe.items()
+            for values in product(*(value if isinstance(value, list) else [value] for value in options.values()))
+        ]
+
+    @property
+    def max_sources(self) -> int:
+        """Upper bound on the number of sources, before it is known how many trials a search kept."""
+        if self.parents is not None:
+            return self.parents.count
+        return sum(count_source_models(source) if isinstance(source, str) else 1 for source in self.sources)
+
+
+def count_source_models(source: str) -> int:
+    """Return the number of models that a source can expand to: N for `search:RUN/top:N`, else 1."""
+    kind, _, rest = source.partition(":")
+    number = rest.rpartition("/top:")[2]
+    return int(number) if kind == "search" and "/top:" in rest and number.isdecimal() else 1
+
+
+def normalize_methods(value: Any) -> Any:
+    """Expand the short forms of `method` to a list of {name: options}."""
+    several = value if isinstance(value, list) else [value]
+    return [{method: {}} if isinstance(method, str) else _fill_empty_options(method) for method in several]
+
+
+def _fill_empty_options(method: Any) -> Any:
+    """Expand `{ties: }` to `{ties: {}}`."""
+    return (
+        {name: {} if options is None else options for name, options in method.items()}
+        if isinstance(method, dict)
+        else method
+    )

@@ -1,0 +1,324 @@
+"""The `search` section: hyperparameter and architecture search."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import Annotated, Any
+
+from pydantic import Field, JsonValue, field_validator, model_validator
+
+from ripieno.orchestrator.searching.searchers import SEARCHERS
+from ripieno.orchestrator.searching.space_discretization import build_config, discretize
+from ripieno.orchestrator.searching.space_parsing import read_space, to_plain_declaration, walk_parameters
+from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
+from ripieno.orchestrator.searching.trial_settings import TrialSettings
+from ripieno.orchestrator.spec.autohas_options import AutohasOptions
+from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
+from ripieno.orchestrator.spec.generated_component_options import LoopSection, add_choices
+from ripieno.orchestrator.spec.performance_options import PRECISION
+from ripieno.orchestrator.spec.shared_sections import ByMetric, OneOf, Optimizer, Section, VerbSection, Workers
+from ripieno.orchestrator.spec.train_section import Schedule
+from ripieno.trainers.model_execution_options import Precision
+
+MAX_TRIALS_PER_WORKER = 64
+"""Limit on the trials that share a worker by `trial_resources`."""
+
+
+@add_choices({**SEARCHERS, "autohas": AutohasOptions})
+class Method(OneOf):
+    """The search method: a name, or a name with options."""
+
+
+class Confirm(Section):
+    """Retraining of the best configurations from scratch. The mean over several seeds selects the winner."""
+
+    top: int = Field(default=3, ge=1, le=10_000, description="number of best configurations to retrain")
+    seeds: int = Field(
+        default=2,
+        ge=2,
+        le=10_000,
+        description="number of random seeds that each configuration is retrained with. All configurations use the "
+        "same seeds",
+    )
+
+
+class Residuals(Section):
+    """Compact storage of kept trials as differences from the best one."""
+
+    share: float = Field(
+        default=0.0,
+        ge=0,
+        le=1,
+        description="maximum size of each saved trial, as a fraction of the model's size. The trial is stored as a "
+        "low-rank approximation of its difference from the best trial. 0 means no limit: the exact difference is "
+        "stored",
+    )
+
+
+class KnownTrial(Section):
+    """A trial of an earlier search."""
+
+    config: dict[str, JsonValue] = Field(
+        description="value of each hyperparameter in this earlier trial, by its name in search.space"
+    )
+    value: float = Field(ge=-1e300, le=1e300, description="value of the metric")
+
+
+class TrialResources(Section):
+    """The part of a worker's resources that one trial takes."""
+
+    cpu: Annotated[float, Field(gt=0, le=10_000)] | str = Field(
+        default=1.0, description="CPU cores: a number, or an expression over the hyperparameters, such as n_jobs"
+    )
+    gpu: Annotated[float, Field(ge=0, le=1024)] | str = Field(
+        default=0.0, description="GPUs: a fraction or an integer, or an expression, such as 1 + (width > 512)"
+    )
+
+
+class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclass]
+    """A search for hyperparameters and architecture."""
+
+    objective: str | None = Field(
+        default=None,
+        min_length=1,
+        description="function to search instead of a task, written as package.module:function. It takes a "
+        "configuration and returns metrics",
+    )
+    command: list[str] | None = Field(
+        default=None,
+        min_length=1,
+        max_length=10_000,
+        description="program and arguments to search instead of a task. Each {NAME} is replaced by the value of that "
+        "hyperparameter. The other hyperparameters are appended as --NAME=VALUE. The program must print its metrics "
+        'in a line such as RIPIENO_METRICS {"loss": 0.5}',
+    )
+    workers: Workers = Field(description="number of processes, each training one trial at a time")
+    space: dict[str, JsonValue] = Field(
+        description="the hyperparameters to search. With a task, each key is model.NAME, optimizer.NAME, batch_size or "
+        "clip_norm. Each value is {float: [low, high]}, {log: [low, high]}, {int: [low, high]} or {choice: [a, b, …]}"
+    )
+    constraints: list[str] = Field(
+        default=[],
+        max_length=100,
+        description="conditions that every trial's hyperparameters must satisfy. For example, model.width * "
+        "model.depth <= 64",
+    )
+    method: Method = Field(default=Method.model_validate("asha"), description="search method")
+    objectives: dict[str, Mode] = Field(
+        default={},
+        max_length=5,
+        description="quantities to optimize in addition to search.metric, each with min or max. For example, "
+        "{parameters: min}. The names can be parameters, flops, latency_s, seconds or any metric of the task",
+    )
+    trials: int = Field(
+        default=27,
+        ge=1,
+        le=100_000,
+        description="maximum number of trials. With `method: pbt`, it is the population size",
+    )
+    epochs: float = Field(
+        default=1.0,
+        gt=0,
+        le=1e6,
+        description="maximum epochs per trial. When a function or command is searched, it is the last step that a "
+        "trial may report, and by default there is no limit",
+    )
+    budget_s: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e9,
+        description="time budget of the search in seconds. The final retraining (search.confirm) does not count. "
+        "Default: no limit",
+    )
+    budget_steps: int | None = Field(
+        default=None,
+        ge=1,
+        le=10**15,
+        description="maximum number of training steps, summed over all trials. Default: no limit",
+    )
+    budget_gpu_s: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e12,
+        description="maximum GPU-seconds of training, summed over all trials. Default: no limit",
+    )
+    patience: int | None = Field(
+        default=None,
+        ge=1,
+        le=100_000,
+        description="stop after this many consecutive trials without improvement. Default: no limit",
+    )
+    max_failed_trials: int | None = Field(
+        default=None,
+        ge=0,
+        le=100_000,
+        description="number of trials that may raise an exception, crash or run out of memory before the whole "
+        "search fails. Default: the search fails only if no trial is usable",
+    )
+    precision: Precision = PRECISION
+    optimizer: Optimizer = Field(
+        default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
+        description="optimizer of the trials, and its options. If search.space picks a different optimizer for a "
+        "trial, only lr and the parameter groups are passed on to that optimizer",
+    )
+    learning_rate_schedule: Schedule | None = Field(
+        default=None,
+        description="learning rate scheduler of every trial. The schedule is always laid out over search.epochs, even "
+        "if the trial is stopped early. Default: a constant rate",
+    )
+    trainer: Trainer | None = TRAINER
+    validate_every: float = Field(
+        default=1.0,
+        gt=0,
+        le=1e6,
+        description="epochs between validations of a trial. If a worker is lost, at most this much training is "
+        "repeated",
+    )
+    validation_samples: int | None = Field(
+        default=None,
+        ge=1,
+        le=1_000_000_000,
+        description="number of samples, from the start of the validation split, that trials are validated on. "
+        "Default: all samples",
+    )
+    folds: int | None = Field(
+        default=None,
+        ge=2,
+        le=100,
+        description="number of folds for cross-validation on the training split. A trial trains one model per fold "
+        "and gets their mean score. The best configuration is then trained once on the whole split. Default: trials "
+        "use the validation split",
+    )
+    confirm: Confirm | None = Field(
+        default=Confirm(),
+        description="settings for retraining the best configurations from scratch after the search. Set it to null "
+        "to skip retraining and use the best trial's weights",
+    )
+    start: str | None = Field(
+        default=None,
+        min_length=1,
+        description="weights that every trial starts from. Give run:RUN, mlflow:ID, a .safetensors or .pt file, a "
+        "folder of shards or a DeepSpeed checkpoint. Default: newly initialized weights",
+    )
+    start_from: str | None = Field(
+        default=None,
+        min_length=1,
+        description="earlier search whose results guide this search (a warm start). Give the run's name or "
+        "mlflow:RUN_ID",
+    )
+    known: list[KnownTrial] = Field(
+        default=[],
+        max_length=300,
+        description="hyperparameters and metric values of earlier trials, which guide the search (a warm start). For "
+        "example, [{config: {optimizer.lr: 0.1}, value: 0.9}]. search.start_from fills this list from an earlier "
+        "search",
+    )
+    keep: int = Field(
+        default=8,
+        ge=1,
+        le=100_000,
+        description="number of best trials whose weights are saved. Each of them is also logged as a nested MLflow run",
+    )
+    residuals: Residuals | None = Field(
+        default=None,
+        description="if set, the saved trials are stored as differences from the best trial's weights, to save disk "
+        "space. Default: each trial is stored in full",
+    )
+    prefetch: int = Field(
+        default=1,
+        ge=1,
+        le=64,
+        description="number of trials queued on each worker. Raise it to keep workers busy if a trial takes only "
+        "milliseconds",
+    )
+    trial_resources: TrialResources | None = Field(
+        default=None,
+        description="resources of each trial of a function or command. A worker then runs as many trials at once as "
+        "fit into resources.per_worker. Default: a trial has its whole worker",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _name_bare_metric(cls, value: Any) -> Any:
+        """Let an objective's bare number count as the metric, which `mode` allows, if the user named either of them."""
+        if not isinstance(value, dict) or not (value.get("objective") or value.get("command")):
+            return value
+        if "metric" not in value:
+            return {**value, "metric": "value"} if value.get("mode") else value
+        inferred = "mode" not in value and isinstance(value["metric"], str) and infer_direction(value["metric"])
+        return {**value, "mode": inferred} if inferred else value
+
+    @property
+    def retraining(self) -> tuple[int, int]:
+        """The number of best configurations that are trained again after the search, and the seeds of each."""
+        if self.confirm is None:
+            return 0, 0
+        return (1, 1) if self.folds else (self.confirm.top, self.confirm.seeds)
+
+    @property
+    def pickled(self) -> bool:
+        """True if `objective` is a file that `ripieno.search` wrote."""
+        return (self.objective or "").endswith(".pkl")
+
+    @property
+    def max_step(self) -> float:
+        """The last step that a trial of a function or command may report."""
+        return inf if self.epochs == 1 else self.epochs
+
+    @property
+    def trials_per_worker(self) -> int:
+        """The maximum number of trials that a worker holds at a time."""
+        return MAX_TRIALS_PER_WORKER if self.trial_resources else self.prefetch
+
+    @property
+    def independent(self) -> bool:
+        return True
+
+    @property
+    def slots(self) -> int:
+        return self.trials_per_worker + bool(self.objective or self.command)  # one more for stopping a trial
+
+    @property
+    def autohas(self) -> AutohasOptions | None:
+        """The AutoHAS options, or None with another method."""
+        options = self.method.options
+        return options if isinstance(options, AutohasOptions) else None
+
+    @property
+    def has_supernet(self) -> bool:
+        """True if the options of AutoHAS ask for one supernet, instead of short runs of each candidate."""
+        if (options := self.autohas) is None:
+            return False
+        return options.weights == "supernet" or (options.weights == "auto" and self.has_autohas_budget)
+
+    @property
+    def has_autohas_budget(self) -> bool:
+        """True if AutoHAS has a budget in trainings, steps or GPU-seconds."""
+        return bool(self.autohas and (self.autohas.trainings or self.budget_steps or self.budget_gpu_s))
+
+    @field_validator("space", mode="before")
+    @classmethod
+    def _convert_ranges(cls, value: Any) -> Any:
+        """Convert range objects of `orchestrator.searching` to plain data."""
+        return to_plain_declaration(value) if isinstance(value, Mapping) else value
+
+    def locate_model_arguments(self) -> Mapping[str, tuple[str, ...]]:
+        """Map the fixed and the searched arguments of Task.model to their key paths."""
+        space, _ = read_space(self.space)
+        searched = {
+            parameter.name.split(".")[1]: ("space", *keys)
+            for keys, parameter in walk_parameters(space)
+            if parameter.name.startswith("model.")
+        }
+        return {**super().locate_model_arguments(), **searched}
+
+    def pick_example_model(self) -> Mapping[str, Any]:
+        """Return the model arguments with the first option of each choice and the low end of each range."""
+        space, _ = read_space(self.space)
+        categories = discretize(space, 2)
+        searched = build_config(categories, [0] * len(categories))
+        arguments = {name: value for name, value in searched.items() if name.startswith("model.")}
+        return TrialSettings(self.optimizer.settings, self.batch_size, model=self.model).build_model_arguments(
+            arguments
+        )

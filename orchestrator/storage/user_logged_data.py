@@ -1,0 +1,96 @@
+"""User logs in the run's folder: a line of JSON for each call, and the files under artifacts/."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from threading import Lock
+from typing import IO, Any
+
+from ripieno.cluster.secret_redaction import SECRETS_ENV, hide_secrets, redact
+from ripieno.run_logging.log_functions import normalize_file_name
+
+RECORDS, ARTIFACTS = "logged.jsonl", "artifacts"
+SNIFF_BYTES = 1 << 13
+"""A file that starts with this much UTF-8 without NUL counts as text, in which secrets are hidden."""
+
+
+class UserLog:
+    """Stores the records of `ripieno.run_logging` without secrets. Thread-safe."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._lock = folder, Lock()
+        self._separator = b"\n" if _ends_within_line(folder / RECORDS) else b""
+
+    def add(self, source: str, record: Mapping[str, Any], file: IO[bytes] | None) -> None:
+        """Store a record of the process `source`, after its file. Raises OSError, or ValueError for a bad name."""
+        stored = {"source": source, **record}
+        for kind in stored.keys() & {"metrics", "params", "tags"}:
+            values = stored[kind].items()
+            stored[kind] = {hide_secrets(k): v if kind == "metrics" else redact(v) for k, v in values}
+        if "file" in stored:
+            stored["file"] = normalize_file_name(hide_secrets(stored["file"]))
+            self._store_file(self._folder / ARTIFACTS / stored["file"], file)
+        with self._lock, (self._folder / RECORDS).open("ab") as records:
+            records.write(self._separator + json.dumps(stored).encode() + b"\n")
+            self._separator = b""
+
+    def _store_file(self, path: Path, contents: IO[bytes] | None) -> None:
+        """Replace a file atomically, because the MLflow writer may be reading it."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with NamedTemporaryFile(dir=self._folder, prefix=".logged-", delete=False) as file:
+            try:
+                if contents is not None:
+                    _copy_without_secrets(contents, file)
+                file.flush()
+                Path(file.name).replace(path)
+            finally:
+                Path(file.name).unlink(missing_ok=True)
+
+
+def read_records(folder: Path, offset: int, limit: int) -> tuple[list[dict[str, Any]], int]:
+    """Return up to `limit` records from a byte offset, and the next offset. Lines cut by a kill are skipped."""
+    records: list[dict[str, Any]] = []
+    if (folder / RECORDS).exists():
+        with (folder / RECORDS).open("rb") as file:
+            file.seek(offset)
+            while len(records) < limit and (line := file.readline()).endswith(b"\n"):
+                offset += len(line)
+                try:
+                    records.append(json.loads(line))
+                except ValueError:
+                    continue
+    return records, offset
+
+
+def _ends_within_line(path: Path) -> bool:
+    try:
+        with path.open("rb") as file:
+            file.seek(-1, os.SEEK_END)
+            return file.read() != b"\n"
+    except OSError:
+        return False
+
+
+def _copy_without_secrets(source: IO[bytes], target: IO[bytes]) -> None:
+    start = source.read(SNIFF_BYTES)
+    if not os.environ.get(SECRETS_ENV) or not _is_text(start):
+        target.write(start)
+        shutil.copyfileobj(source, target)
+        return
+    lines = start + source.readline()
+    while lines:
+        target.write(hide_secrets(lines.decode(errors="surrogateescape")).encode(errors="surrogateescape"))
+        lines = b"".join(source.readlines(1 << 20))
+
+
+def _is_text(start: bytes) -> bool:
+    try:
+        return "\0" not in codecs.getincrementaldecoder("utf-8")().decode(start)
+    except UnicodeDecodeError:
+        return False

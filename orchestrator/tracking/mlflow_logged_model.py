@@ -1,0 +1,161 @@
+"""The final model as an MLflow LoggedModel, with its safetensors file."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import mlflow
+import torch
+from mlflow.entities import LoggedModel, LoggedModelOutput, LoggedModelStatus
+from torch import nn
+
+from ripieno.orchestrator.tracking.final_mlflow_data import ModelFiles
+from ripieno.orchestrator.tracking.metrics_from_events import Point
+from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
+from ripieno.orchestrator.tracking.model_export_on_worker import export_on_worker
+from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
+from ripieno.orchestrator.tracking.transformers_flavor import export_text_model, is_text_model
+from ripieno.orchestrator.workers.model_loading import load_trained_model
+from ripieno.run_logging import mute_logging
+from ripieno.trainers import Context, Split, Task
+from ripieno.trainers.tasks.example_model_inputs import Call, load_call, record_call
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask
+from ripieno.trainers.tasks.huggingface_export import is_adapter
+from ripieno.trainers.tensors.allocator_tuning import memory_bytes
+
+NAME = "model"
+EXPORT_ERROR = "ripieno.export_error"
+"""The tag of a logged model that MLflow cannot load, with the reason."""
+
+EXPORT_COPIES = 3  # the model, its serialized form, and the copy that is loaded to check it
+PROBES = 8  # batches that are searched for other input shapes
+_log = logging.getLogger("ripieno.tracking")
+
+
+RUN, ALIAS = "ripieno.run", "ripieno.alias"
+"""Tags of a model version."""
+
+
+def log_model(
+    run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: str | None = None
+) -> str:
+    """Log a run's model once, linked to the run and to its `final` metrics. Safe to retry.
+
+    `paths` are searched first for the task. `exported` is the result of an earlier `export_model`, if any. Returns a
+    warning if only the safetensors file could be logged, else "".
+
+    Cost: 1 to 3 s for a small model, mostly in torch.export.
+    """
+    logged = _get_or_create_model(run)
+    if logged.status == LoggedModelStatus.READY:
+        return str(logged.tags.get(EXPORT_ERROR, ""))
+    remark = export_model(run, files, paths) if exported is None else exported
+    if remark:
+        run.client.set_logged_model_tags(logged.model_id, {EXPORT_ERROR: remark})
+    run.client.log_model_artifact(logged.model_id, str(files.weights))
+    run.log(final, model_id=logged.model_id)
+    run.client.finalize_logged_model(logged.model_id, LoggedModelStatus.READY)
+    return remark
+
+
+def export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> str:
+    """Do the slow part of `log_model`. Safe to retry, and to call before the final metrics are known."""
+    logged = _get_or_create_model(run)
+    if logged.status == LoggedModelStatus.READY:
+        return ""
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            with mute_logging():
+                if not export_on_worker(_write_flavor, files, Path(folder) / NAME, logged):
+                    _write_flavor(files, paths, Path(folder) / NAME, logged)
+        except Exception as error:  # from the user's code, torch.export or transformers
+            _log.warning("export_failed", exc_info=True)
+            reason = " ".join(str(error).split())[:300] or type(error).__name__
+            return f"The model could not be exported, so MLflow has only its safetensors file ({reason})."
+        run.client.log_model_artifacts(logged.model_id, str(Path(folder) / NAME))
+    return ""
+
+
+def _write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: LoggedModel) -> None:
+    """Write and check a model that MLflow can load.
+
+    The text model of a HuggingFaceTask, or one with an adapter, gets the transformers flavor. Other models are traced;
+    a text model that cannot be traced gets the transformers flavor too.
+    """
+    if (needed_bytes := EXPORT_COPIES * files.weights.stat().st_size) > memory_bytes():
+        raise MemoryError(f"the export needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory")
+    task, model = load_trained_model(files.task, files.arguments, files.weights, paths)
+    is_text = is_text_model(task, model)
+    if not (is_text and (isinstance(task, HuggingFaceTask) or is_adapter(model))):
+        try:
+            export_traced(model, _collect_calls(task, model, load_call(files.example)), folder, logged)
+            return
+        except Exception:
+            if not is_text:
+                raise
+            shutil.rmtree(folder, ignore_errors=True)
+    export_text_model(task, model, folder, logged)
+
+
+def _collect_calls(task: Task, model: nn.Module, example: Call) -> list[Call]:
+    """Return the example and, if the task collates its own batches, calls with other shapes from its training data."""
+
+    def get_shapes(call: Call) -> tuple[torch.Size, ...]:
+        return tuple(tensor.shape for _, tensor in call.tensors())
+
+    calls = {get_shapes(example): example}
+    if type(task).collate is not Task.collate:
+        with suppress(Exception):  # the data may not be on this machine
+            context = Context(task, seed=0)
+            indices = torch.linspace(0, context.samples(Split.TRAIN) - 1, 2 * PROBES).long()
+            for pair in indices.split(2):
+                call = record_call(task, model, context.batch(Split.TRAIN, pair))
+                if dict(call.tensors()).keys() == dict(example.tensors()).keys():
+                    calls.setdefault(get_shapes(call), call)
+    return list(calls.values())
+
+
+def find_logged_model(run: MlflowRun) -> LoggedModel | None:
+    """Return the run's LoggedModel, finished or not, or None."""
+    experiment_id = run.client.get_run(run.run_id).info.experiment_id
+    found = run.client.search_logged_models([experiment_id], f"source_run_id = '{run.run_id}' AND name = '{NAME}'")
+    return found[0] if found else None
+
+
+def _get_or_create_model(run: MlflowRun) -> LoggedModel:
+    client, mlflow_run = run.client, run.client.get_run(run.run_id)
+    logged = find_logged_model(run) or client.create_logged_model(
+        mlflow_run.info.experiment_id, NAME, source_run_id=run.run_id, params=mlflow_run.data.params
+    )
+    outputs = mlflow_run.outputs.model_outputs if mlflow_run.outputs else []
+    if logged.model_id not in [output.model_id for output in outputs]:
+        client.log_outputs(run.run_id, [LoggedModelOutput(logged.model_id, step=0)])
+    return logged
+
+
+def register(run: MlflowRun, registered: str, our_run: str) -> bool:
+    """Register the run's logged model once, as NAME or NAME@ALIAS. Return False if MLflow cannot load it.
+
+    The alias is set only the first time, so sending the run again does not take the alias back from a newer version.
+    """
+    name, _, alias = registered.partition("@")
+    if known := run.client.search_model_versions(f"name = '{name}' AND run_id = '{run.run_id}'"):
+        version = known[0]
+    else:
+        logged = find_logged_model(run)
+        assert logged is not None, "logged before it is registered"
+        if EXPORT_ERROR in logged.tags:
+            return False
+        mlflow.set_tracking_uri(run.client.tracking_uri)  # `register_model` uses MLflow's default client
+        mlflow.set_registry_uri(run.client.tracking_uri)
+        source = f"models:/{logged.model_id}"
+        version = mlflow.register_model(source, name, await_registration_for=0, tags={RUN: our_run})
+    if alias and version.tags.get(ALIAS) != alias:
+        run.client.set_registered_model_alias(name, alias, version.version)
+        run.client.set_model_version_tag(name, version.version, ALIAS, alias)
+    return True

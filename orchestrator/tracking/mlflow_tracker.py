@@ -1,0 +1,211 @@
+"""The engine's tracker, which selects the data to log and passes it to the writer process."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec import structs
+
+from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.journal import record_serialization
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
+from ripieno.orchestrator.tracking.final_mlflow_data import FinalRecord, ModelFiles, save_final
+from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler
+from ripieno.orchestrator.tracking.mlflow_destination import Destination
+from ripieno.orchestrator.tracking.mlflow_writer_connection import (
+    Entries,
+    Goodbye,
+    Hello,
+    Message,
+    ModelReady,
+    Report,
+    WriterConnection,
+)
+from ripieno.orchestrator.tracking.params_and_tags import read_queue_tags
+from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
+
+LOG = "tracking.log"
+MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine
+EXPORT_S = 300.0  # for writing, checking and uploading a large model; never spent on retries
+UPLOAD_BYTES_PER_S = 1e6  # the slowest upload that is waited for
+HAND_OVER_S = 1.0
+HAND_OVER_ENTRIES = 1000  # per frame, so that a frame fits the connection's buffer
+
+
+@dataclass(frozen=True, slots=True)
+class TrackingReport:
+    """The result of logging a run.
+
+    Attributes:
+        mlflow_run_id: The MLflow run id, or None if MLflow never responded.
+        complete: MLflow has everything that this tracker saw, including the model.
+        message: A summary for the user. If data is missing, it gives the reason and the command that sends it.
+        remark: A warning, such as why a model could not be exported, or "".
+        registered: The model is in the registry. A model is registered only after it has been loaded and run.
+    """
+
+    mlflow_run_id: str | None
+    complete: bool
+    message: str
+    remark: str = ""
+    registered: bool = False
+
+
+class Tracker:
+    """An engine observer that logs to MLflow. `observe` never blocks and never raises.
+
+    A writer process creates or continues the MLflow run, and retries until MLflow responds. Entries that the writer
+    cannot accept in time are dropped; `sync_tracking` sends them later from the journal.
+
+    Entries are buffered for up to a second, until a later event batch. The writer does not read the journal itself,
+    because it would have to replay every decision.
+
+    Cost: 4 µs per result on a busy machine, including the hand-over.
+    """
+
+    def __init__(self, hello: Hello, run: str, patience_s: float, fork_server: ForkServer | None = None) -> None:
+        self._hello, self._run, self._patience_s = hello, run, patience_s
+        self._sampler = EntrySampler()
+        self._entries: list[Entry] = []
+        self._handed_over_s = time.monotonic()
+        self._lost = 0  # dropped entries
+        self._error = ""
+        self._link: WriterConnection | None = None
+        try:
+            self._link = WriterConnection(hello.folder / LOG, fork_server)
+        except (OSError, ForkServerUnavailable) as error:
+            self._error = f"the process that logs to MLflow could not be started ({error})"
+        self._offer(hello)
+
+    @classmethod
+    def start(
+        cls, started: Started, folder: Path, destination: Destination, fork_server: ForkServer | None = None
+    ) -> Tracker:
+        """Start or continue logging a run. Returns within milliseconds, even if MLflow is down.
+
+        `folder` is the run's existing folder. After a resume, pass all event batches since `load_recorded_s` to
+        `observe` again; MLflow ignores duplicates.
+        """
+        return cls(_make_hello(started, folder, destination, catching_up=False), started.run, 0.0, fork_server)
+
+    @classmethod
+    def catch_up(cls, started: Started, folder: Path, destination: Destination, patience_s: float) -> Tracker:
+        """Create a tracker that is fed a whole journal and sends everything that MLflow lacks.
+
+        Each call of `observe` may wait up to `patience_s` for a busy writer.
+        """
+        return cls(_make_hello(started, folder, destination, catching_up=True), started.run, patience_s)
+
+    @property
+    def recorded_s(self) -> float:
+        """The run time up to which MLflow is known to have the metrics."""
+        return load_recorded_s(self._hello.folder, self._hello.uri)
+
+    def note_missing(self, item: str) -> None:
+        """Add an item that cannot be logged to the report."""
+        self._error = item
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        """Record an event batch, and pass entries to the writer about once per second."""
+        entry = self._sampler.sample_entry(batch, actions)
+        if entry is not None:
+            self._entries.append(entry)
+        if self._entries and (
+            len(self._entries) >= HAND_OVER_ENTRIES or time.monotonic() - self._handed_over_s >= HAND_OVER_S
+        ):
+            self._hand_over()
+
+    def trained(self, model: ModelFiles) -> None:
+        """Send the pending entries and the model, so that its slow export starts early."""
+        self._hand_over()
+        self._offer(ModelReady(model))
+
+    def finish(self, final: FinalRecord, timeout_s: float) -> TrackingReport:
+        """Save and send the final record, and end the writer process.
+
+        Waits for MLflow for at most `timeout_s`, plus `MODEL_S` for each child's model, `EXPORT_S` for its own, and
+        time for the uploads.
+        """
+        self._hand_over()
+        ended_ms = final.ended_ms or round(time.time() * 1000)
+        final = structs.replace(final, tags={**final.tags, **read_queue_tags()}, ended_ms=ended_ms)
+        self._keep(final)
+        models = sum(child.model is not None for child in final.children)
+        export_s = (EXPORT_S if final.model else 0.0) + _measure_uploads(self._hello.folder, final) / UPLOAD_BYTES_PER_S
+        answer = self._send_goodbye(Goodbye(final, timeout_s + MODEL_S * models, export_s))
+        missing = self._list_missing(answer)
+        identity = load_identity(self._hello.folder, self._hello.uri)
+        server = f"MLflow at {redact_credentials(self._hello.uri)}"
+        if not missing:
+            message = f"{server} has all data of run {self._run}, in experiment {self._hello.experiment!r}."
+        else:
+            message = (
+                f"{server} is missing data of run {self._run}: {'; '.join(missing)}. The run itself is not "
+                f"affected. Send the missing data from its journal with: ripieno track sync {self._run}"
+            )
+        remark = answer.remark if isinstance(answer, Report) else ""
+        registered = isinstance(answer, Report) and answer.registered
+        return TrackingReport(identity or None, not missing, f"{message} {remark}".rstrip(), remark, registered)
+
+    def _hand_over(self) -> None:
+        if self._entries and not self._offer(Entries(self._entries, whole=not self._lost)):
+            self._lost += len(self._entries)
+        self._entries = []
+        self._handed_over_s = time.monotonic()
+
+    def _keep(self, final: FinalRecord) -> None:
+        try:
+            save_final(self._hello.folder, final)
+        except Exception as error:  # a tracking failure must not fail the run
+            self._error = f"the run's final results could not be saved for MLflow ({error!r})"
+
+    def _offer(self, message: Message) -> bool:
+        try:
+            return self._link is not None and self._link.offer(message, self._patience_s)
+        except Exception as error:  # a tracking failure must not fail the run
+            self._error = f"some metrics could not be sent ({error!r})"
+            return False
+
+    def _send_goodbye(self, goodbye: Goodbye) -> Message | None:
+        try:
+            return None if self._link is None else self._link.send_final(goodbye, goodbye.timeout_s + goodbye.export_s)
+        except Exception as error:  # a tracking failure must not fail the run
+            self._error = f"the run's final results could not be sent to MLflow ({error!r})"
+            return None
+
+    def _list_missing(self, answer: Message | None) -> list[str]:
+        missing = [self._error] if self._error else []
+        if self._lost:
+            missing.append(f"{self._lost} metric entries dropped because MLflow logging could not keep up")
+        if isinstance(answer, Report):
+            missing.extend(answer.missing)
+        elif self._link is not None:
+            missing.append(f"the last upload was not confirmed in time (see {self._hello.folder / LOG})")
+        return missing
+
+
+def _measure_uploads(folder: Path, final: FinalRecord) -> int:
+    """Return the most bytes that remain to be uploaded. A model is uploaded in two formats."""
+    models = [model.weights for model in (final.model, *(child.model for child in final.children)) if model]
+    size_bytes = 0
+    with suppress(OSError):
+        for file in (*models, *models, *(folder / ARTIFACTS).rglob("*")):
+            size_bytes += file.stat().st_size
+    return size_bytes
+
+
+def _make_hello(started: Started, folder: Path, destination: Destination, catching_up: bool) -> Hello:
+    return Hello(
+        record_serialization.encode(started),
+        folder,
+        destination.uri,
+        destination.experiment,
+        catching_up,
+        destination.parent,
+    )

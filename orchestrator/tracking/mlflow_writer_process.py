@@ -1,0 +1,399 @@
+"""The process that logs a run to MLflow. It is started with `python -m`, with its socket as
+stdin.
+
+`WriterConnection` starts it, and it exits after the engine's Goodbye or death. Only this process imports MLflow, so a
+slow import or an unresponsive server never delays the engine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from ripieno.cluster.log_streaming import redact_own_output
+from ripieno.orchestrator.journal import record_serialization
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.tracking.final_mlflow_data import ChildRun, FinalRecord, ModelFiles, ParentRun
+from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_metrics, import_for_models
+from ripieno.orchestrator.tracking.metrics_from_events import Point, make_points
+from ripieno.orchestrator.tracking.mlflow_preflight import ExperimentDeleted
+from ripieno.orchestrator.tracking.mlflow_writer_connection import (
+    Entries,
+    Goodbye,
+    Hello,
+    Inbox,
+    ModelReady,
+    Report,
+    SystemMetrics,
+    encode_frame,
+)
+from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
+from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command
+from ripieno.orchestrator.tracking.request_timeouts import CATCHING_UP_TIMEOUT_S, adapt_timeout, raise_timeout
+from ripieno.orchestrator.tracking.run_id_file import ParentMissing, load_identity, load_recorded_s, save_identity
+
+
+class RedactingFormatter(logging.Formatter):
+    """A formatter that redacts credentials, also in tracebacks."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return redact_credentials(super().format(record))
+
+
+def make_stderr_handler() -> logging.Handler:
+    handler = logging.StreamHandler()
+    handler.setFormatter(RedactingFormatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
+    return handler
+
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
+    from ripieno.orchestrator.tracking.opentelemetry_trace import RunTrace
+    from ripieno.orchestrator.tracking.user_log_upload import UserRecords
+
+# Few retries inside MLflow's client; this module does the retrying.
+ENVIRONMENT = {
+    "MLFLOW_DISABLE_TELEMETRY": "true",
+    "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true",
+    "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "1",
+    "MLFLOW_HTTP_REQUEST_BACKOFF_FACTOR": "1",
+    "CUDA_VISIBLE_DEVICES": "",  # the model is exported on the CPU
+}
+LONGEST_PAUSE_S = 30.0
+USER_RECORDS_S = 2.0  # spent on what the task logged before the run's own metrics have their turn again
+SYSTEM_METRICS_INTERVAL_S = 5.0  # interval of the system metrics
+IMPORT_DELAY_S = 10.0  # longest delay of the MLflow import, which would compete with worker startup for the CPU
+REFUSALS = ("INVALID_PARAMETER_VALUE", "RESOURCE_DOES_NOT_EXIST", "INVALID_STATE")
+BATCH, SMALLEST_BATCH = 1000, 50  # metrics per request; reduced for a server that times out
+ABANDONED = "abandoned"  # outcome of a run whose engine died; a resume continues it
+COLLECTORS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+
+_log = logging.getLogger("ripieno.tracking")
+_T = TypeVar("_T")
+
+
+class LoggingAbandoned(Exception):
+    """The deadline has passed, or MLflow rejected the request permanently."""
+
+
+class Writer:
+    """Logs one run, retrying until the inbox's deadline."""
+
+    def __init__(self, inbox: Inbox) -> None:
+        self._inbox = inbox
+        self._batch = BATCH
+        self._catching_up = False
+        self._zero_ms = 0  # Unix time at which the run's clock was 0
+        self._stored: dict[str, set[tuple[int, int]]] = {}
+        self._latest: dict[str, Point] = {}
+        self._last_error = ""  # the last error, which is logged once
+        self._timed_out = False  # the deadline has passed
+        self._remarks: list[str] = []
+        self._exported: str | None = None  # the result of an early model export
+        self._missing: dict[str, list[str]] = {}  # missing items by reason
+        self._spans: RunTrace | None = None
+        self._outcome = ABANDONED
+        self._registered = False
+
+    def record(self) -> Report:
+        """Log all messages until the connection closes, and report what is missing."""
+        subject = "the whole run"
+        try:
+            messages = self._inbox.take()
+            hello = messages[0]
+            assert isinstance(hello, Hello)
+            started = record_serialization.decode(hello.started)
+            assert isinstance(started, Started)
+            self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
+            if not self._catching_up:
+                self._spans = self._start_trace(started, is_new=not load_identity(hello.folder, hello.uri))
+                self._inbox.wait_for_more(0 if is_command(started.spec) else IMPORT_DELAY_S)  # it waits for the ID
+            run = self._retry_with_backoff(lambda: _open(hello, started))
+            subject = "the latest metrics and the outcome"
+            if not self._catching_up:
+                threading.Thread(target=_sample_system_metrics, args=(self._inbox, self._zero_ms), daemon=True).start()
+            records = _open_user_records(run, hello)
+            goodbye = self._log_all(run, messages, hello, started.paths, records)
+        except LoggingAbandoned as error:
+            while self._inbox.take():
+                pass  # drain the connection, so that the engine's buffer never fills
+            return Report([f"{subject} ({error})"], "")
+        final = goodbye.final if goodbye else FinalRecord(ABANDONED)
+        self._outcome = final.outcome
+        return self._conclude(run, started, hello.folder, final, records)
+
+    def close(self) -> None:
+        """Flush the trace. Called after the report, so that the engine does not wait for the collector."""
+        if self._spans is not None:
+            self._spans.end(self._outcome, finished=self._outcome in ("done", "failed"))
+
+    def _start_trace(self, started: Started, *, is_new: bool) -> RunTrace | None:
+        if not any(map(os.environ.get, COLLECTORS)):
+            return None
+        try:
+            from ripieno.orchestrator.tracking.opentelemetry_trace import RunTrace
+        except ImportError as error:
+            self._remarks.append(f"No trace was recorded ({error}); install ripieno[opentelemetry].")
+            return None
+        return RunTrace(started, is_new=is_new)
+
+    def _conclude(
+        self, run: MlflowRun, started: Started, folder: Path, final: FinalRecord, records: UserRecords
+    ) -> Report:
+        """Log the final record, most important items first. A rejected item does not block the others."""
+        measured = {name: (self._zero_ms + round(now_s * 1000), step) for name, (now_s, step) in final.measured.items()}
+        last = max(measured.values(), default=self._get_last_point(), key=lambda point: point[1])
+
+        def points_of(metrics: Mapping[str, float]) -> list[Point]:
+            return [Point(sanitize_name(name), value, *measured.get(name, last)) for name, value in metrics.items()]
+
+        model_points = points_of(final.metrics)
+        points = model_points + points_of(final.figures)
+        self._try("the final metrics", lambda: run.log(points))
+        self._try("the outcome", lambda: run.end(final.outcome, self._get_end_ms() or final.ended_ms, final.tags))
+        if artifacts := final.artifacts:
+            self._try("the result files", lambda: run.upload(artifacts))
+        if model := final.model:
+            logged = self._try("the model", lambda: _log_model(run, model, started.paths, model_points, self._exported))
+            if logged and (name := final.registered):
+                self._try("the registry entry", lambda: self._register(run, name, started.run))
+        self._try("what the task logged", lambda: _send_user_records(records, inf))
+        if children := final.children:
+            self._try("the nested runs", lambda: _log_children(run, children, started.paths, self._zero_ms))
+        parents = [*final.parents, *(ParentRun(run.run_id, child.key) for child in final.children if child.model)]
+        if final.splits or parents:
+            self._try("the datasets and parent models", lambda: _log_inputs(run, started, folder, final, parents))
+        missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
+        return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._registered)
+
+    def _register(self, run: MlflowRun, name: str, our_run: str) -> None:
+        from ripieno.orchestrator.tracking.mlflow_logged_model import register
+
+        self._registered = register(run, name, our_run)
+
+    def _log_all(
+        self, run: MlflowRun, messages: Sequence[object], hello: Hello, paths: Sequence[str], records: UserRecords
+    ) -> Goodbye | None:
+        """Log these and all following messages. Return the Goodbye, or None if the engine died without one."""
+        pending: deque[Point] = deque()
+        goodbye: Goodbye | None = None
+        recorded_s = load_recorded_s(hello.folder, hello.uri)  # run time up to which metrics are logged
+        while messages:
+            before_s = recorded_s
+            for message in messages:
+                if isinstance(message, Entries):
+                    pending.extend(point for entry in message.entries for point in make_points(entry, self._zero_ms))
+                    if self._spans is not None:
+                        self._spans.add([closed for entry in message.entries for closed in entry.closed])
+                    recorded_s = max(recorded_s, message.entries[-1].now_s) if message.whole else recorded_s
+                elif isinstance(message, SystemMetrics):
+                    pending.extend(message.points)
+                elif isinstance(message, ModelReady):
+                    self._exported = self._retry_with_backoff(partial(_export_model, run, message.model, paths))
+                elif isinstance(message, Goodbye):
+                    goodbye = message
+            while pending:
+                for point in self._retry_with_backoff(lambda: self._log_some(run, pending)):
+                    if not point.key.startswith(SYSTEM):
+                        self._latest[point.key] = point
+                    pending.popleft()
+            if recorded_s > before_s:
+                save_identity(hello.folder, hello.uri, run.run_id, recorded_s)
+            if goodbye is None:
+                with contextlib.suppress(Exception):  # tried again with the next messages, and reported at the end
+                    _send_user_records(records, USER_RECORDS_S)
+            messages = self._inbox.take()
+        return goodbye
+
+    def _log_some(self, run: MlflowRun, pending: deque[Point]) -> list[Point]:
+        """Log a batch of the first pending points and return it. The batch size halves after a failure."""
+        batch = list(islice(pending, self._batch))
+        try:
+            if new := [point for point in batch if not self._is_logged(run, point)]:
+                run.log(new)
+        except Exception:
+            self._batch = max(SMALLEST_BATCH, self._batch // 2)
+            raise
+        self._batch = min(BATCH, 2 * self._batch)
+        return batch
+
+    def _is_logged(self, run: MlflowRun, point: Point) -> bool:
+        """Return whether MLflow already has this point. Queried only when catching up."""
+        if not self._catching_up:
+            return False
+        if point.key not in self._stored:
+            self._stored[point.key] = run.stored(point.key)
+        return (point.timestamp_ms, point.step) in self._stored[point.key]
+
+    def _get_last_point(self) -> tuple[int, int]:
+        """Return the timestamp and step of the last logged point."""
+        return self._get_end_ms() or self._zero_ms, max((point.step for point in self._latest.values()), default=0)
+
+    def _get_end_ms(self) -> int | None:
+        return max((point.timestamp_ms for point in self._latest.values()), default=None)
+
+    def _try(self, description: str, attempt: Callable[[], str | None]) -> bool:
+        """Retry an upload and return whether it succeeded. On failure or after the deadline, record it as missing."""
+        try:
+            if self._timed_out:
+                raise LoggingAbandoned(self._last_error)
+            remark = self._retry_with_backoff(attempt)
+        except LoggingAbandoned as error:
+            self._missing.setdefault(str(error), []).append(description)
+            return False
+        self._remarks += [remark] if remark else []
+        return True
+
+    def _retry_with_backoff(self, attempt: Callable[[], _T]) -> _T:
+        """Retry with exponential backoff until the attempt succeeds. Raises LoggingAbandoned."""
+        pause_s = 1.0
+        while True:
+            try:
+                return attempt()
+            except Exception as error:
+                adapt_timeout(error)
+                reason = _summarize_error(error)
+                if reason != self._last_error:
+                    _log.warning("attempt_failed", exc_info=True)
+                self._last_error = reason
+                if self._is_permanent_error(error):
+                    raise LoggingAbandoned(reason) from error
+                if not self._inbox.pause(pause_s):
+                    self._timed_out = True
+                    raise LoggingAbandoned(reason) from error
+            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+
+    def _is_permanent_error(self, error: Exception) -> bool:
+        """Return whether retrying cannot help. While catching up, no other process will create a parent run."""
+        if isinstance(error, ExperimentDeleted):  # it may be restored while the run is in progress
+            return self._catching_up or self._inbox.ends_within(0.0)
+        refused = getattr(error, "error_code", "") in REFUSALS
+        return refused or isinstance(error, FileNotFoundError) or (self._catching_up and type(error) is ParentMissing)
+
+
+def serve(_: str = "") -> None:
+    """Run the writer process."""
+    redact_own_output()  # the task runs here too, and may print a secret
+    logging.basicConfig(level=logging.WARNING, handlers=[make_stderr_handler()], force=True)
+    os.nice(5)  # the engine has priority
+    # `ray job stop` signals all processes; this one exits when its socket closes
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    os.environ.update(ENVIRONMENT)
+    with socket.socket(fileno=os.dup(0)) as connection:
+        inbox = Inbox(connection.makefile("rb"))
+        threading.Thread(target=_end_when_overdue, args=(inbox,), daemon=True).start()
+        writer = Writer(inbox)
+        report = writer.record()
+        with contextlib.suppress(OSError):  # the engine has gone
+            connection.sendall(encode_frame(report))
+        writer.close()
+
+
+def _end_when_overdue(inbox: Inbox) -> None:
+    """Exit the process once it is overdue, so that a hung writer does not outlive its engine."""
+    inbox.wait_until_overdue()
+    os._exit(1)
+
+
+def _sample_system_metrics(inbox: Inbox, zero_ms: int) -> None:
+    """Sample system metrics until the connection closes. Errors are only logged."""
+    try:
+        from ripieno.orchestrator.tracking.system_metrics import SystemMonitor
+
+        system = SystemMonitor(zero_ms)
+        while not inbox.ends_within(SYSTEM_METRICS_INTERVAL_S):
+            inbox.put(SystemMetrics(list(system.points())))
+    except Exception:
+        _log.warning("machine_not_watched", exc_info=True)
+
+
+def _open(hello: Hello, started: Started) -> MlflowRun:
+    # catching up reads long metric histories, and no training is waiting
+    raise_timeout(CATCHING_UP_TIMEOUT_S if hello.catching_up else 0)
+    with _pause_gc():
+        import_for_metrics()  # only now, so that a missing MLflow is an ordinary tracking failure
+        from ripieno.orchestrator.tracking.mlflow_run import open_run
+
+    return open_run(hello, started)
+
+
+def _open_user_records(run: MlflowRun, hello: Hello) -> UserRecords:
+    from ripieno.orchestrator.tracking.user_log_upload import UserRecords
+
+    return UserRecords(run, hello.folder)
+
+
+def _send_user_records(records: UserRecords, budget_s: float) -> str:
+    """Send batches until none is left or the time is spent. Return a warning about rejected items, or ""."""
+    deadline_s = time.monotonic() + budget_s
+    while records.send_batch() and time.monotonic() < deadline_s:
+        pass
+    return records.describe_rejected()
+
+
+def _export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> str:
+    import_for_models()
+    from ripieno.orchestrator.tracking.mlflow_logged_model import export_model
+
+    return export_model(run, files, paths)
+
+
+@contextlib.contextmanager
+def _pause_gc() -> Iterator[None]:
+    """Disable garbage collection, which takes a quarter of MLflow's import time and frees nothing."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _log_model(
+    run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: str | None
+) -> str:
+    import_for_models()
+    from ripieno.orchestrator.tracking.mlflow_logged_model import log_model
+
+    return log_model(run, files, paths, final, exported)
+
+
+def _log_inputs(
+    run: MlflowRun, started: Started, folder: Path, final: FinalRecord, parents: Sequence[ParentRun]
+) -> None:
+    import_for_models()
+    from ripieno.orchestrator.tracking.lineage import log_inputs
+
+    log_inputs(run, started, folder, final.splits, parents, final.divided)
+
+
+def _log_children(run: MlflowRun, children: Sequence[ChildRun], paths: Sequence[str], zero_ms: int) -> str:
+    import_for_models()
+    from ripieno.orchestrator.tracking.nested_mlflow_runs import log_children
+
+    return log_children(run, children, paths, zero_ms)
+
+
+def _summarize_error(error: Exception) -> str:
+    if isinstance(error, ExperimentDeleted):
+        return str(error)
+    first, *_ = str(error).splitlines() or [""]
+    return redact_credentials(f"{type(error).__name__}: {first}")[:500]
+
+
+if __name__ == "__main__":
+    serve()

@@ -1,0 +1,58 @@
+"""Validation rules for `command`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import reduce
+
+from ripieno.orchestrator.spec import SECTIONS, Spec
+from ripieno.orchestrator.spec.command_section import LAUNCHERS
+from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
+
+ARGS: Keys = ("command", "args")
+USED_KEYS = {
+    *SECTIONS,
+    "resources",
+    "environment",
+    "schedule",
+    "tracking",
+    "state",
+    "storage",
+    "keep_journal",
+    "seed",
+    "threads",
+    "times",
+    "behavior",
+}
+UNUSED_KEYS = (*(key for key in Spec.model_fields if key not in USED_KEYS), "times.hard_deadline_s", "times.snapshot_s")
+"""Keys that have no meaning for a command."""
+
+RANK_VARIABLES = re.compile(r"((LOCAL|GROUP|NODE|ROLE)_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)")
+MLFLOW_VARIABLES = re.compile(r"MLFLOW_(TRACKING_URI|RUN_ID|EXPERIMENT_(NAME|ID))")
+
+
+def validate_command(spec: Spec) -> Iterator[Violation]:
+    """Yield the conflicts of a command with the rest of its spec."""
+    command, default = spec.command, Spec()
+    assert command is not None
+    for keys in (tuple(key.split(".")) for key in UNUSED_KEYS):
+        if reduce(getattr, keys, spec) != reduce(getattr, keys, default):
+            yield reject(keys, "does not apply to a command. Remove the key.")
+    if not command.args[0].strip():
+        yield reject(ARGS, "starts with an empty program name. Start it with a program, such as python.")
+    if any("\0" in argument for argument in command.args):
+        yield reject(ARGS, "contains a NUL character, which no program can receive. Remove it.")
+    if command.workers > 1 and not LAUNCHERS.get(command.launcher, True):
+        why = (
+            f"starts {command.launcher}, which cannot find the other nodes of this run. Start the script with python "
+            "instead; Ripieno runs one copy per GPU, as torchrun does."
+        )
+        yield reject(ARGS, why, ("command", "workers"))
+    for key in ("variables", "secrets"):
+        for name in getattr(spec.environment, key):
+            if RANK_VARIABLES.fullmatch(name):
+                yield reject(("environment", key), f"cannot set {name}, which Ripieno sets for a command. Remove it.")
+            elif MLFLOW_VARIABLES.fullmatch(name) and spec.tracking.enabled:
+                why = f"cannot set {name}. Use tracking.uri and tracking.experiment, or set tracking.enabled to false."
+                yield reject(("environment", key), why)

@@ -1,0 +1,74 @@
+"""The hooks of the `command` verb."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import NoReturn
+
+from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.quorum import Full
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.command_section import Command
+from ripieno.orchestrator.storage.run_folder import locate_part
+from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.summary.run_outcome_types import EXIT_CODE
+from ripieno.orchestrator.verbs.command.spec_validation import validate_command
+from ripieno.orchestrator.verbs.command.strategy import FINISHED, GangRestarts
+from ripieno.orchestrator.verbs.common.verb_interface import Verb
+
+
+def _get_section(spec: Spec) -> Command:
+    assert spec.command is not None
+    return spec.command
+
+
+def _build_strategy(spec: Spec) -> GangRestarts:
+    command = _get_section(spec)
+    return GangRestarts(command.workers, command.retries, command.grace_s)
+
+
+def _describe(spec: Spec) -> Pairs:
+    command = _get_section(spec)
+    return [
+        ("arguments", sanitize_text(redact_credentials(shlex.join(command.args)), 1000)),
+        ("nodes", str(command.workers)),
+        ("ranks", str(command.workers * command.count_ranks(spec.resources.per_worker))),
+    ]
+
+
+def _list_warnings(strategy: Strategy) -> Sequence[str]:
+    warnings: Sequence[str] = strategy.state.warnings
+    return warnings
+
+
+def _summarize(finished: FinishedRun) -> Results:
+    state = finished.strategy.state
+    tags = {} if state.exit_code is None else {EXIT_CODE: str(state.exit_code)}
+    rows = [
+        *(("exit code", code) for code in tags.values()),
+        *([("restarts", str(state.starts - 1))] if state.starts > 1 else []),
+        ("checkpoints", redact_credentials(locate_part("checkpoints", finished.spec.storage, finished.files))),
+    ]
+    return Results(tags=tags, rows=rows)
+
+
+def _plan_dry_run(spec: Spec) -> NoReturn:
+    raise AssertionError("a command has no task to try")
+
+
+COMMAND = Verb(
+    _build_strategy,
+    lambda spec: Full(),
+    lambda spec: Goal(FINISHED, _get_section(spec).workers, "nodes finished", "", rounds=False),
+    lambda spec, local: (),
+    _describe,
+    results=_summarize,
+    warnings=_list_warnings,
+    validate=validate_command,
+    preflight=lambda spec, context: iter(()),
+    dry_run=_plan_dry_run,
+)

@@ -1,0 +1,300 @@
+"""The `federate` verb."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ripieno.orchestrator.core.engine_interfaces import Quorum
+from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, WORKER, Json
+from ripieno.orchestrator.quorum import Deadline, First, MinimumResults, Static
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.spec import Federate, Spec
+from ripieno.orchestrator.spec.federate_section import PriorSteps, SamplePrivacy
+from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.text_formatting import format_count
+from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
+from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import (
+    list_events,
+    load_prior_record,
+    save_privacy_events,
+)
+from ripieno.orchestrator.verbs.federate.preflight_checks import check_federate, plan_dry_run
+from ripieno.orchestrator.verbs.federate.privacy_report import (
+    EXAMPLE_SITE_SAMPLES,
+    collect_sample_privacy_events,
+    report_client_privacy,
+    report_sample_privacy,
+    report_sample_privacy_bound,
+)
+from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
+from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
+from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
+from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import SecureFederation
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
+    ClientEvaluationSettings,
+    FederationSettings,
+    Rounds,
+)
+from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
+from ripieno.trainers.tasks.dataset_splits import Split
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+
+
+def _get_section(spec: Spec) -> Federate:
+    assert spec.federate is not None
+    return spec.federate
+
+
+def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFederation:
+    federate = _get_section(spec)
+    aggregation, local = federate.aggregation, federate.local
+    settings = FederationSettings(
+        seed=spec.seed,
+        rounds=Rounds(
+            federate.rounds, federate.updates_per_round, federate.sampled_clients, federate.evaluate_every.rounds
+        ),
+        population=federate.population,
+        partition=None if federate.has_real_sites else _encode_partition(spec, federate),
+        local={
+            "epochs": local.epochs,
+            "batch_size": local.batch_size,
+            "drop_last": local.drop_last,
+            "proximal": aggregation.proximal or local.proximal,
+            **({"rule": aggregation.settings} if aggregation.rule.control == "custom" else {}),
+            **({"privacy": _encode_sample_privacy(local.privacy)} if local.privacy else {}),
+        },
+        optimizer=local.optimizer.settings,
+        rule=aggregation.settings,
+        proxy=federate.proxy.model_dump(),
+        decay=local.decay,
+        control=aggregation.rule.control,
+        privacy=federate.privacy.model_dump(exclude={"delta", "epsilon"}) if federate.privacy else None,
+        server_optimizer=federate.server_optimizer.settings if federate.server_optimizer else None,
+        model=federate.build_arguments,
+        started=federate.start is not None,
+        min_workers=federate.min_worker_count,
+        compression=federate.compression.settings if federate.compression else None,
+        draw=_build_client_sampling(federate),
+        personal=federate.personal,
+        group_size=federate.together,
+        summed=federate.together > 1 and aggregation.rule.of_mean and federate.privacy is None,
+        remote_groups=federate.max_worker_count if spec.behavior >= 2 and _needs_only_mean(federate) else 0,
+        send_progress=spec.behavior >= 2,
+        split_state=spec.behavior >= 2 and bool(aggregation.rule.control),
+        on_workers=spec.passes_on_workers,
+        combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,
+        client_evaluation=_build_client_evaluation(federate),
+    )
+    if aggregation.rule.is_buffered:
+        return BufferedFederation(settings, aggregation.options.max_staleness)
+    return SecureFederation(settings) if federate.secure_aggregation else Federation(settings)
+
+
+def _build_client_evaluation(federate: Federate) -> ClientEvaluationSettings | None:
+    if (options := federate.evaluate_clients) is None:
+        return None
+    return ClientEvaluationSettings(
+        options.every.rounds if options.every else federate.rounds, options.clients, options.split
+    )
+
+
+def _needs_only_mean(federate: Federate) -> bool:
+    """Return whether simulated clients may be averaged on their workers, because nothing needs a single update."""
+    rule = federate.aggregation.rule
+    waits_for_all = (
+        federate.quorum.name == "full"
+        and federate.deadline_s is None
+        and federate.sampled_clients == federate.updates_per_round
+    )
+    per_client = rule.control or federate.personal or federate.compression or federate.privacy or federate.local.privacy
+    return rule.of_mean and waits_for_all and not (per_client or federate.has_real_sites)
+
+
+def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:
+    """Return the DP-SGD settings as work item parameters."""
+    before = [[steps.part, steps.times, steps.noise_multiplier] for steps in privacy.before]
+    return {**privacy.model_dump(), "before": before}
+
+
+def _build_client_sampling(federate: Federate) -> ClientSampling:
+    options = federate.draw
+    part = federate.part if federate.privacy else None
+    return ClientSampling(
+        options.by == "samples", part, tuple(options.day), options.trace, options.dropout, options.speeds
+    )
+
+
+def _encode_partition(spec: Spec, federate: Federate) -> Mapping[str, Json]:
+    options: Mapping[str, Any] = federate.partition.options.model_dump()
+    return {"kind": federate.partition.name, "clients": federate.population, "seed": spec.seed, **options}
+
+
+def _build_quorum(spec: Spec) -> Quorum:
+    """Build the quorum. With over-sampling, `full` waits for clients_per_round updates, not for all sampled clients."""
+    federate = _get_section(spec)
+    if federate.aggregation.rule.is_buffered:
+        return First()
+    whole = federate.quorum.name == "full" and federate.sampled_clients > federate.updates_per_round
+    policy = Static(federate.updates_per_round) if whole else federate.quorum.policy()
+    if federate.deadline_s is not None:
+        policy = Deadline(policy, federate.deadline_s, federate.at_least)
+    return MinimumResults(policy) if federate.secure_aggregation else policy
+
+
+def _get_goal(spec: Spec) -> Goal:
+    return Goal("round", float(_get_section(spec).rounds), "rounds")
+
+
+def _plan(spec: Spec, local: LocalTask) -> Pairs:
+    federate = _get_section(spec)
+    pairs = []
+    if federate.aggregation.rule.uses_proxy:
+        proxy_samples = min(federate.proxy.samples, local.samples(Split(federate.proxy.split)))
+        pairs.append(("proxy set", f"{format_count(proxy_samples, 'samples')} of the {federate.proxy.split} split"))
+    if federate.has_real_sites:
+        return [("data", "each site's own"), *pairs, *report_sample_privacy_bound(spec, EXAMPLE_SITE_SAMPLES)]
+    samples = local.samples(Split.TRAIN)
+    each = federate.count_client_samples(samples)
+    return [
+        ("data", f"{samples:,} samples, about {each:,} per client"),
+        *pairs,
+        *report_sample_privacy_bound(spec, each),
+    ]
+
+
+def _describe(spec: Spec) -> Pairs:
+    federate = _get_section(spec)
+    optimizer, options = federate.local.optimizer, federate.aggregation.options.model_dump()
+    local = f"{format_count(federate.local.epochs, 'epochs')}, batches of {federate.local.batch_size}, {optimizer}"
+    rule = ", ".join(f"{name} {value}" for name, value in options.items())
+    return [
+        ("workers", f"{federate.workers}"),
+        ("clients", _describe_clients(federate)),
+        ("rounds", f"{federate.rounds}, {_describe_quorum(federate)}"),
+        ("client", local),
+        ("aggregation", f"{federate.aggregation.name} ({rule})" if rule else federate.aggregation.name),
+        *(
+            [("warning", warning)]
+            if (warning := federate.aggregation.check_cohort_size(federate.updates_per_round))
+            else []
+        ),
+        *([("compression", f"{federate.compression}")] if federate.compression else []),
+        *([("secure sum", "the server sees only the sum of the updates")] if federate.secure_aggregation else []),
+        *(
+            [
+                (
+                    "personal",
+                    f"{', '.join(federate.personal)}; the global model keeps the initial values of these parameters",
+                )
+            ]
+            if federate.personal
+            else []
+        ),
+        *report_client_privacy(spec),
+    ]
+
+
+def _describe_clients(federate: Federate) -> str:
+    if federate.has_real_sites:
+        return f"{federate.workers} sites, {federate.sampled_clients} per round"
+    stacked = f", up to {federate.together} trained together in one vectorized pass" if federate.together > 1 else ""
+    return (
+        f"{federate.population} simulated, {federate.sampled_clients} per round{stacked}, "
+        f"{_describe_partition(federate)}"
+    )
+
+
+def _describe_partition(federate: Federate) -> str:
+    configured = {
+        name: value for name, value in federate.partition.options.model_dump().items() if value not in (None, "")
+    }
+    options = ", ".join(f"{name} {value}" for name, value in configured.items())
+    return f"{federate.partition.name} ({options})" if options else federate.partition.name
+
+
+def _describe_quorum(federate: Federate) -> str:
+    if federate.aggregation.rule.is_buffered:
+        return f"one for every {federate.updates_per_round} updates"
+    deadline = "" if federate.deadline_s is None else f", at most {federate.deadline_s:g} s"
+    return f"quorum {federate.quorum} of {federate.updates_per_round}{deadline}"
+
+
+def _load_inputs(spec: Spec) -> Mapping[str, Path]:
+    return locate_start(spec, _get_section(spec).start)
+
+
+def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
+    federate = _get_section(spec)
+    local = federate.local
+    worker: dict[str, Json] = {
+        "splits": [Split.TRAIN],
+        "same_data": not spec.served,
+        "model": federate.build_arguments,
+        "batch_size": local.batch_size,
+        "optimizer": local.optimizer.settings,
+        **({"together": True} if federate.together > 1 else {}),
+    }
+    return {WORKER: worker, AGGREGATOR: {"model": federate.build_arguments}}
+
+
+def _write_results(finished: FinishedRun) -> Results:
+    from ripieno.orchestrator.result_files.model_lineage import build_start_lineage
+    from ripieno.orchestrator.verbs.federate.results.tables import write_client_metrics, write_federation
+
+    assert isinstance(finished.strategy, Federation | BufferedFederation | SecureFederation)
+    partition = finished.strategy.partition
+    rows: Sequence[tuple[str, str]] = write_federation(finished, finished.values.get(partition) if partition else {})
+    from_where = build_start_lineage(finished, _get_section(finished.spec).start)
+    sums = collect_sample_privacy_events(finished.spec, finished.strategy.state.versions.private_steps)
+    if sums:
+        save_privacy_events(sums, finished.files.results)
+    private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
+    rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *rows]
+    rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
+    tags = {**from_where.tags, **{f"ripieno.{name}": text for name, text in private}}
+    return Results(
+        tags=tags,
+        rows=rows,
+        parents=from_where.parents,
+        partition_tags=_make_partition_tags(_get_section(finished.spec)),
+    )
+
+
+def _make_partition_tags(federate: Federate) -> Mapping[str, str]:
+    """Return the tags that describe the simulated partition; none for real sites."""
+    if federate.has_real_sites:
+        return {}
+    return {"ripieno.clients": str(federate.population), "ripieno.partition": _describe_partition(federate)}
+
+
+def _resolve(spec: Spec) -> Spec:
+    """Record the privacy loss of earlier runs in the spec, because they may be deleted before this one resumes."""
+    spec = resolve_start(spec)
+    federate = _get_section(spec)
+    if federate.local.privacy is None:
+        return spec
+    before = [PriorSteps(**sums._asdict()) for sums in list_events(load_prior_record(spec).samples)]
+    privacy = federate.local.privacy.model_copy(update={"before": before})
+    local = federate.local.model_copy(update={"privacy": privacy})
+    return spec.model_copy(update={"federate": federate.model_copy(update={"local": local})})
+
+
+FEDERATE = Verb(
+    _build_strategy,
+    _build_quorum,
+    _get_goal,
+    _plan,
+    _describe,
+    _load_inputs,
+    _write_results,
+    _build_preparation,
+    resolved=_resolve,
+    validate=validate_federate,
+    preflight=check_federate,
+    dry_run=plan_dry_run,
+)

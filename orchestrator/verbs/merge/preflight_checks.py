@@ -1,0 +1,73 @@
+"""Preflight checks of `merge`: its sources, its methods, and their fit to the task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from ripieno.orchestrator.spec.merge_section import Merge
+from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.validation_errors import Violation, reject
+from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
+from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
+from ripieno.orchestrator.verbs.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
+from ripieno.trainers.tasks.dataset_splits import Split
+
+if TYPE_CHECKING:
+    from ripieno.trainers import Context
+
+
+def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
+    """Run the preflight checks of `merge`. Cost: reads every source once, and downloads those in MLflow."""
+    from ripieno.orchestrator.models.merge_input_validation import validate_merge_inputs
+
+    merge = spec.merge
+    assert merge is not None
+    if merge.parents is not None:
+        yield from check_optimizer_section(("merge", "parents", "optimizer"), merge.parents.optimizer)
+    yield from validate_merge_inputs(spec, None if context is None else context.task)
+    if context is not None:
+        yield from _check_source_data(context, merge)
+
+
+def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
+    """Check that the dataset assigns training samples to sources, if a method needs each source's own data."""
+    from ripieno.trainers.data.client_partition import Natural
+    from ripieno.trainers.errors import ClientIdsMissing
+
+    named = [(name, options.get("data", "")) for recipe in merge.method for name, options in recipe.items()]
+    needing_data = [name for name, data in named if name == "regmean_plusplus" or "own" in (data or "")]  # type: ignore[operator]
+    if not needing_data:
+        return
+    try:
+        context.clients(Natural(merge.max_sources))
+    except ClientIdsMissing as error:
+        why = (
+            f"is {needing_data[0]}, which needs the training data of each model to merge, but the dataset does not say "
+            "which samples belong to which model"
+        )
+        yield reject(("merge", "method"), f"{why}: {error.problem}.", ("task",))
+    except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
+        return
+
+
+def plan_dry_run(spec: Spec) -> StageDryRun:
+    """Plan the dry run of `merge`."""
+    from ripieno.orchestrator.models.merge_input_validation import find_merge_inputs, get_common_arguments
+    from ripieno.trainers.dry_run import DryRunPlan
+
+    assert spec.merge is not None
+    merge = spec.merge
+    named = {name for recipe in merge.method for name in recipe}
+    parents = merge.parents
+    plan = DryRunPlan(
+        model=merge.build_arguments
+        if parents is not None
+        else get_common_arguments(merge, find_merge_inputs(spec).all),
+        trained_splits=(Split.TRAIN,) if parents is not None or named & DATA_DEPENDENT_METHODS else (),
+        batch_size=64 if parents is None else parents.batch_size,
+        optimizers={} if parents is None else {"optimizer": parents.optimizer.settings},
+        predicts="ensemble" in named,
+        flips=merge.negative_flips is not None,
+    )
+    return StageDryRun(plan, {"optimizer": ("merge", "parents", "optimizer")}, ((("merge",), merge),))

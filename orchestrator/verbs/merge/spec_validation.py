@@ -1,0 +1,80 @@
+"""Validation rules for the `merge` section."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ripieno.orchestrator.searching.merge_search_space import is_range
+from ripieno.orchestrator.spec.merge_section import Merge
+from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
+
+SOURCES, BASE, PARENTS, METHOD = (("merge", key) for key in ("sources", "base", "parents", "method"))
+
+MAX_RECIPES = 1000
+"""Maximum number of candidates in one merge."""
+
+
+def validate_merge(spec: Spec) -> Iterator[Violation]:
+    merge = spec.merge
+    assert merge is not None
+    if spec.of_files:
+        yield from _validate_without_task(spec, merge)
+    yield from _validate_sources(merge)
+    if (recipes := merge.recipes) > MAX_RECIPES:
+        why = f"expands to {recipes:,} option combinations; the maximum is {MAX_RECIPES:,}. List fewer values."
+        yield reject(METHOD, why)
+    if not merge.method:
+        yield reject(METHOD, "is an empty list. Name a method, such as greedy_soup.")
+    for number, recipe in enumerate(merge.method):
+        keys: Keys = (*METHOD, number) if len(merge.method) > 1 else METHOD
+        if len(recipe) != 1:
+            yield reject(
+                keys, f"has {len(recipe)} merge methods in one mapping. Write a list with one method per entry.", METHOD
+            )
+        for name, options in recipe.items():
+            empty = [option for option, value in options.items() if value == []]
+            if empty:
+                yield reject((*keys, name, empty[0]), "is an empty list. Give at least one value.", METHOD)
+
+
+def _validate_without_task(spec: Spec, merge: Merge) -> Iterator[Violation]:
+    """Reject the options that need a task's model or data, in a merge without a task."""
+    needs = "needs a Task class. Set the spec's `task` key to package.module:Class."
+    if merge.parents is not None:
+        yield reject(PARENTS, f"trains models, which {needs}", ("task",))
+    if merge.recipes != 1 or any(is_range(value) for _, options in merge.grid for value in options.values()):
+        why = (
+            f"describes several merged models, and choosing among them {needs} Or name one method, with one value per "
+            "option."
+        )
+        yield reject(METHOD, why, ("task",))
+    if merge.registered_as is not None:
+        yield reject(("merge", "registered_as"), f"logs a loadable MLflow model, which {needs}", ("task",))
+    if merge.negative_flips is not None:
+        yield reject(("merge", "negative_flips"), f"is measured on validation data, which {needs}", ("task",))
+    if spec.then:
+        yield reject(("then",), f"adds further stages, and running several stages {needs}", ("task",))
+
+
+def _validate_sources(merge: Merge) -> Iterator[Violation]:
+    if merge.frozen and merge.parents is None:
+        why = "has no effect without merge.parents, because nothing is trained. Remove merge.frozen."
+        yield reject(("merge", "frozen"), why, PARENTS)
+    if merge.negative_flips is not None and merge.parents is None and merge.base is None:
+        why = "is measured against the base model, but there is none. Set merge.base, such as base: run:RUN."
+        yield reject(("merge", "negative_flips"), why, BASE)
+    if merge.parents is not None:
+        for keys, value in ((SOURCES, merge.sources), (BASE, merge.base)):
+            if value:
+                why = (
+                    f"is set, but {format_keys(PARENTS)} already trains the models to merge and their base model. "
+                    f"Remove {format_keys(keys)} or {format_keys(PARENTS)}."
+                )
+                yield reject(keys, why, PARENTS)
+    elif not merge.sources:
+        why = "is empty. List the models to merge, or train them in this run with parents: {count: 4}."
+        yield reject(SOURCES, why, PARENTS)
+    elif merge.max_sources < 2 and merge.base is None:
+        why = "has only one model. List at least two, or set merge.base."
+        yield reject(SOURCES, why, BASE)

@@ -1,0 +1,131 @@
+"""The `predict` verb."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.quorum import First
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.spec import Predict, Spec
+from ripieno.orchestrator.spec.validation_errors import Violation, reject
+from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.text_formatting import format_count
+from ripieno.orchestrator.verbs.common.initial_weights import resolve_start
+from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.predict.strategy import PROGRESS, Prediction
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.models.model_reference_resolution import FoundModel
+    from ripieno.trainers import Context
+
+
+def _get_section(spec: Spec) -> Predict:
+    assert spec.predict is not None
+    return spec.predict
+
+
+def _encode_source(predict: Predict) -> dict[str, Any]:
+    return predict.model_dump(include={"split", "files", "keep"})
+
+
+def _build_strategy(spec: Spec) -> Prediction:
+    predict = _get_section(spec)
+    return Prediction(_encode_source(predict), predict.model, predict.part_size)
+
+
+def _describe(spec: Spec) -> Pairs:
+    predict = _get_section(spec)
+    data = ", ".join(predict.files) or f"the {predict.split} split"
+    return [("workers", str(predict.workers)), ("weights", str(predict.start)), ("data", data)]
+
+
+def _find_model(spec: Spec) -> FoundModel:
+    from ripieno.orchestrator.models.model_reference_resolution import find_models
+
+    state = Path(spec.state)
+    return find_models(str(_get_section(spec).start), state, spec.tracking_uri(state))[0]
+
+
+def _resolve(spec: Spec) -> Spec:
+    """Record the model's arguments and classes. The journal is kept whole, because it has the parts' checksums."""
+    from ripieno.trainers.weights.model_file import read_labels
+
+    spec = resolve_start(spec)
+    predict, model = _get_section(spec), _find_model(spec)
+    recorded = {"model": {**(model.arguments or {}), **predict.model}, "labels": read_labels(model.path)}
+    return spec.model_copy(update={"predict": predict.model_copy(update=recorded), "keep_journal": "all"})
+
+
+def _validate(spec: Spec) -> Iterator[Violation]:
+    predict = _get_section(spec)
+    if predict.start is None:
+        yield reject(("predict", "start"), "is missing. Set it to the trained model, such as run:last.")
+    if predict.files and predict.split != "test":
+        why = "cannot be combined with predict.files, which replace the split. Remove one of them."
+        yield reject(("predict", "split"), why, ("predict", "files"))
+    if predict.keep and not predict.files:
+        why = "names columns of predict.files, which is not set. For a split, return the columns from Task.predict."
+        yield reject(("predict", "keep"), why)
+    for key in ("frozen", "registered_as"):
+        if getattr(predict, key):
+            yield reject(("predict", key), "does not apply, because predict trains no model. Remove it.")
+
+
+def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
+    """Check the model, and predict a few samples. In a chain, the model is new because it is not trained yet."""
+    from ripieno.orchestrator.models.merge_input_validation import describe_model_mismatch
+    from ripieno.trainers.dry_run import describe_user_error
+    from ripieno.trainers.errors import DataInvalid
+    from ripieno.trainers.operations.predict_rows import try_prediction
+    from ripieno.trainers.weights.model_file import restore_labels
+
+    predict = _get_section(spec)
+    try:
+        model = None if predict.start is None else _find_model(spec)
+    except BadInput as error:
+        yield reject(("predict", "start"), f"{str(error).rstrip('.')}.")
+        return
+    if context is None:
+        return
+    arguments = {**((model and model.arguments) or {}), **predict.model}
+    if model is not None:
+        restore_labels(context.task, model.path)
+        if why := describe_model_mismatch(context.task, arguments, model.open()):
+            yield reject(("predict", "start"), f"{why}. Use the task and predict.model that it was trained with.")
+            return
+    try:
+        try_prediction({**_encode_source(predict), "model": arguments}, context)
+    except (Exception, SystemExit) as error:  # the user's code may raise anything
+        if spec.resources.per_worker.gpu and not isinstance(error, DataInvalid):
+            return  # this check uses the CPU
+        key = "files" if predict.files else "split"
+        yield reject(("predict", key), f"cannot be predicted: {describe_user_error(error).rstrip('.')}.", ("task",))
+
+
+def _write_results(finished: FinishedRun) -> Results:
+    import pyarrow.parquet as pq
+
+    from ripieno.orchestrator.result_files.model_lineage import build_start_lineage
+
+    file = finished.files.predictions
+    rows, columns = format_count(pq.read_metadata(file).num_rows, "rows"), ", ".join(pq.read_schema(file).names)
+    lineage = build_start_lineage(finished, _get_section(finished.spec).start)
+    return Results(tags=lineage.tags, rows=[("predictions", f"{file} ({rows})"), ("columns", columns)])
+
+
+PREDICT = Verb(
+    _build_strategy,
+    lambda spec: First(),
+    lambda spec: Goal(PROGRESS, 100.0, "% predicted", "writing the table", rounds=False),
+    lambda spec, local: (),
+    _describe,
+    load_inputs=lambda spec: {"start": _find_model(spec).path},
+    results=_write_results,
+    resolved=_resolve,
+    validate=_validate,
+    preflight=_check,
+    dry_run=lambda spec: None,
+)

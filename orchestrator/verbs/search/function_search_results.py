@@ -1,0 +1,120 @@
+"""The table, plots, nested MLflow runs and summary of a search over a function or command."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from heapq import nsmallest
+from typing import TYPE_CHECKING
+
+from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.searching.objective_trial_requests import SECONDS
+from ripieno.orchestrator.searching.searcher_interface import TrialRecord
+from ripieno.orchestrator.searching.space_parsing import read_space
+from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking import ChildRun
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
+    TRIALS,
+    TrialRow,
+    build_trial_table,
+    format_config_value,
+)
+from ripieno.orchestrator.verbs.search.settings_and_results import format_config, get_search_section, summarize_front
+from ripieno.orchestrator.verbs.search.strategy.function_search_strategy import ObjectiveTrials
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, count_causes
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+IMPORTANCE_TRIALS = 2000  # larger searches are subsampled
+
+
+def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
+    """Return the current trial table."""
+    assert isinstance(strategy, ObjectiveTrials)
+    search = get_search_section(spec)
+    table = build_trial_table(_build_rows(strategy, search.keep))
+    return {TRIALS: table.replace_schema_metadata({"metric": search.metric, "mode": search.direction})}
+
+
+def write_objective_results(finished: FinishedRun) -> Results:
+    """Write the table and the plots of a search that is done or has failed."""
+    from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
+    from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_importance, write_trial_files
+
+    strategy, search, folder = finished.strategy, get_search_section(finished.spec), finished.files.results
+    assert isinstance(strategy, ObjectiveTrials)
+    state, rows = strategy.progress, _build_rows(strategy, search.keep)
+    folder.mkdir(exist_ok=True)
+    write_trial_files(rows, SearchObjectives(search.metric, search.direction, search.objectives), state.best, folder)
+    history = [TrialRecord(trial.config, trial.score) for trial in state.trials.values() if trial.score > WORST]
+    write_importance(
+        compute_importances(read_space(search.space)[0], history[:: 1 + len(history) // IMPORTANCE_TRIALS]), folder
+    )
+    best = sorted((row for row in rows if row.rank), key=lambda row: row.rank or 0)
+    tags = {"ripieno.chosen_trial": str(best[0].trial), "ripieno.chosen": json.dumps(best[0].config)} if best else {}
+    children = [_build_child_run(row, search.metric) for row in best]
+    return Results(
+        children, tags, [*_summarize(strategy, rows, best), ("table", f"results/{TRIALS} in the run's folder")]
+    )
+
+
+def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
+    state = strategy.progress
+    usable = (
+        number for number, trial in state.trials.items() if trial.score > WORST and trial.status is not Status.RUNNING
+    )
+    ranks = {number: rank for rank, number in enumerate(nsmallest(keep, usable, key=strategy.rank), start=1)}
+    return [
+        TrialRow(
+            trial=number,
+            rank=ranks.get(number),
+            status=trial.status,
+            value=strategy.to_value(trial.score) if trial.score > WORST else None,
+            epochs=trial.epochs,
+            seconds=trial.seconds,
+            worker=trial.worker,
+            began_s=trial.began_s,
+            ended_s=trial.ended_s,
+            config=trial.config,
+            points=trial.points,
+            cause=trial.cause,
+            objectives={
+                name: {SECONDS: trial.seconds, **trial.others}.get(name) for name in strategy.settings.objectives
+            },
+            on_front=number in state.front,
+            metrics=trial.others,
+        )
+        for number, trial in state.trials.items()
+    ]
+
+
+def _build_child_run(row: TrialRow, metric: str) -> ChildRun:
+    last = round(row.epochs)
+    metrics = [(metric, value, round(step)) for step, value in row.points]
+    if row.value is not None and metrics[-1:] != [(metric, row.value, last)]:
+        last += bool(metrics)
+        metrics.append((metric, row.value, last))
+    metrics += [(name, value, last) for name, value in row.metrics.items()]
+    params = {"status": row.status, **{name: format_config_value(value) for name, value in row.config.items()}}
+    return ChildRun(f"trial-{row.trial}", f"trial {row.trial}", params, metrics, row.began_s, row.ended_s)
+
+
+def _summarize(strategy: ObjectiveTrials, rows: Sequence[TrialRow], best: Sequence[TrialRow]) -> Pairs:
+    state, metric = strategy.progress, strategy.settings.metric
+    counts = ", ".join(f"{count:,} {status}" for status, count in sorted(Counter(row.status for row in rows).items()))
+    causes = count_causes(state.trials.values(), (Status.FAILED, Status.DIVERGED))
+    chosen = [
+        pair
+        for row in best[:1]
+        for pair in (("chosen", f"trial {row.trial}, {metric} {row.value:.4g}"), ("", format_config(row.config)))
+    ]
+    return [
+        ("trials", f"{len(rows):,}: {counts}{f'; ended by {state.ended_by}' if state.ended_by else ''}"),
+        *(("" if number else "failed trials", cause) for number, cause in enumerate(causes)),
+        *chosen,
+        *summarize_front(rows, metric),
+    ]

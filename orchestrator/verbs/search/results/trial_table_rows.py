@@ -1,0 +1,102 @@
+"""Table rows for the trials of any search strategy."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Config
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+TRIALS = "trials.arrow"
+"""File name of the table in the results folder."""
+
+MAX_METRIC_COLUMNS = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class TrialRow:
+    """One trial.
+
+    Attributes:
+        rank: Rank among the kept trials, from 1, or None if its weights are not kept.
+        value: The metric value by which it is ranked, or None if it never had one.
+        epochs: Epochs trained.
+        seconds: Training time.
+        points: (epochs, value) pairs in training order.
+        cause: Failure cause, or "".
+        objectives: Values of the additional objectives by name, None where missing.
+        on_front: True if the trial is on the Pareto front of the metric and the objectives.
+        metrics: The latest values of the other metrics of a function or command.
+    """
+
+    trial: int
+    rank: int | None
+    status: str
+    value: float | None
+    epochs: float
+    seconds: float
+    worker: str
+    began_s: float
+    ended_s: float
+    config: Config
+    points: Sequence[tuple[float, float]]
+    cause: str = ""
+    objectives: Mapping[str, float | None] = field(default_factory=dict)
+    on_front: bool = False
+    metrics: Mapping[str, float] = field(default_factory=dict)
+
+
+def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
+    """Build a table with one row per trial.
+
+    A `config.<name>` column is null for trials without that parameter, and holds JSON strings if its values have mixed
+    types. A multi-objective search adds `objective.<name>` and `on_front`, and a function or command adds
+    `metric.<name>`.
+    """
+    import pyarrow as pa  # validation imports this module, and need not wait for pyarrow
+
+    names = list(dict.fromkeys(name for row in rows for name in row.config))
+    objectives = list(rows[0].objectives) if rows else []
+    metrics = list(dict.fromkeys(name for row in rows for name in row.metrics))[:MAX_METRIC_COLUMNS]
+    plain = {
+        "trial": pa.array([row.trial for row in rows], pa.int64()),
+        "rank": pa.array([row.rank for row in rows], pa.int64()),
+        "status": pa.array([row.status for row in rows], pa.string()),
+        "cause": pa.array([row.cause for row in rows], pa.string()),
+        "value": pa.array([row.value for row in rows], pa.float64()),
+        "epochs": pa.array([row.epochs for row in rows], pa.float64()),
+        "seconds": pa.array([row.seconds for row in rows], pa.float64()),
+        "worker": pa.array([row.worker for row in rows], pa.string()),
+        "began_s": pa.array([row.began_s for row in rows], pa.float64()),
+        "ended_s": pa.array([row.ended_s for row in rows], pa.float64()),
+    }
+    points = pa.list_(pa.struct([("epochs", pa.float64()), ("value", pa.float64())]))
+    columns: dict[str, Any] = {
+        **plain,
+        **{f"objective.{name}": pa.array([row.objectives[name] for row in rows], pa.float64()) for name in objectives},
+        **({"on_front": pa.array([row.on_front for row in rows])} if any(row.on_front for row in rows) else {}),
+        **{f"config.{name}": _build_column([row.config.get(name) for row in rows]) for name in names},
+        **{f"metric.{name}": pa.array([row.metrics.get(name) for row in rows], pa.float64()) for name in metrics},
+        "points": pa.array([[{"epochs": e, "value": v} for e, v in row.points] for row in rows], points),
+    }
+    return pa.table(columns)
+
+
+def _build_column(values: Sequence[Json]) -> Any:
+    import pyarrow as pa
+
+    try:
+        return pa.array(values)
+    except (pa.ArrowInvalid, pa.ArrowTypeError):
+        return pa.array([None if value is None else format_config_value(value) for value in values], pa.string())
+
+
+def format_config_value(value: Json) -> str:
+    """Format a configuration value: strings without quotes, everything else as JSON."""
+    return value if isinstance(value, str) else json.dumps(value)

@@ -1,0 +1,140 @@
+"""Final selection for a search without trained trials: retrain its favorites from scratch and test the best."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from msgspec import Struct, field
+
+from ripieno.orchestrator.core.event_and_action_types import Counts, Json, Model, Ref, Row, Work, WorkResult
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation
+from ripieno.orchestrator.verbs.search.strategy.best_trial_retraining import Confirmation
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import (
+    NON_FINITE_DATA_HINT,
+    TrainingSegment,
+    TrialPlan,
+    has_stepped,
+)
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial, TrialTable
+
+
+@dataclass(frozen=True, slots=True)
+class FinalSelectionSettings:
+    """Settings of the final selection.
+
+    Attributes:
+        top: Number of configurations to retrain, >= 1.
+        seeds: Runs per configuration, >= 1.
+        epochs: Length of each run.
+        keep: Number of best runs whose weights are kept.
+    """
+
+    plan: TrialPlan
+    top: int = 3
+    seeds: int = 2
+    epochs: float = 1.0
+    keep: int = 8
+
+
+class FinalSelection(Struct, rename={"metric_error": "lacks"}):
+    """The final selection, driven by a search strategy. Its work is ASIDE, so the quorum does not apply.
+
+    Attributes:
+        table: All runs, numbered by configuration and then by seed.
+    """
+
+    samples: dict[str, int] = {}  # by split
+    confirmation: Confirmation = field(default_factory=Confirmation)
+    table: TrialTable = field(default_factory=TrialTable)
+    steps: int = 0  # results received
+    stepped: bool = False  # some run has taken a step
+    metric_error: str = ""  # error message of the latest run that trained but has no usable metric
+    chosen: int = -1  # the run whose weights are the model
+    arguments: dict[str, Json] = {}  # its model arguments
+    final: FinalEvaluation | None = None
+
+    @classmethod
+    def start(
+        cls, configs: Sequence[Config], samples: Mapping[str, int], settings: FinalSelectionSettings, now_s: float
+    ) -> FinalSelection:
+        """Start retraining `configs`, most promising first. `samples` has the size of each split."""
+        confirmation = Confirmation.create(configs, settings.seeds, settings.epochs, number=0)
+        runs = enumerate(confirmation.runs)
+        trials = {number: Trial(confirmation.configs[run.candidate], now_s) for number, run in runs}
+        return cls(dict(samples), confirmation, TrialTable(trials))
+
+    def ask(self, first_id: int, round_: int, settings: FinalSelectionSettings) -> list[Work]:
+        """Return all work that is ready, with ids from `first_id` on."""
+        works: list[Work] = []
+        while (work := self.confirmation.ask(first_id + len(works), settings.plan)) is not None:
+            works.append(work._replace(round=round_, counts=Counts.ASIDE))
+        if self.final is not None:
+            numbered = enumerate(self.final.take_requests(), start=first_id + len(works))
+            works.extend(request.to_work(number, round_, self.arguments) for number, request in numbered)
+        return works
+
+    def tell(self, completed: WorkResult, settings: FinalSelectionSettings) -> Sequence[Row]:
+        """Record a result and return metrics, by result count. Raise RunFailed if no configuration is usable."""
+        if self.final is not None:
+            return self.final.record_result(completed)
+        self.steps += 1
+        plan = settings.plan
+        value = plan.value(completed)
+        chain = self.confirmation.tell(completed, plan)
+        self.stepped = self.stepped or has_stepped(completed)
+        self.table.trained(chain, completed, value)
+        metrics = {"trial_epochs": chain.at}
+        if chain.is_finished:
+            self._handle_end(chain, completed, settings)
+        if value is not None:
+            metrics[f"trial_{plan.metric}"] = value
+        rows = [Row(self.steps, metrics)]
+        if self.confirmation.complete:
+            rows.extend(self._choose(settings))
+        return rows
+
+    def list_live_refs(self) -> Iterator[Ref]:
+        yield from self.confirmation.list_live_refs()
+        yield from self.table.list_live_refs()
+        if self.final is not None:
+            yield from self.final.refs()
+
+    @property
+    def model(self) -> Model | None:
+        """The chosen model."""
+        return None if self.final is None else Model(self.final.weights, self.arguments)
+
+    @property
+    def final_metrics(self) -> Mapping[str, float] | None:
+        """The chosen model's metrics."""
+        return None if self.final is None else self.final.metrics
+
+    @property
+    def done(self) -> bool:
+        return self.final is not None and self.final.done
+
+    def _handle_end(self, chain: TrainingSegment, completed: WorkResult, settings: FinalSelectionSettings) -> None:
+        good = settings.plan.score(settings.plan.value(completed))
+        trial = self.table.trials[chain.key]
+        trial.others = dict(settings.plan.extract_objectives(completed.result.metrics, trial.seconds))
+        self.metric_error = settings.plan.check_metric_finite(completed.result.metrics) or self.metric_error
+        healthy = Status.DONE if good > WORST else Status.DIVERGED
+        self.table.ended(chain, Status.FAILED if completed.result.failure is not None else healthy, good)
+        self.table.keep((), settings.keep)
+
+    def _choose(self, settings: FinalSelectionSettings) -> Sequence[Row]:
+        best, plan = self.confirmation.ranking()[0], settings.plan
+        if best.score == WORST:
+            reason = f"all {len(self.confirmation.configs)} configurations diverged or failed during retraining"
+            if self.metric_error or not self.stepped:
+                raise RunFailed(f"{reason}: {self.metric_error or NON_FINITE_DATA_HINT}")
+            raise RunFailed(f"{reason}. Use smaller learning rates in search.space, or set search.clip_norm")
+        self.chosen = [run.weights for run in self.confirmation.runs].index(best.weights)
+        self.arguments = plan.training.build_model_arguments(best.config)
+        self.final = FinalEvaluation.start(best.weights, self.samples, self.steps)
+        metrics = {"chosen": float(best.candidate), f"chosen_{plan.metric}": plan.to_metric(best.score)}
+        return [Row(self.steps, metrics), *self.final.rows()]

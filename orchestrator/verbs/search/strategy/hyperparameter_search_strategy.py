@@ -1,0 +1,418 @@
+"""The `search` strategy: run a searcher's trials, retrain the best on several seeds, and test the chosen model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from math import inf
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from ripieno.orchestrator.core.event_and_action_types import (
+    AGGREGATOR,
+    NONE,
+    Counts,
+    Failure,
+    Json,
+    Model,
+    Place,
+    Ref,
+    Row,
+    Work,
+    WorkerAvailability,
+    WorkResult,
+)
+from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.searching.searcher_interface import Searcher
+from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
+from ripieno.orchestrator.searching.trial_score import WORST, Scores, to_score
+from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation, read_split_sizes
+from ripieno.orchestrator.strategies.work_request import START
+from ripieno.orchestrator.strategies.worker_metric_aggregation import select_hook_metrics
+from ripieno.orchestrator.verbs.search.strategy.best_trial_retraining import Confirmation
+from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import (
+    NON_FINITE_DATA_HINT,
+    SegmentQueue,
+    TrainingSegment,
+    TrialPlan,
+    get_numeric_param,
+    has_stepped,
+)
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, TrialTable
+from ripieno.orchestrator.verbs.train.strategy.work_request_builders import add_gang_trainer
+
+
+class Phase(StrEnum):
+    INIT = "init"  # count the samples
+    SEARCH = "search"  # train the searcher's trials
+    CONFIRM = "confirm"  # retrain the best configurations
+    TEST = "test"  # evaluate the chosen model
+
+
+@dataclass(frozen=True, slots=True)
+class SearchSettings:
+    """Settings of a search.
+
+    Attributes:
+        trials: Maximum number of trials.
+        epochs: Maximum epochs per trial.
+        top: Configurations to retrain. With 0, the best trial's weights are the model.
+        seeds: Retraining runs per configuration.
+        keep: Number of trials whose best weights are kept, >= 1.
+        started: Start every trial from the weights START instead of a new initialization.
+        budget_s: Wall-clock budget since the search began, > 0.
+        budget_steps: Budget of training steps over all trials, > 0.
+        budget_gpu_s: Budget of GPU-seconds over all trials, > 0.
+        gpus: GPUs per worker.
+        patience: Stop after this many trials without improvement; 0 never stops.
+        may_fail: Number of trials that may fail before the run does.
+        stops: The searcher stops trials early, so their number is logged.
+    """
+
+    plan: TrialPlan
+    trials: int
+    epochs: float
+    top: int = 3
+    seeds: int = 2
+    keep: int = 8
+    started: bool = False
+    budget_s: float = inf
+    budget_steps: float = inf
+    budget_gpu_s: float = inf
+    gpus: float = 0.0
+    patience: int = 0
+    may_fail: float = inf
+    stops: bool = False
+    on_workers: bool = False  # workers load the initial weights instead of the aggregator, which has no GPU
+
+
+class ChosenTrial(Struct):
+    """The selected model. If `confirmed`, `to_score` is the mean over its retraining runs."""
+
+    trial: int
+    config: dict[str, Json]
+    score: float
+    weights: Ref
+    confirmed: bool
+
+
+class State(Struct, rename={"requested": "asked", "best_found_at": "better", "metric_error": "lacks"}):
+    """The state of `TrialSearch`, apart from its searcher."""
+
+    phase: Phase = Phase.INIT
+    next_id: int = 0
+    requested: bool = False  # "init" has been requested
+    now_s: float = 0.0
+    began_s: float = 0.0  # start of the SEARCH phase
+    best_found_at: int = 0  # number of scored trials when the best was found
+    ended_by: str = ""  # the limit that ended the search early
+    steps: int = 0  # trial results received
+    epochs: float = 0.0  # total epochs trained
+    batches: float = 0.0  # total batches trained
+    computed_s: float = 0.0  # total compute time on the workers' clocks
+    samples: dict[str, int] = {}  # by split
+    start: Ref = NONE  # initial weights of every trial, once loaded
+    chains: SegmentQueue = msgspec.field(default_factory=SegmentQueue)
+    table: TrialTable = msgspec.field(default_factory=TrialTable)
+    candidates: list[int] = []  # trials whose configurations are retrained
+    confirmation: Confirmation = msgspec.field(default_factory=Confirmation)
+    chosen: ChosenTrial | None = None
+    final: FinalEvaluation | None = None
+    metric_error: str = ""  # error message of the latest trial without a usable metric
+    failed: int = 0  # trials
+    traceback: str = ""  # latest traceback from the task's code
+    stopping: bool = False  # the run was asked to end early
+    stepped: bool = False  # some trial has taken a step
+
+
+class TrialSearch:
+    """The `search` strategy for any searcher. It is asynchronous: results are processed as they arrive.
+
+    Results that arrive together give one row, with the latest trial's metrics and the samples of all.
+    """
+
+    def __init__(self, settings: SearchSettings, searcher: Searcher) -> None:
+        self.settings, self.searcher = settings, searcher
+        self._state = State()
+
+    def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
+        state, works = self._state, list[Work]()
+        if state.phase is Phase.INIT and not state.requested:
+            state.requested = True
+            started = self.settings.started
+            params = {"model": self.settings.plan.training.build_model_arguments({}) if started else None}
+            inputs = {"given": START} if started else {}
+            place = Place() if started and self.settings.on_workers else Place(role=AGGREGATOR)
+            works.append(Work(state.next_id, 0, "init", inputs, params, place, Counts.REQUIRED))
+            state.next_id += 1
+        elif state.phase in (Phase.SEARCH, Phase.CONFIRM):
+            for _ in range(sum(idle.free.values())):
+                if (work := self._request_next()) is None:
+                    break
+                works.append(work)
+                state.next_id += 1
+        elif state.final is not None:
+            training = self.settings.plan.training
+            arguments = training.build_model_arguments(self.chosen.config)
+            requests = (add_gang_trainer(request, training.trainer) for request in state.final.take_requests())
+            numbered = enumerate(requests, start=state.next_id)
+            works.extend(request.to_work(number, 0, arguments) for number, request in numbered)
+            state.next_id += len(works)
+        return works
+
+    def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
+        state, rows, latest, samples = self._state, list[Row](), dict[str, float](), 0.0
+        for completed in results:
+            state.now_s = max(state.now_s, completed.result.received_s)
+            if completed.work.kind == "trial":
+                latest = self._handle_training(completed)
+                samples += completed.result.metrics.get("samples", 0.0)
+            elif state.final is not None:
+                rows.extend(state.final.record_result(completed))
+            else:
+                state.samples = read_split_sizes(completed)
+                state.start = completed.result.outputs["weights"] if self.settings.started else NONE
+                state.began_s = state.now_s
+                state.phase = Phase.SEARCH
+        if latest:
+            self.table.keep(self.searcher.needed(), max(self.settings.keep, self.settings.top), self.settings.top)
+            rows.append(Row(state.steps, {**self._describe_progress(), **latest, "samples": samples}, frequent=True))
+        rows.extend(self._advance_phase())
+        return rows
+
+    def stop(self) -> None:
+        """End the search at the next result that leaves it with a usable trial."""
+        self._state.stopping = True
+
+    def may_ask(self, worker: str) -> bool:
+        return False  # no work is pinned
+
+    @property
+    def finished(self) -> bool:
+        return self._state.final is not None and self._state.final.done
+
+    @property
+    def model(self) -> Model | None:
+        """The chosen model or, before the choice, the best trial's."""
+        if self._state.chosen is None and not self.table.best(1):
+            return None
+        chosen = self.chosen
+        return Model(chosen.weights, self.settings.plan.training.build_model_arguments(chosen.config))
+
+    @property
+    def final_metrics(self) -> Mapping[str, float] | None:
+        return None if self._state.final is None else self._state.final.metrics
+
+    @property
+    def chosen(self) -> ChosenTrial:
+        """The chosen trial or, before the choice, the best so far. One must exist."""
+        if self._state.chosen is not None:
+            return self._state.chosen
+        best = self.table.best(1)[0]
+        return ChosenTrial(best.trial, best.config, best.score, best.weights, confirmed=False)
+
+    @property
+    def signals(self) -> Mapping[str, float]:
+        return {}
+
+    @property
+    def table(self) -> TrialTable:
+        return self._state.table
+
+    @property
+    def confirmation(self) -> Confirmation:
+        """The retraining runs. Empty until the search ends, or if none were requested."""
+        return self._state.confirmation
+
+    @property
+    def ended_by(self) -> str:
+        """A description of the limit that ended the search early, or ""."""
+        return self._state.ended_by
+
+    @property
+    def candidates(self) -> Sequence[int]:
+        """The retrained trials, in the order of `confirmation`."""
+        return self._state.candidates
+
+    def list_live_refs(self) -> Iterable[Ref]:
+        state = self._state
+        refs = {*state.chains.list_live_refs(), *state.table.list_live_refs(), *state.confirmation.list_live_refs()}
+        if state.phase is not Phase.TEST:
+            refs.update((state.start, START if self.settings.started and state.phase is Phase.INIT else NONE))
+        if state.chosen is not None:
+            refs.add(state.chosen.weights)
+        if state.final is not None:
+            refs.update(state.final.refs())
+        return refs - {NONE}
+
+    @property
+    def state(self) -> tuple[State, Any]:
+        """The strategy's state and the searcher's."""
+        return self._state, self.searcher.state
+
+    @state.setter
+    def state(self, state: tuple[State, Any]) -> None:
+        self._state, self.searcher.state = state
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+
+    def _request_next(self) -> Work | None:
+        """Return work for a ready chain, else for the searcher's next segment, if there is one."""
+        state, plan = self._state, self.settings.plan
+        if state.phase is Phase.CONFIRM:
+            return state.confirmation.ask(state.next_id, replace(plan, folds=0, objectives={}) if plan.folds else plan)
+        if not state.chains.ready:
+            segment = None if state.ended_by else self.searcher.next()
+            if segment is None:
+                return None
+            chain = state.table.begin(segment, state.now_s)
+            chain.weights = chain.weights or state.start
+            state.chains.begin(chain)
+        return state.chains.ask(state.next_id, plan, state.table.min_score)
+
+    # -- results ------------------------------------------------------------------------------------------------------
+
+    def _handle_training(self, completed: WorkResult) -> dict[str, float]:
+        """Record a result of a trial or retraining run, and return its metrics to log."""
+        state, plan = self._state, self.settings.plan
+        value = plan.value(completed)
+        if state.phase is Phase.SEARCH:
+            chain = state.chains.tell(completed)
+            state.batches += completed.result.metrics.get("samples", 0.0) / get_numeric_param(
+                completed.work, "batch_size"
+            )
+            state.computed_s += completed.result.computed_s
+            state.stepped = state.stepped or has_stepped(completed)
+            state.table.trained(chain, completed, value)
+            if chain.is_finished:
+                self._handle_trial_end(chain, completed, plan.score(value))
+        else:
+            chain = state.confirmation.tell(completed, plan)
+        state.steps += 1
+        if completed.result.failure is None:
+            state.epochs += get_numeric_param(completed.work, "end") - get_numeric_param(completed.work, "start")
+        logged = select_hook_metrics(completed.result.metrics)
+        return {"trial_epochs": chain.at, **logged, **({} if value is None else {f"trial_{plan.metric}": value})}
+
+    def _describe_progress(self) -> dict[str, float]:
+        state, plan = self._state, self.settings.plan
+        metrics = {"trials": float(state.table.num_evaluated + state.confirmation.num_finished), "epochs": state.epochs}
+        if self.settings.stops:
+            metrics["stopped_early"] = float(state.table.num_stopped_early)
+        if best := state.table.best(1):
+            metrics[f"best_{plan.metric}"] = plan.to_metric(best[0].score)
+        return metrics
+
+    def _handle_trial_end(self, chain: TrainingSegment, completed: WorkResult, good: float) -> None:
+        plan, metrics, trial = self.settings.plan, completed.result.metrics, self.table.trials[chain.key]
+        if plan.objectives and completed.result.outputs:
+            trial.others = dict(plan.extract_objectives(metrics, trial.seconds))
+        failed = completed.result.failure is not None or "out_of_memory" in metrics
+        if not failed and completed.result.outputs and (good == WORST or len(trial.others) < len(plan.objectives)):
+            # it trained, but has no usable metric
+            self._state.metric_error = plan.without(metrics)
+            failed = True
+        self._state.metric_error = plan.check_metric_finite(metrics) or self._state.metric_error
+        others: Scores = ()
+        if failed:
+            status, good = Status.FAILED, WORST
+            failure = completed.result.failure
+            text = (
+                f"{failure.cause}: {failure.message}"
+                if failure
+                else ""
+                if completed.result.outputs
+                else "out of memory"
+            )
+            trial.cause = text or self._state.metric_error
+            self._count_failed(chain.key, failure)
+            self.searcher.failed(chain.key)
+        else:
+            healthy = Status.DONE if chain.at == self.settings.epochs else Status.WAITING
+            status = healthy if good > WORST else Status.DIVERGED
+            if good > WORST and isinstance(self.searcher, FullBudgetSearcher):
+                others = [to_score(trial.others[name], mode) for name, mode in plan.objectives.items()]
+                self.searcher.told(chain.key, good, *others)
+            else:
+                self.searcher.told(chain.key, good)
+        if self.table.ended(chain, status, good, others):
+            self._state.best_found_at = self.table.num_evaluated
+
+    def _count_failed(self, trial: int, failure: Failure | None) -> None:
+        """Count a failed trial. Raise RunFailed above `may_fail`."""
+        state, may_fail = self._state, self.settings.may_fail
+        state.failed += 1
+        state.traceback = (failure.traceback if failure else "") or state.traceback
+        if state.failed > may_fail:
+            reason = f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}"
+            raise RunFailed(f"{reason}; trial {trial}: {self.table.trials[trial].cause}", traceback=state.traceback)
+
+    def _advance_phase(self) -> Sequence[Row]:
+        """Advance to the next phase if this one is complete."""
+        state, settings = self._state, self.settings
+        if state.phase is Phase.SEARCH and not self.searcher.finished:
+            self._check_limits()
+        if state.phase is Phase.SEARCH and (self.searcher.finished or (state.ended_by and not len(state.chains))):
+            state.table.close()
+            state.table.keep((), max(settings.keep, settings.top), settings.top)
+            self._require_usable_trial()
+            best = state.table.distinct(settings.top)
+            configs = [kept.config for kept in best]
+            state.candidates = [kept.trial for kept in best]
+            state.confirmation = Confirmation.create(
+                configs, settings.seeds, settings.epochs, settings.trials, state.start
+            )
+            state.phase = Phase.CONFIRM
+        if state.phase is Phase.CONFIRM and state.confirmation.complete:
+            return self._choose()
+        return ()
+
+    def _check_limits(self) -> None:
+        """Check budgets and patience. Once one is reached, no work starts, and each trial keeps its latest result."""
+        state, settings, table = self._state, self.settings, self.table
+        budgets = (
+            (state.now_s - state.began_s, settings.budget_s, "s"),
+            (state.batches, settings.budget_steps, "steps"),
+            (state.computed_s * settings.gpus, settings.budget_gpu_s, "GPU-seconds"),
+        )
+        if spent := [f"its budget of {budget:g} {unit}" for used, budget, unit in budgets if used >= budget]:
+            state.ended_by = state.ended_by or spent[0]
+        elif state.stopping and (table.best(1) or state.stepped):
+            state.ended_by = state.ended_by or "a request to stop"
+        elif settings.patience and table.num_evaluated - state.best_found_at >= settings.patience:
+            state.ended_by = state.ended_by or f"{settings.patience} trials without improvement"
+        for chain in state.chains.ready if state.ended_by else ():
+            points = table.trials[chain.key].points
+            table.ended(chain, Status.STOPPED, self.settings.plan.score(points[-1][1] if points else None))
+        if state.ended_by:
+            state.chains.ready.clear()
+
+    def _require_usable_trial(self) -> None:
+        state, trials = self._state, len(self.table.trials)
+        if not self.table.best(1):
+            others = ", the others diverged" if state.failed < trials else ""
+            reason = f"none of the {trials} trials is usable: {state.failed} failed{others}"
+            if state.metric_error:
+                raise RunFailed(f"{reason}: {state.metric_error}")
+            if state.traceback:
+                raise RunFailed(f"{reason}: {'; '.join(self.table.causes())}", traceback=state.traceback)
+            if not state.failed and not state.stepped:
+                raise RunFailed(f"{reason}: {NON_FINITE_DATA_HINT}")
+            raise RunFailed(f"{reason}. Use smaller learning rates or models in search.space, or set search.clip_norm")
+
+    def _choose(self) -> Sequence[Row]:
+        """Choose the candidate with the best mean score, or the best trial if none was retrained successfully."""
+        state, plan, chosen = self._state, self.settings.plan, self.chosen
+        for run in state.confirmation.runs if plan.folds else ():  # trained on all folds; there is nothing to rank
+            chosen = msgspec.structs.replace(chosen, weights=run.weights or chosen.weights)
+        for best in state.confirmation.ranking()[:1] if not plan.folds else ():
+            if best.score > WORST:
+                trial, config = state.candidates[best.candidate], dict(best.config)
+                chosen = ChosenTrial(trial, config, best.score, best.weights, confirmed=True)
+        state.chosen, state.phase = chosen, Phase.TEST
+        state.final = FinalEvaluation.start(chosen.weights, state.samples, state.steps)
+        metrics = {"chosen_trial": float(chosen.trial), f"chosen_{plan.metric}": plan.to_metric(chosen.score)}
+        return [Row(state.steps, {**self._describe_progress(), **metrics}), *state.final.rows()]

@@ -1,0 +1,276 @@
+"""The `search` verb."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from math import inf, prod
+from typing import TYPE_CHECKING
+
+from ripieno.orchestrator.core.event_and_action_types import WORKER, Json
+from ripieno.orchestrator.quorum import First
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, sample_uniform
+from ripieno.orchestrator.searching.search_space import Choice, Domain
+from ripieno.orchestrator.searching.searcher_interface import Scope, Searcher, TrialRecord
+from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
+from ripieno.orchestrator.searching.searchers import SEARCHERS
+from ripieno.orchestrator.searching.searchers.population_based_training import Pbt
+from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
+from ripieno.orchestrator.searching.trial_score import to_score
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.search_section import Search
+from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
+from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
+from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.search.autohas_verb import AUTOHAS
+from ripieno.orchestrator.verbs.search.constraint_validation import add_constraints
+from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, format_config_value
+from ripieno.orchestrator.verbs.search.settings_and_results import (
+    Method,
+    build_live_tables,
+    build_trial_rows,
+    build_trial_settings,
+    format_config,
+    get_search_section,
+    summarize_front,
+    write_trials,
+)
+from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.verbs.search.supernet_verb import SUPERNET
+from ripieno.trainers.tasks.dataset_splits import Split
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+
+
+def build_scope(spec: Spec) -> Scope:
+    """Build the searcher's scope."""
+    search = get_search_section(spec)
+    space, _ = read_space(search.space)
+    known = tuple(TrialRecord(config.config, to_score(config.value, search.direction)) for config in search.known)
+    return Scope(add_constraints(spec, space), spec.seed, search.trials, search.epochs, known)
+
+
+def resolve_warm_start(spec: Spec) -> Spec:
+    """Copy the trials of `start_from` into the spec, so that the stored run does not depend on that search."""
+    search = get_search_section(spec)
+    if search.start_from is None:
+        return spec
+    from ripieno.orchestrator.verbs.search.warm_start import load_earlier_trials
+
+    found = load_earlier_trials(spec, search, build_scope(spec).space)
+    known = [*search.known, *found]
+    return spec.model_copy(update={"search": search.model_copy(update={"start_from": None, "known": known})})
+
+
+def build_searcher(spec: Spec) -> Searcher:
+    method = get_search_section(spec).method
+    return SEARCHERS[method.name](build_scope(spec), **method.options.model_dump())
+
+
+def _build_trials(spec: Spec) -> TrialSearch:
+    search, searcher = get_search_section(spec), build_searcher(spec)
+    top, seeds = search.retraining
+    settings = SearchSettings(
+        plan=build_trial_settings(spec),
+        trials=search.trials,
+        epochs=search.epochs,
+        top=top,
+        seeds=seeds,
+        keep=search.keep,
+        started=search.start is not None,
+        budget_s=search.budget_s or inf,
+        budget_steps=search.budget_steps or inf,
+        budget_gpu_s=search.budget_gpu_s or inf,
+        gpus=spec.resources.per_worker.gpu,
+        patience=search.patience or 0,
+        may_fail=inf if search.max_failed_trials is None else search.max_failed_trials,
+        stops=not isinstance(searcher, FullBudgetSearcher | Pbt),
+        on_workers=spec.builds_on_workers,
+    )
+    return TrialSearch(settings, searcher)
+
+
+def _build_quorum(spec: Spec) -> First:
+    return First()
+
+
+def _get_goal(spec: Spec) -> Goal:
+    search = get_search_section(spec)
+    epochs = build_searcher(spec).epochs + _count_confirmation_epochs(search)
+    shown = ("trials", "stopped_early", f"best_{search.metric}")
+    return Goal("epochs", epochs, "epochs of all trials", "finishing the last trials", shown, rounds=False)
+
+
+def _count_confirmation_epochs(search: Search) -> float:
+    """Return the number of epochs spent on retraining the best configurations."""
+    return prod(search.retraining) * search.epochs
+
+
+def _write_results(finished: FinishedRun) -> Results:
+    from ripieno.orchestrator.result_files.model_lineage import build_start_lineage
+    from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
+    from ripieno.orchestrator.verbs.search.results.tables import write_importance
+
+    trials = finished.strategy
+    assert isinstance(trials, TrialSearch)
+    rows = build_trial_rows(trials.table, trials.settings.keep, trials.settings.plan)
+    chosen = trials.chosen
+    kept = write_trials(finished, trials.table, rows, chosen.trial)
+    history = [TrialRecord(trial.config, trial.score) for _, trial in sorted(trials.table.trials.items())]
+    write_importance(compute_importances(build_scope(finished.spec).space, history), finished.files.results)
+    from_where = build_start_lineage(finished, get_search_section(finished.spec).start)
+    tags = {
+        "ripieno.chosen_trial": str(chosen.trial),
+        "ripieno.chosen": json.dumps(chosen.config),
+        **from_where.tags,
+    }
+    return Results(
+        children=kept.children,
+        tags=tags,
+        rows=[*_summarize_trials(trials, rows), *kept.rows],
+        parents=from_where.parents,
+    )
+
+
+def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
+    """Summarize the trials as (label, text) rows."""
+    statuses: dict[str, int] = {}
+    for row in rows:
+        statuses[row.status] = statuses.get(row.status, 0) + 1
+    spent, whole = sum(row.epochs for row in rows), trials.settings.epochs
+    confirming = whole * len(trials.confirmation.runs)
+    counts = ", ".join(f"{count} {status}" for status, count in sorted(statuses.items()))
+    found = len(trials.candidates)
+    note = f" the {found} usable configurations" if 0 < found < trials.settings.top else ""
+    confirmation = f", and {format_amount(confirming)} to confirm{note}"
+    chosen, plan = trials.chosen, trials.settings.plan
+    confirmed = f", mean of {trials.settings.seeds} runs from scratch" if chosen.confirmed else ""
+    if plan.folds:
+        refit = any(run.weights for run in trials.confirmation.runs)
+        confirmed = (
+            f", mean of {plan.folds} folds; the model "
+            f"{'trained on all folds' if refit else 'is that of the first fold'}"
+        )
+    ended = f"; ended by {trials.ended_by}" if trials.ended_by else ""
+    return [
+        ("trials", f"{len(rows)}: {counts}{ended}"),
+        *(("failed trials" if not n else "", cause) for n, cause in enumerate(trials.table.causes())),
+        (
+            "training",
+            f"{format_progress(spent, whole * len(rows), 'epochs')} that full trials would take{confirmation}",
+        ),
+        ("chosen", f"trial {chosen.trial}, {plan.metric} {plan.to_metric(chosen.score):.4g}{confirmed}"),
+        ("", format_config(chosen.config)),
+        *summarize_front(rows, plan.metric),
+    ]
+
+
+def _plan_trials(spec: Spec, local: LocalTask) -> Pairs:
+    search, samples = get_search_section(spec), local.samples(Split.TRAIN)
+    epochs, confirming = build_searcher(spec).epochs, _count_confirmation_epochs(search)
+    confirm_note = f", and {format_amount(confirming)} to confirm the best trials by retraining" if confirming else ""
+    possible = Proposals(build_scope(spec), sample_uniform).trials
+    # pbt members may have equal configurations.
+    exhausts_space = possible < search.trials and search.method.name != "pbt"
+    trials = f"{possible} (all configurations of the space)" if exhausts_space else f"{search.trials}"
+    return [
+        ("data", f"{samples:,} samples"),
+        ("trials", f"{trials}, {format_count(epochs, 'epochs')} in total{confirm_note}"),
+    ]
+
+
+def _describe_trials(spec: Spec) -> str:
+    search = get_search_section(spec)
+    options = search.method.options.model_dump(exclude_defaults=True)
+    shown = ", ".join(f"{name} {value}" for name, value in options.items())
+    return (
+        f"{f' ({shown})' if shown else ''}, "
+        f"{format_count(search.trials, 'trials')} of {format_count(search.epochs, 'epochs')}"
+    )
+
+
+def _describe(spec: Spec) -> Pairs:
+    search = get_search_section(spec)
+    method = f"{search.method.name}{get_search_method(spec).describe(spec)}"
+    confirm = search.confirm
+    confirm_note = (
+        f"the best {confirm.top} on {confirm.seeds} seeds each"
+        if confirm
+        else "no retraining; the best trial's weights are the final model"
+    )
+    if search.folds and confirm:
+        confirm_note = "the best configuration, trained on the whole training split"
+    start = [("start", f"every trial from {search.start}")] if search.start is not None else []
+    split = f"{search.folds}-fold cross-validation" if search.folds else "validation"
+    criterion = f"{'highest' if search.direction == 'max' else 'lowest'} {split} {search.metric}"
+    return [
+        ("workers", f"{search.workers}"),
+        ("search", method),
+        ("chosen by", criterion),
+        *start,
+        *describe_space(search),
+        ("confirmation", confirm_note),
+    ]
+
+
+def describe_space(search: Search) -> Pairs:
+    """Describe the parameters and the constraints, one per row."""
+    ranges = [
+        _describe_range(keys[-1], parameter.domain) for keys, parameter in walk_parameters(read_space(search.space)[0])
+    ]
+    listed = (("space", ranges), ("constraint", search.constraints))
+    return [("" if number else label, text) for label, texts in listed for number, text in enumerate(texts)]
+
+
+def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
+    """Prepare the data and the optimizer only: each trial builds its own model."""
+    return {
+        WORKER: {
+            "splits": [Split.TRAIN, Split.VALIDATION],
+            "same_data": True,
+            "optimizer": dict(get_trial_defaults(get_search_section(spec)).optimizer),
+        }
+    }
+
+
+def _describe_range(name: str, domain: Domain) -> str:
+    if isinstance(domain, Choice):
+        return f"{name}: one of {', '.join(format_config_value(option.value) for option in domain.options)}"
+    kind = type(domain).__name__.lower()
+    return f"{name}: {kind} from {domain.low:g} to {domain.high:g}{', log scale' if domain.log else ''}"
+
+
+TRIAL_METHOD = Method(_build_trials, _build_quorum, _get_goal, _plan_trials, _describe_trials, _write_results)
+
+METHODS: Mapping[str, Method] = {
+    **dict.fromkeys(SEARCHERS, TRIAL_METHOD),
+    "autohas": AUTOHAS,
+}
+"""The implementation of each `search.method`."""
+
+
+def get_search_method(spec: Spec) -> Method:
+    search = get_search_section(spec)
+    return SUPERNET if uses_supernet(spec) else METHODS[search.method.name]
+
+
+SEARCH = Verb(
+    strategy=lambda spec: get_search_method(spec).strategy(spec),
+    quorum=lambda spec: get_search_method(spec).quorum(spec),
+    goal=lambda spec: get_search_method(spec).goal(spec),
+    plan=lambda spec, local: get_search_method(spec).plan(spec, local),
+    describe=_describe,
+    load_inputs=lambda spec: locate_start(spec, get_search_section(spec).start),
+    results=lambda finished: get_search_method(finished.spec).results(finished),
+    tables=build_live_tables,
+    preparation=_build_preparation,
+    resolved=lambda spec: resolve_warm_start(resolve_start(spec)),
+    validate=validate_search,
+    preflight=check_search,
+    dry_run=plan_dry_run,
+)

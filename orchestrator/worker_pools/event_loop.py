@@ -1,0 +1,31 @@
+"""The event loop shared by real and simulated runs: pool events go to the core, and its actions go to the pool."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.core import Core
+    from ripieno.orchestrator.core.engine_interfaces import Pool
+
+
+def run_event_loop(
+    core: Core, pool: Pool, handle: Callable[[EventBatch], Actions] | None = None
+) -> Iterator[tuple[EventBatch, Actions]]:
+    """Yield each event batch with its actions, after applying them to the pool, until the core finishes.
+
+    `handle` replaces `core.handle`, for example to journal the batch first. Raises RunFailed.
+    """
+    handle = handle or core.handle
+    discard = getattr(pool, "discard", lambda work_ids: None)  # only pools that transfer outputs have it
+    while not core.finished:
+        batch = pool.wait(core.deadline_s)
+        actions = handle(batch)
+        pool.cancel(actions.cancel)
+        if actions.late:
+            discard(actions.late)
+        pool.submit(actions.submit)
+        yield batch, actions

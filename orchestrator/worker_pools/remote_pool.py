@@ -1,0 +1,500 @@
+"""The pool of real worker processes. Each connects to the engine and exchanges work and results over one stream."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from socket import gethostname
+from threading import Condition, Lock, Thread
+from time import monotonic
+
+import structlog
+
+from ripieno.cluster.launchers import NODE_ANSWER_S, Launcher, Member, is_self_inflicted
+from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
+from ripieno.cluster.worker_connections import Peer
+from ripieno.cluster.worker_connections.chunked_tensor_transfer import SMALL_BYTES
+from ripieno.cluster.worker_connections.federated_site_authentication import Sites
+from ripieno.cluster.worker_connections.grpc_server import SessionServer
+from ripieno.orchestrator.core.event_and_action_types import (
+    AGGREGATOR,
+    CONTROL,
+    EXPORT,
+    GPUS,
+    HOST,
+    JOIN,
+    REMOTE,
+    RESIDENT,
+    WORKER,
+    Assignment,
+    Cause,
+    Counts,
+    Event,
+    EventBatch,
+    Failure,
+    Joined,
+    Late,
+    Left,
+    Ref,
+    Result,
+    Work,
+)
+from ripieno.orchestrator.errors import RipienoError, ValueStoreFull
+from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerNotifications, PeerResult
+from ripieno.orchestrator.worker_pools.faulty_gpu_detection import FaultyGpuDetector, is_assertion
+from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, check_site_result
+from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
+from ripieno.orchestrator.worker_pools.pending_work_timeouts import OutstandingAssignments
+from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_to_proto
+from ripieno.orchestrator.worker_pools.straggler_detection import StragglerDetector
+from ripieno.orchestrator.worker_pools.unresponsive_worker_detection import SilenceDetector, get_silence_limit_s
+from ripieno.protos import ripieno_pb2 as pb
+
+log = structlog.get_logger(__name__)
+
+SCALED_DOWN = "the run was scaled down"
+
+FIRST_DIRECT_ATTEMPT = 1 << 20
+"""Attempts from this number on belong to `RemotePool.execute`, and the core never sees their results."""
+
+DIRECT_TRIES = 4
+TRANSIENT = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED, Cause.TIMEOUT, Cause.BAD_REPLY)
+
+
+class RemotePool:
+    """Workers in separate processes, on this host and, if `host` is set, on others.
+
+    A worker is present from its hello until its stream breaks permanently or its launcher reports its death. Its
+    assignments then fail with LOST_WORKER or LOST_NODE, and a Left event follows. A broken TCP stream may reconnect
+    within the server's `GRACE_S` without any loss or event; after that, or as a new process, the worker joins again.
+    Only the latest process of a name counts. A launched worker that exceeds a timeout is killed and leaves with
+    TIMEOUT. A persistent straggler is restarted on another node. A worker is also restarted after a device error, and
+    moved off a GPU that keeps failing or that fails an audit.
+
+    Control work bypasses a worker's queue. A member of a collective exchange that misses heartbeats stays present, but
+    its part of the exchange fails with SILENT so that the others can continue.
+
+    Values travel through the shared folder, or through the streams of workers that cannot access it. Threading rules
+    are those of `Pool`; `died` may be called from any thread.
+
+    Args:
+        folder: Path of the run's `SharedFolder`, which must hold all work inputs and outlive the pool.
+        heartbeat_s: Heartbeat interval, > 0. A frozen or disconnected worker is detected after 1 to 1.5 intervals.
+        hard_deadline_s: See `OutstandingAssignments`.
+        host: The address at which other hosts reach this one. If "", only local workers can connect.
+        sites: The sites that may connect, if any.
+        inspect: Validates sites' results, on the engine thread.
+        launcher: Starts the workers and is closed with the pool. If None, no workers are started.
+        audit_every: See `GradientAuditor`.
+
+    Attributes:
+        persist: Stores an export's outputs on a background thread before its result is reported. The engine must have
+            them stored before it journals the result, and would otherwise block training to do so.
+        recover: Recomputes optimizer state that was lost with the aggregator. One on another host uploads that state
+            only for a snapshot.
+
+    Raises:
+        OSError: The server cannot listen.
+    """
+
+    def __init__(
+        self,
+        run: str,
+        folder: Path,
+        *,
+        heartbeat_s: float = 2.0,
+        hard_deadline_s: float | None = None,
+        host: str = "",
+        sites: Sites | None = None,
+        inspect: Inspect = lambda work, result: "",
+        launcher: Launcher | None = None,
+        audit_every: int | None = None,
+    ) -> None:
+        self.host, self._inspect = host, inspect
+        self._zero_s = monotonic()
+        self._notifications = PeerNotifications(self._now_s)
+        self._held: list[Event] = []  # held for the next `wait`
+        self._direct_attempts = count(FIRST_DIRECT_ATTEMPT)
+        self._deferred: dict[Ref, Peer] = {}  # optimizer state that only this aggregator has
+        self.recover: Callable[[Collection[Ref]], None] = lambda refs: None
+        self._peers: dict[str, Peer] = {}
+        self._exits_changed = Condition()  # guards _exits, which launcher threads write
+        self._exits: dict[str, str] = {}  # exit reason of each worker's latest process
+        self._outstanding = OutstandingAssignments(self._now_s, hard_deadline_s)
+        self._stragglers = StragglerDetector()
+        self._auditor, self._gpus = GradientAuditor(audit_every), FaultyGpuDetector()
+        self._retired: set[str] = set()  # workers that wait for another GPU
+        self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
+        self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
+        self._next_check_s = 0.0
+        self.persist: Callable[[Collection[Ref]], None] = lambda refs: None
+        self._values = SharedFolder(folder, create=False)
+        self._launcher, self._wanted = launcher, frozenset[str]()
+        self._launching, self._closed = Lock(), False  # want() may race with close()
+        self._server = SessionServer(run, folder, self._notifications, heartbeat_s=heartbeat_s, host=host, sites=sites)
+        self.endpoint, self.sites_at = self._server.endpoint, self._server.sites_at
+
+    def want(self, members: Sequence[Member]) -> None:
+        """Have the launcher run exactly these workers. Call it from one thread, which need not be the engine's.
+
+        A removed worker leaves as PREEMPTED, and its work is reassigned.
+        """
+        assert self._launcher is not None, "this pool has no launcher"
+        with self._launching:
+            if self._closed:
+                return
+            before, self._wanted = self._wanted, frozenset(member.name for member in members)
+            for worker in before - self._wanted:
+                self._server.dismiss(worker, SCALED_DOWN)
+            self._launcher.set_members(members, self)
+
+    def submit(self, assignments: Sequence[Assignment]) -> None:
+        if self._deferred:
+            inputs = ((ref, self._peers.get(item.worker)) for item in assignments for ref in item.work.inputs.values())
+            self.gather({ref for ref, peer in inputs if self._deferred.get(ref, peer) is not peer})
+        if left := {event.worker for event in self._held if isinstance(event, Left)}:  # during `execute`
+            failure = Failure(Cause.PREEMPTED, "the worker disconnected before it received the work assigned to it")
+            self._held[:0] = [self._make_failure(item, failure) for item in assignments if item.worker in left]
+            assignments = [item for item in assignments if item.worker not in left]
+        audits = (self._auditor.make_audit(item, self._direct_attempts) for item in assignments)
+        self._assign([*filter(None, audits), *assignments])
+
+    def execute(self, works: Sequence[Work], patience_s: float) -> dict[int, Result]:
+        """Run work items for the engine itself on launched workers of their roles. Call it on the engine's thread.
+
+        Work that is lost with its worker is retried. All other events are held for the next `wait`.
+
+        Returns:
+            The results by work ID. A work item is missing if no worker of its role connected within `patience_s`, or
+            before an interrupt.
+        """
+        queued, results, tries = list(works), dict[int, Result](), Counter[int]()
+        running: dict[int, Assignment] = {}  # by attempt
+        deadline_s, interrupted = self._now_s() + patience_s, False
+        while True:
+            for work in list(queued):
+                if worker := self._find_worker(work.place.role, {item.worker for item in running.values()}):
+                    queued.remove(work)
+                    attempt = next(self._direct_attempts)
+                    running[attempt] = Assignment(work, worker, attempt)
+                    self._assign([running[attempt]])
+            if not running and (not queued or interrupted or self._now_s() >= deadline_s):
+                break
+            events, now_interrupted = self._poll(None if running else deadline_s)
+            interrupted |= now_interrupted
+            for event in events:
+                if not isinstance(event, Result) or event.attempt not in running:
+                    self._held.append(event)
+                    continue
+                work, deadline_s = running.pop(event.attempt).work, self._now_s() + patience_s
+                tries[work.id] += 1
+                if event.failure is not None and event.failure.cause in TRANSIENT and tries[work.id] < DIRECT_TRIES:
+                    queued.append(work)
+                else:
+                    results[work.id] = event
+        if interrupted:
+            self.interrupt()
+        return results
+
+    def wait_for_worker(self, patience_s: float) -> Mapping[str, str] | None:
+        """Return the labels of a launched worker, or None after a timeout or interrupt. Events are held for `wait`."""
+        deadline_s, interrupted = self._now_s() + patience_s, False
+        while not (worker := self._find_worker(WORKER, ())) and not interrupted and self._now_s() < deadline_s:
+            events, interrupted = self._poll(deadline_s)
+            self._held += events
+        if interrupted:
+            self.interrupt()
+        return self._peers[worker].labels if worker else None
+
+    def _find_worker(self, role: str, busy: Collection[str]) -> str:
+        """Return the launched worker of this role with the shortest queue, skipping busy ones, or ""."""
+        peers = (peer for peer in self._peers.values() if peer.role == role and not peer.site)
+        names = [peer.worker for peer in peers if peer.worker not in busy]
+        return min(names, key=lambda name: len(self._outstanding.list_queued(name)), default="")
+
+    def _assign(self, assignments: Sequence[Assignment]) -> None:
+        batches: dict[Peer, list[pb.Assignment]] = {}
+        for assignment in assignments:
+            self._outstanding.add(assignment)
+            batches.setdefault(self._peers[assignment.worker], []).append(assignment_to_proto(assignment))
+        Peer.assign_all(batches)
+
+    def cancel(self, work_ids: Sequence[int]) -> None:
+        wanted = set(work_ids)
+        for key, assignment in self._outstanding.by_key.items() if wanted else ():
+            if key[0] in wanted:
+                self._outstanding.cancelled.add(key)
+                self._peers[assignment.worker].cancel([key])
+
+    def discard(self, work_ids: Sequence[int]) -> None:
+        """Tell workers not to send the outputs of late work. The results themselves are still reported."""
+        late = set(work_ids)
+        for key, assignment in self._outstanding.by_key.items():
+            if key[0] in late:
+                self._peers[assignment.worker].discard([key])
+
+    def collect(self, refs: Collection[Ref]) -> list[Ref]:
+        """Fetch any of these values that are still only on workers. Blocks; may be called from any thread.
+
+        Returns:
+            The optimizer state among them that was lost with its aggregator.
+        """
+        self._server.collect(refs)
+        lost = []
+        for ref in [ref for ref in refs if ref in self._deferred]:
+            with suppress(KeyError):
+                if self._values.size_bytes(ref) > SMALL_BYTES:  # small values are never deferred
+                    self._deferred.pop(ref, None)
+                    continue
+            lost.append(ref)
+        return lost
+
+    def gather(self, refs: Collection[Ref]) -> None:
+        """Fetch these values, and recover the lost ones. Call it on the engine's thread."""
+        if refs and (lost := self.collect(refs)):
+            self.recover(lost)
+            for ref in lost:
+                self._deferred.pop(ref, None)
+
+    def wait(self, deadline_s: float | None) -> EventBatch:
+        events, self._held = self._held, []
+        interrupted = False
+        while not events and not interrupted:
+            events, interrupted = self._poll(deadline_s)
+            if deadline_s is not None and self._now_s() >= deadline_s:
+                break
+        return EventBatch(self._now_s(), tuple(events))
+
+    def _poll(self, deadline_s: float | None) -> tuple[list[Event], bool]:
+        """Wait for a notification or a timeout. Return the resulting events, and whether an interrupt came."""
+        ends_s = (deadline_s, self._outstanding.find_next_due_s(), self._next_check_s if self._members else None)
+        notifications = self._notifications.drain(min((end_s for end_s in ends_s if end_s is not None), default=None))
+        events = [event for one in notifications if one is not None for event in self._convert_notification(one)]
+        events += [*self._fail_overdue(), *self._fail_silent()]
+        return [*map(_sanitize_event, self._take_audits(events))], None in notifications
+
+    def reconcile(
+        self, outstanding: Sequence[Assignment], present: Sequence[str], batches_handled: int, now_s: float
+    ) -> None:
+        """Fail all work and workers of the previous engine. Workers exit with their engine, so none survive."""
+        self._zero_s = monotonic() - now_s
+        gone = Failure(
+            Cause.PREEMPTED,
+            "the work was lost because the run's previous engine process ended together with its workers",
+        )
+        lost = [self._make_failure(assignment, gone) for assignment in outstanding]
+        self._held[:0] = [*lost, *(Left(worker, Cause.PREEMPTED) for worker in present)]
+
+    def interrupt(self) -> None:
+        self._notifications.put(None)
+
+    def close(self) -> None:
+        """Disconnect all workers and stop the launched ones. Takes at most a few seconds."""
+        with self._launching:
+            self._closed = True
+        self._server.close()
+        if self._launcher is not None:
+            self._launcher.close()
+
+    def died(self, member: str, reason: str) -> None:
+        """Handle the launcher's report that a worker's process has exited."""
+        with self._exits_changed:
+            self._exits[member] = reason
+            self._exits_changed.notify_all()
+        self._server.dismiss(member, f"its process {reason}")
+
+    def _convert_notification(self, notification: PeerJoined | PeerLeft | PeerResult) -> list[Event]:
+        peer = notification.peer
+        if isinstance(notification, PeerJoined):
+            log.info("worker_joined", worker=peer.worker, role=peer.role, shares_memory=peer.shares)
+            self._peers[peer.worker] = peer
+            self._retired.discard(peer.worker)
+            with self._exits_changed:
+                self._exits.pop(peer.worker, None)  # from an earlier process that never connected
+            remote = not peer.site and peer.labels.get(HOST, gethostname()) != gethostname()
+            return [Joined(peer.worker, peer.slots, peer.role, peer.labels | ({REMOTE: "true"} if remote else {}))]
+        if isinstance(notification, PeerLeft):
+            if self._peers.get(peer.worker) is not peer:
+                return []  # its process was already killed
+            if notification.reason == SCALED_DOWN:
+                return self._remove_peer(peer.worker, Cause.PREEMPTED, notification.reason)
+            on_lost_node = not peer.site and self._launcher is not None and self._launcher.is_node_lost(peer.worker)
+            return self._remove_peer(
+                peer.worker, Cause.LOST_NODE if on_lost_node else Cause.LOST_WORKER, notification.reason
+            )
+        return self._convert_result(notification)
+
+    def _convert_result(self, notification: PeerResult) -> list[Event]:
+        """ValueStoreFull is raised instead of reported: if journaled, it would fail every resume."""
+        peer, result = notification.peer, notification.result
+        if result.failure is not None and result.failure.cause is Cause.NO_ROOM and not peer.site:
+            raise ValueStoreFull(self.endpoint.run, sanitize_text(result.failure.message))
+        key = (result.work_id, result.attempt)
+        if (assignment := self._outstanding.by_key.get(key)) is None:
+            return []  # already timed out or failed
+        work = assignment.work
+        if result.failure is not None and result.failure.cause is Cause.DEVICE_ERROR and not peer.site:
+            return self._handle_device_error(peer, assignment, result.failure)
+        if work.kind == EXPORT and not notification.persisted:
+            Thread(target=self._persist_export, args=(notification,), name="persist export", daemon=True).start()
+            return []
+        if peer.site:
+            result = check_site_result(result, self._outstanding, self._inspect, self._values)
+        if notification.deferred and work.place.role == AGGREGATOR and result.failure is None:
+            for ref in [ref for ref in list(self._deferred) if ref not in self._values]:
+                self._deferred.pop(ref, None)
+            self._deferred.update(dict.fromkeys(map(Ref, notification.deferred), peer))
+        if work.kind == JOIN:
+            self._members.add(peer.worker)
+        took_s = result.computed_s
+        if result.failure is None and not peer.site:
+            waited_s = result.received_s - self._outstanding.since_s[key]
+            self._track_stragglers(peer.worker, work, waited_s)
+            took_s = max(took_s, waited_s)  # on a slow network, transfers dominate
+        self._outstanding.remove(key)
+        self._outstanding.record_duration(work.kind, took_s)
+        return [result]
+
+    def _handle_device_error(self, peer: Peer, item: Assignment, failure: Failure) -> list[Event]:
+        """End a worker whose device is unusable. The error is the work's if it is an assertion, or no GPU is left."""
+        cause, gpu = Cause.USER_ERROR, (peer.labels.get(HOST), peer.labels.get(GPUS, peer.worker))
+        if not is_assertion(failure.message):
+            is_faulty = self._gpus.record(gpu, item.work.id)
+            if not is_faulty or self._retire(peer, f"it keeps failing with {failure.message}"):
+                cause = Cause.LOST_WORKER
+        failed = self._make_failure(item, failure._replace(cause=cause))
+        return [failed, *self._end_worker(peer.worker, failure.message.partition("\n")[0], item)]
+
+    def _take_audits(self, events: Sequence[Event]) -> list[Event]:
+        """Pass the results of audits to the auditor. Return the other events, and those of workers that it names."""
+        others: list[Event] = []
+        verdicts: list[Verdict] = []
+        for event in events:
+            if isinstance(event, Result) and self._auditor.is_audit(event):
+                verdicts += self._auditor.record(event)
+            else:
+                others.append(event)
+        for verdict in verdicts:
+            for worker, reason in verdict.report().items():
+                cause = f"the worker failed the gradient audit of step {verdict.step}"
+                if worker in self._peers and self._retire(self._peers[worker], cause):
+                    others += self._take_audits(self._end_worker(worker, reason))
+        return others
+
+    def _retire(self, peer: Peer, reason: str) -> bool:
+        """Stop using a worker's GPUs, unless it is the last worker. Return whether they were retired."""
+        left = self._wanted - self._retired - {peer.worker}
+        if self._launcher is None or not any(name.startswith(peer.role) for name in left):
+            return False
+        where = {"host": peer.labels.get(HOST, ""), "gpus": peer.labels.get(GPUS, "")}
+        log.error("device_retired", worker=peer.worker, **where, reason=sanitize_text(reason, MAX_REASON_CHARS))
+        self._retired.add(peer.worker)
+        self._launcher.retire(peer.worker)
+        return True
+
+    def _end_worker(self, worker: str, reason: str, failed: Assignment | None = None) -> list[Event]:
+        """Kill a worker's process. The work that it still has is not to blame, and is reassigned."""
+        if self._launcher is not None:
+            self._launcher.end(worker)
+        return self._remove_peer(worker, Cause.LOST_WORKER, reason, failed, blameless=True)
+
+    def _persist_export(self, notification: PeerResult) -> None:
+        try:
+            with suppress(OSError, RipienoError):  # the engine tries again, and reports it
+                self.persist(list(notification.result.outputs.values()))
+        finally:
+            self._notifications.put(notification._replace(persisted=True))
+
+    def _track_stragglers(self, worker: str, work: Work, took_s: float) -> None:
+        """Move persistent stragglers to another node. Ignores open-ended work such as trials, whose durations vary."""
+        if self._launcher is None or work.late is Late.KEEP or work.counts in (Counts.TRANSFER, *CONTROL):
+            return
+        self._stragglers.record(worker, work.kind, took_s)
+        for slow in self._stragglers.find_stragglers(self._now_s()):
+            self._launcher.avoid_node(slow)
+
+    def _remove_peer(
+        self, worker: str, cause: Cause, reason: str, hung: Assignment | None = None, *, blameless: bool = False
+    ) -> list[Event]:
+        """Return failures for a departed worker's assignments, then its Left event.
+
+        Partial outputs of that work, and of the `hung` work item, are deleted so that another worker can write them.
+        """
+        emit = log.info if reason == SCALED_DOWN else log.warning
+        emit("worker_left", worker=worker, cause=cause.value, reason=sanitize_text(reason, MAX_REASON_CHARS))
+        peer = self._peers.pop(worker)
+        self._members.discard(worker)
+        if peer.shares:
+            self._values.abandon(peer.process.hex())
+        failure = Failure(Cause.PREEMPTED if blameless else cause, f"{worker} left: {reason}")
+        # the same code would exit on other workers too
+        if failure.cause is not Cause.PREEMPTED and is_self_inflicted(end := self._get_exit_reason(peer)):
+            failure = Failure(Cause.USER_ERROR, f"process exit: the worker process {end}")
+        lost = self._outstanding.list_queued(worker)
+        # A work item that was being repeated has outputs from its first run, which must stay.
+        ids = {str(item.work.id) for item in (*lost, *filter(None, [hung])) if item.attempt < FIRST_DIRECT_ATTEMPT}
+        self._values.remove([name for name in self._values.names() if name.partition(".")[0] in ids])
+        waited = Failure(Cause.PREEMPTED, f"{worker} left before starting this work item")
+        failures = [*([failure] if hung is None else []), *[waited] * len(lost)]
+        ends: list[Event] = [*map(self._make_failure, lost, failures)]
+        control = [item for item in self._outstanding.by_key.values() if item.worker == worker]
+        ends += [self._make_failure(item, waited if lost else failure) for item in control]
+        return [*ends, Left(worker, cause)]
+
+    def _fail_silent(self) -> list[Event]:
+        """Fail the exchange work of members that have stopped sending heartbeats."""
+        if not self._members or self._now_s() < self._next_check_s:
+            return []
+        self._next_check_s = self._now_s() + self._silence.interval_s
+        silent = self._silence.check({worker: self._peers[worker].last_message_s for worker in self._members})
+        events: list[Event] = []
+        for key, item in list(self._outstanding.by_key.items()) if silent else ():
+            work, worker, _ = item
+            if worker in silent and work.kind != JOIN and (work.counts in CONTROL or RESIDENT in work.params):
+                self._peers[worker].give_up(key)
+                events.append(self._make_failure(item, Failure(Cause.SILENT, f"{worker} stopped sending heartbeats")))
+        return events
+
+    def _get_exit_reason(self, peer: Peer) -> str:
+        """Return a worker's exit reason, or "" if unknown. Waits briefly for the launcher's report."""
+        with self._exits_changed:
+            if self._launcher is not None and not peer.site:
+                self._exits_changed.wait_for(lambda: peer.worker in self._exits, NODE_ANSWER_S)
+            return self._exits.pop(peer.worker, "")
+
+    def _fail_overdue(self) -> list[Event]:
+        """Fail overdue work. A launched worker is killed; any other is told to give up, and its result is ignored."""
+        late = self._outstanding.take_overdue()
+        events: list[Event] = [
+            self._make_failure(item, Failure(Cause.TIMEOUT, "the worker did not answer in time")) for item in late
+        ]
+        for item in late:
+            work, worker, attempt = item
+            if worker not in self._peers:
+                continue  # already removed for another overdue item
+            if self._launcher is None or self._peers[worker].site:
+                self._peers[worker].give_up((work.id, attempt))
+            else:
+                self._launcher.end(worker)
+                events += self._remove_peer(worker, Cause.TIMEOUT, f"it hung in {work.kind} {work.id}", item)
+        return events
+
+    def _make_failure(self, assignment: Assignment, failure: Failure) -> Result:
+        work, worker, attempt = assignment
+        self._outstanding.remove((work.id, attempt))
+        return Result(work.id, attempt, worker, {}, {}, 0.0, self._now_s(), failure)
+
+    def _now_s(self) -> float:
+        return monotonic() - self._zero_s
+
+
+def _sanitize_event(event: Event) -> Event:
+    """Sanitize and truncate an event's failure text, so that it is safe to journal and display."""
+    if not isinstance(event, Result) or event.failure is None:
+        return event
+    cause, message, traceback = event.failure
+    return event._replace(failure=Failure(cause, sanitize_text(message), sanitize_text(traceback[-MAX_MESSAGE_CHARS:])))

@@ -1,0 +1,481 @@
+"""A worker as a member of the collective exchange: its replica and its control thread.
+
+The main thread computes gradients while the control thread reduces and steps. A late worker therefore blocks no one,
+and its replica is never stale. The model's parameters are views of the replica, so a step changes them under a late
+gradient, which is dropped anyway.
+
+`Task.after_step` is the exception: it needs the model and the global RNGs, so the step waits for the main thread. A
+dropped gradient is then interrupted at its next micro-batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from queue import SimpleQueue
+from threading import Event, RLock, Thread
+from time import perf_counter, sleep
+from typing import Any, TypeAlias
+
+import msgspec
+import torch
+
+from ripieno.cluster.shared_memory import SharedMemoryFull
+from ripieno.cluster.worker_connections import Address, SessionCredentials, WorkerSession
+from ripieno.cluster.worker_connections.unfinished_work_tracking import ReceivedWork
+from ripieno.orchestrator.core.engine_interfaces import Values
+from ripieno.orchestrator.core.event_and_action_types import (
+    AUDIT,
+    LARGE_REPLICA_BYTES,
+    RESIDENT,
+    STOP_AFTER,
+    Cause,
+    Failure,
+    Ref,
+    Result,
+    Work,
+    make_resident_ref,
+)
+from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
+from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
+from ripieno.orchestrator.worker_pools.unresponsive_worker_detection import HEARTBEATS_PER_LIMIT, get_silence_limit_s
+from ripieno.orchestrator.workers import injected_slowdown
+from ripieno.orchestrator.workers.work_item_execution import classify_error
+from ripieno.trainers import Context, Tensors, run_kind
+from ripieno.trainers.distributed import TRAINER
+from ripieno.trainers.errors import ExchangeAborted, Interrupted, OverlapUnsafe
+from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
+from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.process_group import Group
+from ripieno.trainers.gradient_exchange.rendezvous import (
+    Mailbox,
+    RelayedStore,
+    describe_machine,
+    find_own_address,
+    find_unreachable,
+)
+from ripieno.trainers.hooks.task_hooks import has_hook
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export
+from ripieno.trainers.operations.batch_gradient import GradientParams
+from ripieno.trainers.operations.gradient_for_all_reduce import stream_gradient
+from ripieno.trainers.optimizing.functional_optimizer import is_elementwise
+from ripieno.trainers.optimizing.optimizer_construction import is_custom
+from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
+from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+
+Metrics: TypeAlias = Mapping[str, float]
+Outcome: TypeAlias = tuple[Mapping[str, Ref], Metrics]
+
+ABORTED = Failure(Cause.CANCELLED, "the attempt was aborted")
+
+PER_STEP = ("reduce", "step")
+"""Control work that waits for the device itself, as far as it has to."""
+
+
+class Member:
+    """Executes a session's control work on a separate thread.
+
+    Args:
+        session: The worker's session.
+        endpoint: The engine's address and credentials.
+        context: The worker's context. The replica is on its device.
+        values: The session's value store.
+        execute: Executes ordinary work, including local steps and gang gradients.
+        slow_factor: Injected slowdown for a backward pass that continues after its result is sent.
+        extra_s: Injected delay before a result, given the work item and its duration so far.
+    """
+
+    def __init__(
+        self,
+        session: WorkerSession,
+        endpoint: SessionCredentials,
+        context: Context,
+        values: Values,
+        execute: Execute,
+        slow_factor: float,
+        extra_s: Callable[[Work, float], float],
+    ) -> None:
+        self._session, self._endpoint, self._context, self._values = session, endpoint, context, values
+        self._execute, self._slow_factor, self._extra_s = execute, slow_factor, extra_s
+        self._replica: Replica | None = None
+        self._version = -1
+        self._frozen: Tensors = {}  # of the latest replica; they outlive it, so that no peer sends them again
+        self._mean: MeanGradient | None = None
+        self._room: torch.Tensor | None = None  # for the next mean; glibc would often extend the heap for a new one
+        self._gradients: dict[int, LocalGradient] = {}  # by work id, of the current version
+        self._inner: dict[str, Tensors] = {}  # inner optimizer states by reference
+        self._may_overlap = True
+        self._sharing: FlatModel | None = None  # the model whose parameters are views of the replica
+        self._using_model = RLock()  # and the global RNGs; both threads do, if the task has a step hook
+        self._has_hook = has_hook(context.task, "after_step")
+        self._stream: Any = None  # of the control work, on an accelerator with peers
+        self._stepped: Any = None  # an event on that stream, after the latest step's kernels
+        self._group, self._generation, self._mailbox = Group(context.device), 0, Mailbox()
+        self._address = ""
+        self._queue: SimpleQueue[ReceivedWork] = SimpleQueue()
+        self._wake = Event()  # a blocking operation has ended, or newer control work has come
+        self._thread = Thread(target=self._serve, name="control", daemon=True)
+        session.on_relay, session.on_control = self._mailbox.deliver, self._receive
+
+    # -- the main thread --------------------------------------------------------------------------------------------
+
+    def execute(self, work: Work) -> Outcome:
+        """Execute a work item on the main thread, as an `Execute`. Resident outputs stay here and are not listed."""
+        with self._using_model:
+            return self._execute_locked(work)
+
+    def _execute_locked(self, work: Work) -> Outcome:
+        if self._stepped is not None:
+            self._stepped.wait()
+        if RESIDENT not in work.params:
+            if self._sharing is not None:
+                self._sharing.unshare()
+                self._sharing = None
+            return self._execute(work)
+        options: Any = work.params[RESIDENT]
+        if AUDIT in work.params:
+            return self._audit(work, options["version"])
+        gradients = self._gradients  # read first: a step replaces it before it changes the replica
+        weights = self._require_replica(options["version"]).weights
+        gradient = gradients[work.id] = LocalGradient(
+            len(self._context.model(_get_model_arguments(work)).layout.pieces)
+        )
+        gradient.dropped = gradients is not self._gradients
+        try:
+            if TRAINER in work.params:
+                return {}, self._execute_on_values(work, weights, gradient, options.get("inner"))
+            with intercept_exits():
+                if STOP_AFTER in work.params:
+                    return {}, self._take_local_steps(work, weights, gradient, options.get("inner"))
+                return {}, self._compute_gradient(work, weights, gradient, options["overlap"] and self._may_overlap)
+        except BaseException as error:
+            if isinstance(error, SharedMemoryFull) or is_shutdown_request(error):
+                raise
+            self._may_overlap &= not isinstance(error, OverlapUnsafe)
+            gradient.fail(failed := WorkFailed(classify_error(error)))
+            raise failed from error
+
+    def _audit(self, work: Work, version: int) -> Outcome:
+        """Run an audit as ordinary work on a copy of the weights, which leaves the replica alone."""
+        ref, params = Ref(f"{work.id}.audited"), {key: value for key, value in work.params.items() if key != RESIDENT}
+        self._values.put(ref, self._require_replica(version).weights)
+        try:
+            self._require_version(version)  # or a step has changed the weights while they were copied
+            return Member.execute(self, work._replace(inputs={"weights": ref}, params=params))
+        finally:
+            self._values.release([ref])
+
+    def _delays_step(self, gradient: LocalGradient) -> bool:
+        """Return whether a step has to wait for this gradient, although it will not use it."""
+        return self._has_hook and gradient.dropped
+
+    def _is_interrupted(self, gradient: LocalGradient) -> bool:
+        return self._delays_step(gradient) or self._session.interrupted()
+
+    def _compute_gradient(self, work: Work, weights: Tensors, gradient: LocalGradient, overlap: bool) -> Metrics:
+        received, started_s = self._session.current, perf_counter()
+        slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
+
+        def announce(metrics: Metrics) -> None:
+            delay_s = self._extra_s(work, perf_counter() - started_s)
+            if not injected_slowdown.sleep(delay_s, partial(self._delays_step, gradient)):
+                raise Interrupted(0, 1)
+            self._answer(received, ({}, metrics), started_s)
+            slowdown.start()
+
+        context = replace(self._context, interrupted=partial(self._is_interrupted, gradient)).for_work(work.id)
+        request = msgspec.convert(work.params, GradientParams)
+        self._sharing = context.model(request.model)
+        return stream_gradient(request, weights, context, gradient, announce if overlap else None, slowdown.poll)
+
+    def _take_local_steps(self, work: Work, weights: Tensors, gradient: LocalGradient, inner: str | None) -> Metrics:
+        """Run local steps. The inner optimizer's state and the pseudo-gradient stay on the device."""
+        inputs = {"weights": weights}
+        if inner or "inner" in work.inputs:
+            inputs["inner"] = self._inner[inner] if inner else self._values.get(work.inputs["inner"])
+        slowdown = injected_slowdown.Slowdown(self._slow_factor, partial(self._is_interrupted, gradient))
+        slowdown.start()
+        context = replace(self._context, interrupted=slowdown.poll).for_work(work.id)
+        outputs, metrics = run_kind(work.kind, inputs, work.params, context)
+        slowdown.poll()
+        if self._delays_step(gradient):  # the engine has not asked for a partial result
+            raise Interrupted(0, 1)
+        settings: Any = work.params["optimizer"]
+        state = outputs["inner"]
+        if is_custom(settings):  # its state may share memory with the parameters
+            state = {name: tensor.clone() for name, tensor in state.items()}
+        self._inner[make_resident_ref(work.id, "inner")] = state
+        gradient.finish_from(context.model(_get_model_arguments(work)).layout, outputs["gradient"])
+        return metrics
+
+    def _execute_on_values(self, work: Work, weights: Tensors, gradient: LocalGradient, inner: str | None) -> Metrics:
+        """Run the ordinary operation through shared memory, which a gang's ranks can read."""
+        local = {"weights": weights, **({"inner": self._inner[inner]} if inner else {})}
+        refs = {name: Ref(f"{work.id}.local_{name}") for name in local}
+        try:
+            for name, value in local.items():
+                self._values.put(refs[name], value)
+            outputs, metrics = self._execute(work._replace(inputs={**work.inputs, **refs}))
+        finally:
+            self._values.release(refs.values())
+        copies = {
+            name: {key: item.clone() for key, item in self._values.get(ref).items()} for name, ref in outputs.items()
+        }
+        self._values.release(outputs.values())
+        if "inner" in copies:
+            self._inner[make_resident_ref(work.id, "inner")] = copies["inner"]
+        gradient.finish_from(self._context.model(_get_model_arguments(work)).layout, copies["gradient"])
+        return metrics
+
+    # -- the control thread -----------------------------------------------------------------------------------------
+
+    def _receive(self, received: ReceivedWork) -> None:
+        self._queue.put(received)
+        self._wake.set()
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def _serve(self) -> None:
+        operations: Mapping[str, Callable[[Work, Any], Outcome]] = {
+            "abort": lambda work, params: ({}, {}),  # its arrival has already aborted the previous operation
+            "connect": self._connect,
+            "export": self._export,
+            "join": self._join,
+            "load": self._load,
+            "measure_link": self._measure_link,
+            "reduce": self._reduce,
+            "step": self._step,
+            "transfer": self._transfer,
+            "verify": self._verify,
+        }
+        while True:
+            received, started_s = self._queue.get(), perf_counter()
+            work = assignment_from_proto(received.assignment, self._session.worker).work
+            try:
+                with intercept_exits(), self._use_stream(wait=work.kind not in PER_STEP):
+                    outcome: Outcome | Failure = operations[work.kind](work, work.params)
+            except BaseException as error:  # the user's optimizer may raise anything
+                outcome = (
+                    Failure(Cause.NO_ROOM, str(error)) if isinstance(error, SharedMemoryFull) else classify_error(error)
+                )
+            self._answer(received, outcome, started_s)
+
+    def _answer(self, received: ReceivedWork, outcome: Outcome | Failure, started_s: float) -> None:
+        attempt = received.assignment.attempt
+        outputs, metrics, failure = ({}, {}, outcome) if isinstance(outcome, Failure) else (*outcome, None)
+        duration_s = perf_counter() - started_s
+        result = Result(
+            attempt.work_id, attempt.attempt, self._session.worker, outputs, metrics, duration_s, 0.0, failure
+        )
+        self._session.answer(received, result_to_proto(result))
+
+    def _block_on(self, operation: Callable[[Group], Any], timeout_s: float, *, wait: bool = True) -> Any:
+        """Run an operation on the group in a thread that is abandoned on a timeout or when newer work arrives."""
+        group, ended = self._group, list[tuple[Any, BaseException | None]]()
+
+        def run() -> None:
+            try:
+                with self._use_stream(wait=wait):
+                    result = operation(group)
+                ended.append((result, None))
+            except BaseException as error:
+                ended.append((None, error))
+            self._wake.set()
+
+        Thread(target=run, name="exchange", daemon=True).start()
+        ends_s = perf_counter() + timeout_s
+        while not ended and self._queue.empty() and self._wake.wait(ends_s - perf_counter()):
+            self._wake.clear()
+        late = ExchangeAborted(f"the other workers did not respond within {timeout_s:g} s")
+        result, error = ended[0] if ended else (None, late if self._queue.empty() else WorkFailed(ABORTED))
+        if error is not None:
+            self._leave_group()
+            raise error
+        return result
+
+    def _leave_group(self) -> None:
+        self._mailbox.discard_before(self._generation + 1)
+        self._group.close()
+
+    @contextmanager
+    def _use_stream(self, *, wait: bool) -> Iterator[None]:
+        """On an accelerator, keep this thread's kernels from queueing behind those of a late gradient.
+
+        The stream is reused, because torch caches memory per stream.
+        """
+        device, stream = self._context.device, self._stream
+        with nullcontext() if stream is None else torch.get_device_module(device).stream(stream):
+            yield
+            if wait and device.type != "cpu":
+                torch.accelerator.current_stream(device).synchronize()
+
+    def _require_version(self, version: int) -> None:
+        if version < self._version:
+            raise WorkFailed(
+                Failure(
+                    Cause.CANCELLED,
+                    "the gradient is no longer needed, because the weights were updated after it was requested",
+                )
+            )
+        if version > self._version:
+            raise WorkFailed(
+                Failure(Cause.BAD_REPLY, f"{self._session.worker} has no copy of the weights of step {version}")
+            )
+
+    def _require_replica(self, version: int) -> Replica:
+        replica = self._replica
+        self._require_version(version if replica else self._version + 1)
+        assert replica is not None
+        return replica
+
+    def _replace_replica(self, replica: Replica | None, version: int) -> None:
+        gradients, self._gradients, self._mean = self._gradients, {}, None
+        self._replica, self._version = replica, version
+        for gradient in list(gradients.values()):
+            gradient.dropped = True
+
+    def _join(self, work: Work, params: Any) -> Outcome:
+        if not self._address:
+            self._address = find_own_address(Address.from_text(self._endpoint.address or "127.0.0.1:0").host)
+            Thread(target=self._send_heartbeats, name="heartbeats", daemon=True).start()
+        return {}, describe_machine(self._context.device)
+
+    def _send_heartbeats(self) -> None:
+        while True:
+            self._session.send_heartbeat()
+            sleep(get_silence_limit_s(self._endpoint.heartbeat_s) / HEARTBEATS_PER_LIMIT)
+
+    def _connect(self, work: Work, params: Any) -> Outcome:
+        members, self._generation = params["members"], params["generation"]
+        self._mailbox.discard_before(self._generation)
+        self._group.close()
+        self._group, self._mean = Group(self._context.device), None
+        store = RelayedStore(self._mailbox, self._generation, partial(self._session.relay, members))
+        rank, size = members.index(self._session.worker), len(members)
+        if self._context.device.type != "cpu":  # the previous stream may be stuck in an abandoned operation
+            self._stream = torch.get_device_module(self._context.device).Stream() if size > 1 else None
+
+        def connect(group: Group) -> list[tuple[int, int]]:
+            unreachable = find_unreachable(store, rank, size, self._address) if size > 1 else []
+            if not unreachable:
+                group.connect(store, rank, size, self._address)
+            return unreachable
+
+        unreachable = self._block_on(connect, params["timeout_s"])
+        return {}, {f"unreachable.{source}.{target}": 1.0 for source, target in unreachable if rank == 0}
+
+    def _load(self, work: Work, params: Any) -> Outcome:
+        self._replace_replica(None, -1)
+        self._frozen = {}
+        inputs = {name: self._values.get(ref) for name, ref in work.inputs.items()}
+        replica = Replica.load(inputs, self._context.device)
+        if "optimizer" in params:
+            model = self._context.model(_get_model_arguments(work))
+            if is_elementwise(model.layout, params["optimizer"]):  # its bits do not depend on the alignment
+                replica.parts["weights"] = model.align(replica.weights)
+        self._replace_replica(replica, params["version"])
+        self._frozen = replica.frozen
+        return {}, {"gradient_bytes": float(replica.weights[PARAMETERS].nbytes)}
+
+    def _transfer(self, work: Work, params: Any) -> Outcome:
+        if "to" in params:
+            replica = self._require_replica(params["version"])
+            self._block_on(partial(replica.send, rank=params["to"]), params["timeout_s"])
+        else:
+            self._replace_replica(None, -1)
+            receive = partial(Replica.receive, rank=params["from"], frozen=self._frozen)
+            replica = self._block_on(receive, params["timeout_s"])
+            self._replace_replica(replica, params["version"])
+            self._frozen = replica.frozen
+        return {}, {}
+
+    def _verify(self, work: Work, params: Any) -> Outcome:
+        return {}, {"checksum": float(self._require_replica(params["version"]).checksum())}
+
+    def _measure_link(self, work: Work, params: Any) -> Outcome:
+        rate = self._block_on(
+            lambda group: group.measure_rate(params["from"], params["to"], params["bytes"]), params["timeout_s"]
+        )
+        return {}, {"bytes_per_s": rate}
+
+    def _reduce(self, work: Work, params: Any) -> Outcome:
+        replica, self._mean = self._require_replica(params["version"]), None
+        weights = replica.weights
+        if any(work_id not in self._gradients for _, work_id in params["own"]):
+            raise WorkFailed(
+                Failure(
+                    Cause.BAD_REPLY,
+                    f"{self._session.worker} no longer has the gradient that it must contribute to this all-reduce",
+                )
+            )
+        gradients = {position: self._gradients[work_id] for position, work_id in params["own"]}
+        for gradient in list(self._gradients.values()):
+            gradient.dropped |= gradient not in gradients.values()
+            gradient.timeout_s = params["timeout_s"] / 2  # expire before the peers do, to identify the slow worker
+        layout, samples = self._context.model(_get_model_arguments(work)).layout, params["samples"]
+        reduce = partial(average, layout, weights, gradients, params["weights"], samples, wire_dtype=params["dtype"])
+        reduce, self._room = partial(reduce, out=self._room), None
+        if self._context.device.type != "cpu":
+            reduce = partial(reduce, measure=replica.measure)
+        single = self._group.size == 1
+        self._mean = reduce(self._group) if single else self._block_on(reduce, params["timeout_s"], wait=False)
+        metrics = {
+            f"{name}.{at}": value for at, gradient in gradients.items() for name, value in gradient.metrics.items()
+        }
+        metrics |= {name: value for name, value in self._mean.measured.items() if name in ("checksum", "copied")}
+        return {}, {**metrics, "gradient_bytes": float(weights[PARAMETERS].nbytes)}
+
+    def _step(self, work: Work, params: Any) -> Outcome:
+        replica, mean = self._require_replica(params["version"]), self._mean
+        if mean is None:
+            raise WorkFailed(
+                Failure(
+                    Cause.BAD_REPLY,
+                    f"{self._session.worker} does not have the averaged gradient that the optimizer step needs",
+                )
+            )
+        self._replace_replica(replica, self._version + 1)
+        if replica.weights[PARAMETERS].nbytes >= LARGE_REPLICA_BYTES:
+            self._values.trim()  # the engine releases what the replica was loaded from
+        for ref in self._inner.keys() - set(params["inner"]):
+            del self._inner[ref]
+        try:
+            request = msgspec.convert(params, StepParams)
+            stepper = self._context.stepper(request.model, request.optimizer)
+            with self._take_model() if self._has_hook else nullcontext():
+                metrics = replica.step(mean, request, stepper, self._context)
+                self._stepped = None if self._stream is None else self._stream.record_event()
+            if mean.gradient.is_cpu and not (self._has_hook or is_custom(params["optimizer"])):  # they may keep views
+                self._room = mean.gradient
+            return {}, metrics
+        except BaseException:
+            self._replace_replica(None, -1)  # the replica is partly updated
+            raise
+
+    @contextmanager
+    def _take_model(self) -> Iterator[None]:
+        """Wait until a late pass no longer uses the model, on the main thread and on the device."""
+        with self._using_model:
+            if self._stream is not None:
+                self._stream.wait_stream(torch.get_device_module(self._context.device).default_stream())
+            yield
+
+    def _export(self, work: Work, params: Any) -> Outcome:
+        outputs = export(self._require_replica(params["version"]), params)
+        outputs |= {name: self._inner[ref] for name, ref in params.get("inner", {}).items()}
+        refs = {name: Ref(f"{work.id}.{name}") for name in outputs}
+        self._room = None
+        release_freed_memory()  # makes room for the copy
+        self._values.trim()
+        for name, value in outputs.items():
+            self._values.put(refs[name], value)
+        return refs, {}
+
+
+def _get_model_arguments(work: Work) -> Mapping[str, Any]:
+    arguments: Any = work.params["model"]
+    return dict(arguments)

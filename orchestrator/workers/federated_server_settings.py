@@ -1,0 +1,54 @@
+"""Server settings for a run's sites, derived from its spec."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ripieno.cluster.certificates import CertificateInvalid, load_server
+from ripieno.cluster.worker_connections import Address, AddressInvalid
+from ripieno.cluster.worker_connections.federated_site_authentication import Sites
+from ripieno.orchestrator.core.event_and_action_types import WORKER
+from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.workers.task_settings import TaskSettings
+
+
+def build_site_settings(spec: Spec, run: str) -> Sites | None:
+    """Return the site settings, or None if the run has no sites. Raises NoPlace for a bad address or certificate."""
+    serve = spec.served
+    if serve is None:
+        return None
+    try:
+        address = Address.from_text(serve.address)
+        identity = load_server(Path(serve.certificates) / "server", address.host)
+    except (AddressInvalid, CertificateInvalid) as error:
+        raise NoPlace(f"sites cannot be served: {error}") from error
+    settings = TaskSettings(
+        spec.task, spec.seed, spec.threads, deterministic=spec.deterministic, compute=spec.compute
+    ).for_sites()
+    rejections = RejectionLog(RunFolder(Path(spec.state).resolve() / run).rejection_log)
+    return Sites(address, identity, frozenset(serve.sites), settings, WORKER, refused=rejections)
+
+
+def check_site_address(spec: Spec) -> str:
+    """Try to listen on the run's site address. Return an error message, or "" on success."""
+    serve = spec.served
+    if serve is None:
+        return ""
+    try:
+        Address.from_text(serve.address).listen().close()
+    except AddressInvalid:
+        return ""  # reported by spec validation
+    except OSError as error:
+        return describe_listen_error(serve.address, error)
+    return ""
+
+
+def describe_listen_error(address: str, error: OSError) -> str:
+    """Format the error for an address that cannot be bound."""
+    reason = error.strerror or error
+    return (
+        f"cannot listen for sites on {address}: {reason}. Check that the address belongs to this machine and is free."
+    )

@@ -1,0 +1,116 @@
+"""A task loaded in this process, for replay, plans, and runs that have no worker."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from safetensors import safe_open
+
+from ripieno.orchestrator.core.engine_interfaces import Values
+from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, RESIDENT, Ref, Work, make_resident_ref
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.user_code.isolation import isolate_user_code
+from ripieno.orchestrator.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.workers.model_loading import open_previous
+from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor, route_to_gang
+from ripieno.orchestrator.workers.task_settings import TaskSettings, resolve_device
+from ripieno.orchestrator.workers.work_item_execution import make_executor
+from ripieno.trainers import Context, Split, Tensors, load_task, make_deterministic
+from ripieno.trainers.weights.model_file import ARGUMENTS, TASK
+
+__all__ = ["ARGUMENTS", "TASK", "LocalTask", "read_model_arguments"]
+
+
+class LocalTask:
+    """The run's task in this process, with the same seed, threads and import order as on the workers.
+
+    `device` is that of the workers; see `TaskSettings`. The aggregator's work uses the CPU, as it does in a run.
+
+    Raises TaskInvalid. Errors from importing the user's module propagate.
+    """
+
+    @isolate_user_code()
+    def __init__(self, spec: Spec, paths: Sequence[str] = (), device: str = "cpu") -> None:
+        make_deterministic(spec.threads, spec.deterministic)
+        self._spec, self._paths, self._device = spec, tuple(paths), device
+        add_import_paths(*paths)
+        task = load_task(spec.task, compute=spec.compute)
+        batch, precision = spec.evaluation_batch_size, spec.evaluation_precision
+        self._context = Context(task, spec.seed, evaluation_batch=batch, evaluation_precision=precision)
+
+    def set_previous(self, files: Mapping[str, Tensors]) -> None:
+        """Provide `Task.previous` for the methods other than `execute`, whose work items bring it along."""
+        if files:
+            self._context.task.previous = open_previous(files, self._context.device)
+
+    def execute(self, values: Values) -> Execute:
+        """Return an executor that runs work in this process on `values`."""
+        on_cpu = make_executor(values, self._context)
+        on_device = make_executor(values, self._context.to(resolve_device(self._device)))
+
+        def alone(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+            return (on_cpu if work.place.role == AGGREGATOR else on_device)(work)
+
+        if self._spec.trainer is None:
+            return isolate_user_code()(_with_resident_outputs(alone, values))
+        spec = self._spec
+        training = TaskSettings(
+            spec.task,
+            spec.seed,
+            spec.threads,
+            self._device,
+            self._paths,
+            str(Path.cwd()),
+            spec.evaluation_batch_size,
+            count_ranks(spec.resources.per_worker),
+            spec.deterministic,
+            spec.evaluation_precision,
+            compute=spec.compute,
+        )
+        return isolate_user_code()(
+            _with_resident_outputs(route_to_gang(alone, make_gang_executor(training, values)), values)
+        )
+
+    @isolate_user_code()
+    def samples(self, split: Split) -> int:
+        return self._context.samples(split)
+
+    @isolate_user_code()
+    def fingerprint_split(self, split: Split) -> Mapping[str, float]:
+        """See `Context.fingerprint_split`. Empty if the data may depend on a `Task.previous` that this task lacks."""
+        if self._spec.previous and self._context.task.previous is None:
+            return {}
+        return self._context.fingerprint_split(split)
+
+    @isolate_user_code()
+    def parameters(self) -> int:
+        """Return the model's parameter count."""
+        return self._context.outline(self._spec.section.pick_example_model()).layout.parameters
+
+
+def _with_resident_outputs(execute: Execute, values: Values) -> Execute:
+    """Wrap an executor to store worker-resident outputs under the references that the strategy uses."""
+
+    def renaming(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+        outputs, metrics = execute(work)
+        if RESIDENT not in work.params:
+            return outputs, metrics
+        renamed = {name: make_resident_ref(work.id, name) for name in outputs}
+        for name, ref in outputs.items():
+            values.put(renamed[name], values.get(ref))
+        values.release(outputs.values())
+        return renamed, metrics
+
+    return renaming
+
+
+def read_model_arguments(model: Path) -> dict[str, Any]:
+    """Return the `model()` arguments in a model file's metadata; empty if there are none."""
+    with safe_open(model, "pt") as file:
+        found: dict[str, Any] = json.loads((file.metadata() or {}).get(ARGUMENTS, "{}"))
+    return found

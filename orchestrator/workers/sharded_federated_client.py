@@ -1,0 +1,52 @@
+"""A site that trains a sharded model on several processes, transparently to the server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from ripieno.orchestrator.core.event_and_action_types import GIVEN, PREPARE, Cause, Failure, Json, Ref, Work
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
+from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
+from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
+from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.work_item_execution import RunOperation
+from ripieno.trainers import Context, Tensors, run_kind
+from ripieno.trainers.distributed import RANKS, TRAINER
+from ripieno.trainers.operations.model_update_compression import with_compression
+from ripieno.trainers.operations.operation_interface import Kind, Outputs
+
+UPDATE = "local_update"
+UNSHARDED_PARAMS = ("control", "proximal", "privacy")
+
+
+def make_sharded_runner(training: TaskSettings, interrupted: Callable[[], bool]) -> RunOperation:
+    """Return an operation runner that uses a gang, except for work with a parameter in `UNSHARDED_PARAMS`."""
+    values = MemoryValues()
+    gang = make_gang_executor(training, values, interrupted)
+
+    def together(kind: str) -> Kind:
+        def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+            refs = {name: Ref(GIVEN + name) for name in inputs.keys() & {"weights"}}
+            for name, ref in refs.items():
+                values.put(ref, inputs[name])
+            produced: Mapping[str, Ref] = {}
+            try:
+                produced, metrics = gang(Work(context.work_id, 0, kind, refs, {**params, TRAINER: {"engine": "fsdp"}}))
+                outputs = {name: values.get(ref) for name, ref in produced.items()}
+            except GangEnded as ended:
+                raise WorkFailed(Failure(Cause.LOST_WORKER, str(ended))) from ended
+            finally:
+                values.release([*refs.values(), *produced.values()])
+            return outputs, {name: metric for name, metric in metrics.items() if name != RANKS}
+
+        return do
+
+    kinds = {PREPARE: together(PREPARE), UPDATE: with_compression(together(UPDATE), "update")}
+
+    def run(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+        if kind not in kinds or any(map(params.get, UNSHARDED_PARAMS)):
+            return run_kind(kind, inputs, params, context)
+        return kinds[kind](inputs, params, context)
+
+    return run

@@ -1,0 +1,247 @@
+"""Launching of a run's worker processes, and the pool that they connect to."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from ipaddress import ip_address
+from math import inf
+from pathlib import Path
+from typing import Protocol, TypeAlias
+from zipfile import ZIP_STORED
+
+import structlog
+
+from ripieno.cluster.launchers import (
+    READY_S,
+    RESTARTS,
+    ClusterError,
+    Launcher,
+    Member,
+    RayLauncher,
+    ResourceRequest,
+    get_node_host,
+)
+from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.orchestrator.core.engine_interfaces import Pool
+from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, WORKER
+from ripieno.orchestrator.errors import NoPlace
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.storage.user_code_archive import FolderTooLarge, pack_folder
+from ripieno.orchestrator.worker_pools.latency_models import Pareto
+from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.workers import search_trial_worker
+from ripieno.orchestrator.workers.aggregator_process import ENTRY as AGGREGATOR_ENTRY
+from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
+from ripieno.orchestrator.workers.federated_server_settings import build_site_settings, describe_listen_error
+from ripieno.orchestrator.workers.output_capture import get_output_environment
+from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
+from ripieno.orchestrator.workers.remote_rank_launcher import ENTRY as FURTHER
+from ripieno.orchestrator.workers.resource_reservations import (
+    NODES_VARIABLE,
+    count_worker_hosts,
+    get_aggregator_resources,
+    get_worker_resources,
+)
+from ripieno.orchestrator.workers.task_settings import GPU, TaskSettings
+from ripieno.orchestrator.workers.worker_main_loop import ENTRY, WorkerSettings
+from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
+
+log = structlog.get_logger(__name__)
+
+Resize: TypeAlias = Callable[[int], None]
+"""A callable that starts or stops workers to reach the given count."""
+
+DescribeMembers: TypeAlias = Callable[[Started, Spec, SessionCredentials], Sequence[Member]]
+"""A replacement for `describe_members`."""
+
+
+class Scaling(Protocol):
+    """A policy that calls `resize` immediately and again, from one thread, whenever the worker count changes."""
+
+    def __call__(self, started: Started, spec: Spec, resize: Resize) -> None: ...
+
+
+def request_all_workers(started: Started, spec: Spec, resize: Resize) -> None:
+    """Request the maximum number of workers. Those without capacity wait for it."""
+    resize(spec.section.max_worker_count)
+
+
+def make_ray_pool_opener(
+    prestart: Prestart,
+    scaling: Scaling = request_all_workers,
+    stopped: Callable[[], bool] = lambda: False,
+    describe: DescribeMembers | None = None,
+) -> OpenPool:
+    """Return an `OpenPool` that runs workers as Ray actors, on a cluster or on a local Ray.
+
+    `stopped` ends the wait for capacity. Capacity assigned by a controller is awaited without a timeout. Opening the
+    pool raises NoPlace if the cluster is unreachable or currently full, or if a node cannot connect to the engine.
+    """
+
+    def waits(waited_s: float) -> bool:
+        return not stopped() and (waited_s < READY_S or NODES_VARIABLE in os.environ)
+
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        try:
+            prestart.wait()
+            fork_server, host = (
+                select_fork_server(prestart.fork_server, spec, started.hash_seed),
+                find_own_host(prestart.address),
+            )
+            code = pack_code(started.folder, started.paths) if host else {}
+            launcher = RayLauncher(prestart.address, fork_server, code, waits, spec.resources.placement)
+            return open_remote_pool(started, spec, values, launcher, host=host, scaling=scaling, describe=describe)
+        except ClusterError as error:  # the run can still be resumed
+            raise NoPlace(f"{error} Then continue with `ripieno resume {started.run}`.") from error
+
+    return open_pool
+
+
+def open_remote_pool(
+    started: Started,
+    spec: Spec,
+    values: SharedFolder,
+    launcher: Launcher,
+    *,
+    host: str = "",
+    scaling: Scaling = request_all_workers,
+    describe: DescribeMembers | None = None,
+) -> RemotePool:
+    """Open a pool and start the run's workers without waiting for them. See `RemotePool` for `host`.
+
+    Raises:
+        ClusterError: The workers cannot be launched.
+        NoPlace: The server for sites cannot listen.
+    """
+    sites = build_site_settings(spec, started.run)
+    try:
+        pool = RemotePool(
+            started.run,
+            values.path,
+            heartbeat_s=spec.times.heartbeat_s,
+            hard_deadline_s=spec.times.hard_deadline_s,
+            host=host,
+            sites=sites,
+            inspect=make_result_validator(values),
+            launcher=launcher,
+            audit_every=spec.train.audit_every if spec.train else None,
+        )
+    except OSError as error:
+        if sites is None:
+            raise
+        raise NoPlace(describe_listen_error(str(sites.address), error)) from error  # the run can still be resumed
+    if sites is not None:
+        log.info("sites_awaited", address=pool.sites_at, sites=sorted(sites.names))
+    try:
+        output = get_output_environment(host)
+        members = [
+            replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address)
+            for member in (describe or describe_members)(started, spec, pool.endpoint)
+        ]
+        scaling(started, spec, lambda workers: pool.want(members[: spec.has_aggregator + workers]))
+    except BaseException:
+        pool.close()
+        raise
+    return pool
+
+
+def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:
+    """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message."""
+    folders = sorted({folder for folder in (working_folder, *paths) if Path(folder).is_dir()})
+    apart = [
+        folder
+        for folder in folders
+        if not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
+    ]
+    found: dict[str, bytes | str] = {}
+    for folder in apart:
+        try:
+            found[folder] = pack_folder(Path(folder), ZIP_STORED)  # uncompressed for speed: every cluster run does this
+        except (FolderTooLarge, OSError) as error:
+            found[folder] = str(error)
+    return found
+
+
+def find_own_host(address: str | None) -> str:
+    """Return this machine's address as seen by the cluster, or "" if the cluster is local only. Raises NoCluster."""
+    if address is None:
+        return ""
+    host, _, port = address.rpartition(":")
+    if not host:  # "auto": a head on this machine
+        return get_node_host(address)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((host, int(port)))  # selects the route without sending anything
+        local_host: str = probe.getsockname()[0]
+    if ip_address(local_host).is_loopback:
+        local_host = get_node_host(address)
+    return "" if ip_address(local_host).is_loopback else local_host  # a single-machine Ray
+
+
+def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials) -> Sequence[Member]:
+    """Describe the processes to launch: any aggregator, then each worker."""
+    first, max_workers = spec.section.initial_worker_count, 0 if spec.served else spec.section.max_worker_count
+    needs = get_worker_resources(spec)
+    slow = spec.inject.slow
+    factors = {slow.worker: slow.factor} if slow is not None else {}
+    late = spec.inject.delay
+    delay = None if late is None else Pareto(late.pareto, late.mean_s)
+    slots = spec.section.slots
+    aggregator = WorkerSettings(endpoint, f"{AGGREGATOR}-0", role=AGGREGATOR)
+    return [
+        *([_describe_member(started, spec, aggregator, get_aggregator_resources(spec))] if spec.has_aggregator else []),
+        *(
+            _describe_member(
+                started,
+                spec,
+                WorkerSettings(
+                    endpoint, f"{WORKER}-{number}", slow_factor=factors.get(number, 1.0), delay=delay, slots=slots
+                ),
+                needs,
+                needed=number < first,
+                hosts=count_worker_hosts(spec),
+            )
+            for number in range(max_workers)
+        ),
+    ]
+
+
+def _describe_member(
+    started: Started,
+    spec: Spec,
+    settings: WorkerSettings,
+    needs: ResourceRequest,
+    *,
+    needed: bool = True,
+    hosts: int = 1,
+) -> Member:
+    environment = build_worker_environment(spec, started.hash_seed)
+    if spec.searches_objective:
+        argument = search_trial_worker.encode_argument(settings, spec, started)
+        return Member(settings.name, search_trial_worker.ENTRY, argument, needs, environment, needed)
+    device = GPU if needs.gpu else "cpu"
+    training = TaskSettings(
+        spec.task,
+        spec.seed,
+        spec.threads,
+        device,
+        started.paths,
+        started.folder,
+        spec.evaluation_batch_size,
+        count_ranks(spec.resources.per_worker),
+        spec.deterministic,
+        spec.evaluation_precision,
+        compute=spec.compute,
+    )
+    if 0 < needs.gpu < 1:
+        training = replace(training, gpu_fraction=needs.gpu)
+    settings = replace(settings, training=training, gang=spec.trainer is not None and settings.role == WORKER)
+    # one trial may crash a worker without affecting the others
+    restarts = inf if spec.section.independent else RESTARTS
+    entry = AGGREGATOR_ENTRY if settings.role == AGGREGATOR else ENTRY
+    return Member(settings.name, entry, settings.to_json(), needs, environment, needed, hosts, FURTHER, restarts)

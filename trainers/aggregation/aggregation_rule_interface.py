@@ -1,0 +1,178 @@
+"""The aggregation rule interface: from a cohort's updates to the next global model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, Protocol, TypeAlias
+
+from msgspec import Meta, Struct
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from ripieno.trainers.tensors.safetensors_encoding import Tensors
+    from ripieno.trainers.training.federated_proxy_dataset import ProxyScore
+    from ripieno.trainers.training.local_training_epochs import TrainingPlan
+
+NOTHING: Tensors = {}
+
+ProxyEpochs: TypeAlias = Annotated[
+    int,
+    Meta(
+        ge=0,
+        le=1_000_000_000,
+        description="epochs that the server trains on its own labeled samples (federate.proxy) in each round. With 0, "
+        "the rule is the same as fedavg",
+    ),
+]
+ProxyBatch: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000_000, description="proxy samples per step")]
+
+
+Control: TypeAlias = Literal["", "scaffold", "feddyn", "custom"]
+
+
+class Update(NamedTuple):
+    """One client's result. Its tensors must not be modified.
+
+    Attributes:
+        work_id: ID of the work item that produced the update.
+        client: The client's name.
+        weight: Aggregation weight, > 0; usually the number of training samples.
+        weights: The client's model after local training.
+        base: The global model that the client started from.
+        staleness: Number of versions by which `base` is out of date.
+        state: The client's state after local training; empty if it has none.
+        state_before: The client's state before local training; empty the first time.
+        reach: Relative distance that the local steps would cover along a constant gradient, > 0 (FedNova's aᵢ).
+    """
+
+    work_id: int
+    client: str
+    weight: float
+    weights: Tensors
+    base: Tensors
+    staleness: int = 0
+    state: Tensors = NOTHING
+    state_before: Tensors = NOTHING
+    reach: float = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Cohort:
+    """The input of one aggregation.
+
+    Attributes:
+        weights: The current global model.
+        updates: One or more finite updates, in work ID order.
+        population: Total number of clients.
+        state: The server state that the rule returned with `weights`; empty in the first round.
+    """
+
+    weights: Tensors
+    updates: Sequence[Update]
+    population: int
+    state: Tensors = field(default_factory=dict)
+
+
+class Combined(NamedTuple):
+    """The result of one aggregation.
+
+    Attributes:
+        weights: The next global model.
+        state: Server state, passed back as the next `Cohort.state`.
+        metrics: Values to log for the round.
+    """
+
+    weights: Tensors
+    state: Tensors
+    metrics: Mapping[str, float]
+
+
+class ClientRound(NamedTuple):
+    """What a client knows at the start of its local training. Its tensors must not be modified.
+
+    Attributes:
+        weights: The trainable parameters of the global model, flattened to [P].
+        server: The server state that `Rule.combine` returned with them; empty in the first round.
+        state: The client's own state [P]; zeros in its first round.
+    """
+
+    weights: Tensor
+    server: Tensors
+    state: Tensor
+
+
+class Served(Protocol):
+    """The server's proxy dataset, for rules that learn; see `trainers.training.federated_proxy_dataset.Proxy`."""
+
+    def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]: ...
+    def judge(self, weights: Tensors) -> ProxyScore: ...
+    def batches(self, batch_size: int, epochs: int) -> Iterator[Any]: ...
+    def trained(self, weights: Tensors, batch_size: int, plan: TrainingPlan) -> Tensors: ...
+
+
+class Rule(Struct, frozen=True, forbid_unknown_fields=True):
+    """Base class of aggregation rules. A rule's options are its fields, annotated with `msgspec.Meta`.
+
+    Attributes:
+        of_mean: The rule needs only the weighted mean of the updates.
+        uses_proxy: The server needs labeled proxy data.
+        control: The client side: "" for none, or "scaffold" or "feddyn" for that of the built-in rule. It becomes
+            "custom" in a rule that overrides `correct_gradient` or `update_client_state`.
+        needs_sgd: The client side assumes that the local optimizer is SGD.
+        is_buffered: The rule is asynchronous. It needs the options `buffer` (updates per server step) and
+            `max_staleness` (older updates are dropped).
+    """
+
+    of_mean: ClassVar[bool] = False
+    uses_proxy: ClassVar[bool] = False
+    control: ClassVar[Control] = ""
+    needs_sgd: ClassVar[bool] = False
+    is_buffered: ClassVar[bool] = False
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "control" not in vars(cls) and {"correct_gradient", "update_client_state"} & vars(cls).keys():
+            cls.control = "custom"
+
+    def check_cohort_size(self, clients: int) -> str:
+        """Return a warning if the rule does not do its job with so few updates in a round, or else an empty string."""
+        return ""
+
+    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+        """Compute the next global model. Must be deterministic and must not modify its arguments.
+
+        Args:
+            cohort: The current model, the client updates and the server state.
+            proxy: The server's proxy data, available if `uses_proxy` is set.
+        Returns:
+            The next model, the next server state and metrics.
+        """
+        raise NotImplementedError
+
+    def get_proximal(self) -> float:
+        """Return the weight μ of a proximal term, which adds μ·(local - global weights) to every client gradient."""
+        return float(getattr(self, "alpha")) if self.control == "feddyn" else 0.0  # noqa: B009
+
+    def correct_gradient(self, client: ClientRound) -> Tensor | None:
+        """Compute, on the client, a term to add to each gradient of this round.
+
+        Args:
+            client: The global weights, and the server's and this client's state.
+        Returns:
+            A tensor [P], or None for no correction.
+        """
+        return None
+
+    def update_client_state(self, client: ClientRound, trained: Tensor, reach: float | None) -> Tensor:
+        """Compute, on the client, its state after local training. Must be deterministic.
+
+        Args:
+            client: As for `correct_gradient`.
+            trained: The client's parameters [P] after training.
+            reach: The distance that its SGD steps would cover along a unit gradient; None for another optimizer.
+        Returns:
+            The state [P]. `combine` gets it as `Update.state["parameters"]`, and the client in its next round.
+        """
+        return client.state

@@ -1,0 +1,246 @@
+"""The collective exchange for FSDP and DeepSpeed workers: each rank exchanges and steps its own shard.
+
+Rank i of every worker forms one group. Operations run on the ranks' main thread, between two micro-batches of a late
+gradient, because two NCCL communicators used in different orders can deadlock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from threading import Thread
+from time import monotonic
+from typing import Any
+from zlib import crc32
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, TCPStore  # as in torch.distributed, which hides them from mypy
+
+from ripieno.trainers.distributed.distributed_model import Gang
+from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS
+from ripieno.trainers.distributed.rank_local_parameters import LocalView, can_shard
+from ripieno.trainers.distributed.train_and_eval_steps import parse_training
+from ripieno.trainers.errors import ExchangeAborted, WeightsMismatch
+from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
+from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.process_group import Group
+from ripieno.trainers.gradient_exchange.rendezvous import describe_machine, find_own_address
+from ripieno.trainers.operations.all_reduce_replica import (
+    CHECKSUM_BITS,
+    SHARD,
+    SUMMED,
+    Replica,
+    StepParams,
+    dot,
+    join_names,
+    strip_frozen,
+)
+from ripieno.trainers.operations.operation_interface import Outputs
+from ripieno.trainers.optimizing.functional_optimizer import Stepper
+from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
+from ripieno.trainers.training.worker_context import Context, SingleItemCache
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_frozen_overrides
+
+POLL_S = 0.02
+
+Inputs = Mapping[str, Tensors]
+
+
+class ShardedReplica:
+    """This rank's shard of its worker's replica.
+
+    Operations are collective and take the parameters of the work item of the same name.
+    """
+
+    def __init__(self, gang: Gang) -> None:
+        self._gang, self._ranks = gang, gang.ranks
+        self._replica: Replica | None = None
+        self._frozen: Tensors = {}  # of the previous replica, so that no peer sends them again
+        self._group: Group | None = None
+        self._mean: MeanGradient | None = None
+        self._gradients: dict[int, LocalGradient] = {}  # by work id
+        self._inner: dict[str, Tensors] = {}  # by reference
+        self._views, self._steppers = SingleItemCache[LocalView](), SingleItemCache[Stepper]()
+
+    def run(self, kind: str, inputs: Inputs, params: Mapping[str, Any], context: Context) -> Outputs:
+        """Run one operation.
+
+        Raises:
+            ExchangeAborted, Interrupted: Raised in all ranks, which remain usable.
+            WeightsMismatch: These ranks were started after the replica was loaded.
+        """
+        operations: Mapping[str, Callable[[Inputs, Any, Context], Outputs]] = {
+            "connect": self._connect,
+            "export": self._export,
+            "gradient": partial(self._compute, "gradient"),
+            "join": self._join,
+            "load": self._load,
+            "local_steps": partial(self._compute, "local_steps"),
+            "reduce": self._reduce,
+            "step": self._step,
+            "transfer": self._transfer,
+        }
+        return operations[kind](inputs, params, context)
+
+    def _view(self, params: Any, context: Context, weights: Tensors) -> LocalView:
+        model = self._gang.model(params["model"], parse_training(params), context, weights)
+        return self._views.get(model, lambda: LocalView(model, self._ranks))
+
+    def _require_replica(self) -> Replica:
+        if self._replica is None:
+            raise WeightsMismatch("the replica", "a shard in each process", "none")
+        return self._replica
+
+    def _join(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        weights = self._replica.weights if self._replica else {}
+        model = self._gang.model(params["model"], parse_training(params), context, weights)
+        sharded = can_shard(model, params["optimizer"], self._ranks)
+        return {}, {**describe_machine(self._ranks.device), "sharded": float(sharded)}
+
+    def _connect(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        if self._group is not None:
+            self._group.close()
+        self._group, self._mean = Group(self._ranks.device), None
+
+        def connect(group: Group) -> None:
+            host, port = params["store"]
+            store = TCPStore(host, port, timeout=timedelta(seconds=params["timeout_s"]))
+            address = params["address"] if self._ranks.is_on_first_host else find_own_address(host)
+            group.connect(PrefixStore(f"rank-{self._ranks.rank}", store), params["rank"], params["size"], address)
+
+        if params["size"] > 1:
+            self._block_on(connect, params, context)
+        return {}, {}
+
+    def _load(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        self._replica, self._frozen = None, {}
+        shards = [inputs[f"{SHARD}{number}"] for number in range(sum(name.startswith(SHARD) for name in inputs))]
+        frozen = select_frozen_overrides(inputs.get("weights", {}))
+        view = self._view(params, context, frozen)
+        tensors = view.scatter(shards or [strip_frozen(join_names(inputs))]) | join_names({"weights": frozen})
+        self._replica, self._gradients = Replica.from_tensors(tensors), {}
+        return {}, {}
+
+    def _transfer(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        if "to" in params:
+            self._block_on(partial(self._require_replica().send, rank=params["to"]), params, context)
+        else:
+            self._frozen = self._replica.frozen if self._replica else self._frozen
+            self._replica, self._gradients = None, {}
+            receive = partial(Replica.receive, rank=params["from"], frozen=self._frozen)
+            self._replica = self._block_on(receive, params, context)
+        return {}, {}
+
+    def _compute(self, kind: str, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        """Run the ordinary operation on local vectors, and keep its outputs."""
+        weights, options = self._require_replica().weights, params["resident"]
+        view, local = self._view(params, context, weights), {"weights": weights}
+        if "inner" in options:
+            local["inner"] = self._inner[options["inner"]]
+        elif "inner" in inputs:
+            local["inner"] = view.scatter([inputs["inner"]])
+        gang = replace(self._gang, ranks=replace(self._ranks, local=True))
+        with view.activate():
+            outputs, metrics = GANG_OPERATIONS[kind](local, params, replace(context, room=self._allocate), gang)
+        value = outputs["gradient"]
+        if "audit" in params:
+            checksum = torch.tensor(crc32(view_bytes(value[PARAMETERS])))
+            return {}, {"audit": float(self._ranks.all_reduce_sum(checksum))}
+        buffers = self._ranks.broadcast_object(
+            {name: tensor.cpu() for name, tensor in value.items() if name != PARAMETERS}
+        )
+        gradient = self._gradients[context.work_id] = LocalGradient(len(view.layout.pieces))
+        gradient.finish_from(view.layout, {**buffers, PARAMETERS: value[PARAMETERS]})
+        if "inner" in outputs:
+            self._inner[f"{context.work_id}.resident_inner"] = outputs["inner"]
+        return {}, metrics
+
+    def _allocate(self, like: Tensors) -> Tensors:
+        """Allocate on the device, except scalars: optimizers keep their step counts on the CPU."""
+        return {
+            name: torch.empty(one.shape, dtype=one.dtype, device=self._ranks.device if one.dim() else "cpu")
+            for name, one in like.items()
+        }
+
+    def _reduce(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        weights, self._mean = self._require_replica().weights, None
+        if any(work_id not in self._gradients for _, work_id in params["own"]):
+            raise WeightsMismatch("the counted gradient", "a shard in each process", "none")
+        own = {position: self._gradients[work_id] for position, work_id in params["own"]}
+        layout = self._view(params, context, weights).layout
+        reduce = partial(
+            average, layout, weights, own, params["weights"], params["samples"], wire_dtype=params["dtype"]
+        )
+        mean = self._mean = self._block_on(reduce, params, context)
+        norm2, size = self._add_up([dot(mean.gradient, mean.gradient), mean.gradient.nbytes])
+        return {}, {"mean_norm2": norm2, "gradient_bytes": size}
+
+    def _step(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        replica, mean, request = self._require_replica(), self._mean, msgspec.convert(params, StepParams)
+        if mean is None:
+            raise WeightsMismatch("the mean gradient", "a shard in each process", "none")
+        self._mean, self._gradients = None, {}
+        self._inner = {ref: inner for ref, inner in self._inner.items() if ref in params["inner"]}
+        view = self._view(params, context, replica.weights)
+        stepper = self._steppers.get(
+            (view, repr(request.optimizer)),
+            lambda: Stepper(view.layout, request.optimizer, on_cpu=mean.gradient.is_cpu),
+        )
+        by_rank = self._ranks.all_gather_objects(replica.step(mean, request, stepper, context))
+        names = [name for name in ("norm2", "slice_norm2", *SUMMED) if name in by_rank[0]]
+        metrics = by_rank[0] | {name: sum(one[name] for one in by_rank) for name in names}
+        metrics["checksum"] = float(sum(int(one["checksum"]) for one in by_rank) % (2**CHECKSUM_BITS - 1))
+        if metrics.get("slice_norm2"):
+            pushed = sum(one["effective_learning_rate"] * one["slice_norm2"] for one in by_rank)
+            metrics["effective_learning_rate"] = pushed / metrics["slice_norm2"]
+        return {}, metrics
+
+    def _export(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        replica = self._require_replica()
+        view = self._view(params, context, replica.weights)
+        values = {name: replica.get_part(name) for name in params.get("parts", ())}
+        values |= {name: self._inner[ref] for name, ref in params.get("inner", {}).items()}
+        outputs = {name: view.gather(value, context) for name, value in values.items()}
+        if "shard" in params:
+            outputs["shard"] = view.gather(replica.shard(0, 1), context, *params["shard"])
+        return outputs, {}
+
+    def _add_up(self, numbers: list[float]) -> list[float]:
+        total: list[float] = self._ranks.all_reduce_sum(torch.tensor(numbers, dtype=torch.float64)).tolist()
+        return total
+
+    def _block_on(self, operation: Callable[[Group], Any], params: Any, context: Context) -> Any:
+        """Run an operation on this rank's group. All ranks abort if one fails, times out or is interrupted."""
+        group, ended = self._group, list[Any]()
+        if group is None:
+            raise ExchangeAborted(
+                "this worker cannot join the all-reduce, because its processes started after the process group was "
+                "formed"
+            )
+
+        def run() -> None:
+            try:
+                if self._ranks.device.type != "cpu":
+                    torch.accelerator.set_device_index(self._ranks.device)
+                ended.append(operation(group))
+            except Exception as error:
+                ended.append(error)
+
+        thread, ends_s = Thread(target=run, name="exchange", daemon=True), monotonic() + params["timeout_s"]
+        thread.start()
+        while True:
+            thread.join(POLL_S)
+            error = ended[0] if ended and isinstance(ended[0], Exception) else None
+            state = torch.tensor([not ended, error is not None or context.interrupted() or monotonic() > ends_s]).int()
+            dist.all_reduce(state)  # on the CPU, so over gloo
+            if state[1]:
+                group.close()
+                raise ExchangeAborted(
+                    str(error or "the collective operation timed out, was interrupted, or failed in another rank")
+                )
+            if not state[0]:
+                return ended[0]

@@ -1,0 +1,253 @@
+"""The dry run's driver, which finds in seconds the errors that a run would hit after hours."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import msgspec
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset, TensorDataset
+
+from ripieno.trainers.determinism import Determinism, get_determinism, set_determinism
+from ripieno.trainers.distributed.rank_control_flow_check import Lockstep
+from ripieno.trainers.distributed.settings import TrainerSettings
+from ripieno.trainers.dry_run import model_and_data_checks
+from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples
+from ripieno.trainers.dry_run.hook_checks import check_hooks
+from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan, Finding, FindingTopic, Metrics
+from ripieno.trainers.dry_run.model_and_data_checks import DRY_RUN_SAMPLES, pick_spaced_indices
+from ripieno.trainers.dry_run.unsaved_state_check import ModelPair, build_model_pair, require_no_hidden_state
+from ripieno.trainers.errors import FreezePatternUnmatched, ModelUnsupported
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.losses import compute_raw_loss, run_batch_backward
+from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.training.epoch_batches import get_block
+from ripieno.trainers.training.worker_context import Context
+
+PASSES, SAMPLES = 4, 2
+
+
+T = TypeVar("T")
+
+LARGE_MODEL_PARAMETERS = 5_000_000
+"""Parameter count above which a pass takes seconds."""
+
+
+def run_dry_run(
+    context: Context, plan: DryRunPlan, mode: Determinism = "strict"
+) -> tuple[tuple[Finding, ...], Metrics]:
+    """Run one batch of each split. Return the problems found and the available metric names.
+
+    A batch is a few samples spread over the split; if those fail, a batch of the run's own size decides. A large model
+    starts with two samples and may use all threads.
+
+    Args:
+        mode: Treatment of nondeterministic operations; see `make_deterministic`.
+    Cost: loads the splits and builds the model twice; one forward and backward pass, one forward pass per split, and
+        four more forward passes.
+    """
+    # otherwise summation order could differ between the two models
+    threads = torch.get_num_threads() if mode == "strict" else 1
+    dry_run = _DryRun(context, plan, threads)
+    with _use_worker_settings(mode), warnings.catch_warnings(action="ignore"):
+        dry_run.run()
+    return tuple(dry_run.findings), dry_run.metrics
+
+
+@dataclass(slots=True)
+class _DryRun:
+    context: Context
+    plan: DryRunPlan
+    threads: int  # available to a large model
+    sizes: tuple[int, ...] = (DRY_RUN_SAMPLES,)  # batch sizes to try, in order
+    findings: list[Finding] = field(default_factory=list)
+    metrics: dict[Split, frozenset[str]] = field(default_factory=dict)
+    gradient_samples: dict[Split, Tensor] = field(default_factory=dict)  # samples that produced a gradient
+
+    def run(self) -> None:
+        samples = {}
+        for split in dict.fromkeys((*self.plan.trained_splits, *self.plan.evaluated_splits)):
+            with self._record_errors(FindingTopic.TASK):
+                samples[split] = model_and_data_checks.count_samples(self.context, split)
+        pair = None
+        with self._record_errors(FindingTopic.MODEL):
+            pair = build_model_pair(self.context, self.plan)
+        if pair is None:
+            return
+        if pair.used.layout.parameters >= LARGE_MODEL_PARAMETERS:
+            self.sizes = (2, DRY_RUN_SAMPLES)
+            torch.set_num_threads(self.threads)
+        for split in self.plan.trained_splits:
+            if split in samples:
+                self._check_training(pair, split, samples[split])
+        for split in self.plan.evaluated_splits if not any(finding.raised for finding in self.findings) else ():
+            if samples.get(split):  # metrics would repeat an exception from the loss
+                self._check_evaluation(pair.used, split)
+        for split, indices in [*self.gradient_samples.items()][:1] if not self.findings else ():
+            with self._record_errors(FindingTopic.TASK):
+                require_no_hidden_state(self.context, pair, split, indices)
+        if self.plan.optimizers and not self.findings:
+            with self._record_errors(FindingTopic.TASK):
+                check_hooks(self.context, self.plan, pair, self.gradient_samples)
+        if self.plan.trainer is not None and Split.TRAIN in self.gradient_samples and not self.findings:
+            with self._record_errors(FindingTopic.TRAINER):
+                require_lockstep(self.context, pair, self.plan.trainer)
+        if self.plan.predicts and samples.get(Split.VALIDATION):
+            with self._record_errors(FindingTopic.PREDICTIONS):
+                model_and_data_checks.check_ensemble_predictions(self.context, self.plan, samples[Split.VALIDATION])
+        if self.plan.flips and samples.get(Split.VALIDATION):
+            with self._record_errors(FindingTopic.NEGATIVE_FLIPS):
+                model_and_data_checks.check_classification(self.context, self.plan)
+        if self.plan.trained_splits and not self.findings:
+            self.context.task._warn_of_differences(pair.new)
+
+    def _check_training(self, pair: ModelPair, split: Split, count: int) -> None:
+        if not count:
+            problem = f"{type(self.context.task).__name__}.data({split}) has no samples to train on"
+            self.findings.append(Finding(FindingTopic.TASK, problem))
+            return
+        whole = self.plan.batch_size
+        attempts = [pick_spaced_indices(self.context.dataset(split), min(size, whole)) for size in self.sizes]
+        attempts.append(get_block(torch.arange(count), 0, whole))
+        found = len(self.findings)
+        with self._record_errors(FindingTopic.TASK):
+            model_and_data_checks.require_order(self.context, split, count)
+            model_and_data_checks.require_classes(self.context, pair.used, split, attempts[0])
+            require_finite_samples(self.context, pair.used, split)
+            self.gradient_samples[split] = _try_in_order(
+                attempts,
+                lambda indices: model_and_data_checks.take_gradient(self.context, self.plan, pair, split, indices),
+            )
+        for name, settings in self.plan.optimizers.items() if len(self.findings) == found else ():
+            with self._record_errors(FindingTopic.OPTIMIZER, name):
+                model_and_data_checks.take_step(pair.used, settings)
+        if (
+            self.plan.together
+            and split is Split.TRAIN
+            and split in self.gradient_samples
+            and len(self.findings) == found
+        ):
+            with self._record_errors(FindingTopic.TOGETHER):
+                model_and_data_checks.check_vectorized_pass(self.context, pair, split, self.gradient_samples[split])
+
+    def _check_evaluation(self, model: FlatModel, split: Split) -> None:
+        attempts = [
+            pick_spaced_indices(self.context.dataset(split), size)
+            for size in (*self.sizes, self.context.evaluation_batch)
+        ]
+
+        def check_metrics(indices: Tensor) -> frozenset[str]:
+            return model_and_data_checks.check_task_metrics(self.context, model, split, indices)
+
+        with self._record_errors(FindingTopic.TASK):
+            if type(self.context.task).metrics is Task.metrics:
+                model_and_data_checks.require_classes(self.context, model, split, attempts[0])
+            if split not in self.plan.trained_splits:
+                require_finite_samples(self.context, model, split)
+            with suppress(TooFewSamples):
+                found = _try_in_order(attempts, check_metrics)
+                for more in attempts[1:] if split is Split.VALIDATION else ():
+                    if not self.plan.chosen_by <= found:  # some metrics appear only in some batches
+                        found |= check_metrics(more)
+                self.metrics[split] = found
+
+    @contextmanager
+    def _record_errors(self, topic: FindingTopic, optimizer: str = "") -> Iterator[None]:
+        """Record errors raised inside as findings."""
+        try:
+            yield
+        except FreezePatternUnmatched as unknown:
+            self.findings.append(Finding(FindingTopic.FROZEN, str(unknown)))
+        except CheckFailed as unfit:
+            if not isinstance(unfit.__cause__, torch.OutOfMemoryError):  # the run may shard the model, or split batches
+                self.findings.append(Finding(topic, unfit.problem, unfit.raised, optimizer))
+
+
+def _try_in_order(attempts: Sequence[Tensor], attempt: Callable[[Tensor], T]) -> T:
+    """Return the result of the first attempt that succeeds, or raise the last attempt's error."""
+    for indices in attempts[:-1]:
+        try:
+            return attempt(indices)
+        except CheckFailed:
+            continue
+    return attempt(attempts[-1])
+
+
+@contextmanager
+def _use_worker_settings(mode: Determinism) -> Iterator[None]:
+    """Apply the workers' determinism setting, with one thread, which is enough for a small model."""
+    before, threads = get_determinism(), torch.get_num_threads()
+    set_determinism(mode)
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        set_determinism(before)
+        torch.set_num_threads(threads)
+
+
+def require_lockstep(context: Context, pair: ModelPair, trainer: Mapping[str, Any]) -> None:
+    """Raise CheckFailed if passes on different samples and random numbers take different paths through the model."""
+    model, training, deltas = pair.used, msgspec.convert(trainer, TrainerSettings), set[int]()
+    if not (training.shards_weights or training.reduces_during_backward):
+        return
+    try:
+        lockstep = Lockstep(model.module, training)
+    except ModelUnsupported as unsupported:
+        raise CheckFailed(unsupported.problem) from unsupported
+    model.load(pair.first)
+    with suppress(*USER_ERRORS), context.randomness():  # such small batches may legitimately fail
+        for indices in pick_spaced_indices(context.dataset(Split.TRAIN), PASSES * SAMPLES).split(SAMPLES):
+            counts = run_batch_backward(
+                context.task, model.module, context.batch(Split.TRAIN, indices), len(indices)
+            ).weight
+            order_hash = lockstep.pop_order_hash()
+            deltas |= {order_hash} if counts else set()
+    if len(deltas) > 1:
+        raise CheckFailed(lockstep.problem)
+
+
+def require_finite_samples(context: Context, model: FlatModel, split: Split) -> None:
+    """Raise CheckFailed if a NaN or Inf in a TensorDataset makes the loss non-finite.
+
+    Values that the task's loss ignores are allowed.
+    Cost: one scan of the data, and a forward pass on a few samples.
+    """
+    if (found := _find_non_finite(context.dataset(split))) is None:
+        return
+    sample, value = found
+    try:
+        with context.evaluation_mode():
+            indices = torch.cat([torch.tensor([sample]), pick_spaced_indices(context.dataset(split), DRY_RUN_SAMPLES)])
+            batch = context.batch(split, indices)
+            loss, weight = compute_raw_loss(context.task, model.module.eval(), batch, len(indices))
+            harmless = not weight or bool(torch.as_tensor(loss).isfinite().all())
+    except USER_ERRORS:  # the loss check reports this error
+        return
+    if not harmless:
+        raise CheckFailed(
+            f"{type(context.task).__name__}.data({split}) has {value} in sample {sample:,}, which makes the loss "
+            f"{float(loss)}. Drop such samples or fill in the values"
+        )
+
+
+def _find_non_finite(dataset: Dataset[Any]) -> tuple[int, float] | None:
+    """Return the sample index and value of the first NaN or Inf, if any."""
+    if type(dataset) is not TensorDataset:
+        return None
+    for tensor in dataset.tensors:
+        if tensor.is_floating_point() and tensor.numel() and not _compute_min_max(tensor).isfinite().all():
+            wrong = ~tensor.isfinite()
+            return int(wrong.nonzero()[0, 0]), float(tensor[wrong][0])
+    return None
+
+
+def _compute_min_max(tensor: Tensor) -> Tensor:
+    """Return the minimum and maximum without allocating. Both are NaN if any element is."""
+    return torch.stack(tensor.aminmax())

@@ -1,0 +1,310 @@
+"""The individual checks of the dry run. Each runs on a few samples and raises CheckFailed with the fix."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset, default_collate
+
+from ripieno.trainers.data.batch_collation import load_samples
+from ripieno.trainers.data.class_labels import LABEL_ATTRIBUTES
+from ripieno.trainers.data.dataset_fingerprint import fingerprint_batch
+from ripieno.trainers.data.sharded_dataset import count_random_access
+from ripieno.trainers.dry_run.errors import (
+    USER_ERRORS,
+    CheckFailed,
+    TooFewSamples,
+    describe_batch,
+    describe_user_error,
+    report_user_errors,
+)
+from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
+from ripieno.trainers.dry_run.unsaved_state_check import ModelPair
+from ripieno.trainers.errors import MetricsInvalid, NotVectorizable
+from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
+from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
+from ripieno.trainers.merging.errors import PredictionsInvalid
+from ripieno.trainers.mixed_precision import autocast
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.operations.operation_interface import Json
+from ripieno.trainers.operations.predict import compute_predictions, predict
+from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, step_once
+from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.example_model_inputs import CallUnknown
+from ripieno.trainers.tasks.losses import compute_raw_loss
+from ripieno.trainers.tasks.metric_accumulation import MetricState
+from ripieno.trainers.tasks.metrics import IGNORE_INDEX
+from ripieno.trainers.tasks.sample_order import has_custom_order
+from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.training.vmap_forward_backward import check_vmap
+from ripieno.trainers.training.worker_context import Context
+
+DRY_RUN_SAMPLES = 8
+"""Samples in a dry-run batch, spread over the split. If these fail, a full batch decides."""
+
+
+def count_samples(context: Context, split: Split) -> int:
+    """Check that a split is a usable dataset and return its length."""
+    call = f"{type(context.task).__name__}.data({split})"
+    with report_user_errors(call):
+        dataset = context.dataset(split)
+    if problem := diagnose_dataset(dataset):
+        raise CheckFailed(f"{call} {problem}")
+    with report_user_errors(f"len() of {call}"):
+        count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
+    if count:
+        load = load_checked_batch if context.collate is default_collate else _try_collate
+        load(context, split, pick_spaced_indices(dataset, DRY_RUN_SAMPLES))
+    return count
+
+
+def load_checked_batch(context: Context, split: Split, indices: Tensor) -> Any:
+    """Load these samples as a batch."""
+    fix = ". Samples must be tensors, arrays or numbers of equal shapes; otherwise define Task.collate"
+    with report_user_errors(f"making a batch of {type(context.task).__name__}.data({split})", fix):
+        return context.batch(split, indices)
+
+
+def _try_collate(context: Context, split: Split, indices: Tensor) -> None:
+    """Check that a custom `Task.collate` works and is repeatable."""
+
+    def number(read: Callable[[], Any]) -> float:
+        with seed_rngs(context.run_seed, context.device):
+            return fingerprint_batch(len(indices), read())
+
+    data = f"{type(context.task).__name__}.data({split})"
+    with report_user_errors(f"reading samples of {data}"):  # before collate can modify them
+        samples = [number(partial(load_samples, context.dataset(split), indices)) for _ in range(2)]
+    first = number(partial(load_checked_batch, context, split, indices))
+    with suppress(*USER_ERRORS):
+        if samples[0] != samples[1] or number(partial(context.batch, split, indices)) == first:
+            return
+    raise CheckFailed(
+        f"{type(context.task).__name__}.collate() returns a different batch when called again on the same samples, "
+        "which would affect evaluations and resumed runs. Do not modify the samples (no pop(), nothing in place), "
+        "and use only the global random generators, which are seeded"
+    )
+
+
+def require_order(context: Context, split: Split, count: int) -> None:
+    """Check that a custom `Task.order` is valid and repeatable."""
+    if not has_custom_order(context.task, context.dataset(split)):
+        return
+    call = f"{type(context.task).__name__}.order()"
+    with report_user_errors(call):
+        first, second = (context.shuffled(split, torch.arange(count), context.run_seed) for _ in range(2))
+    if not torch.equal(first, second):
+        raise CheckFailed(
+            f"{call} returns a different order when called again for the same epoch, so workers would disagree. "
+            "Use only the global random generators, which are seeded, and no mutable state"
+        )
+
+
+def take_gradient(context: Context, part: DryRunPlan, pair: ModelPair, split: Split, indices: Tensor) -> Tensor:
+    """Compute and discard a gradient at the initial weights, in train mode. Return `indices`."""
+    model = pair.used
+    batch = load_checked_batch(context, split, indices)
+    call = f"{type(context.task).__name__}.loss()"
+    model.load(pair.first)
+    with (
+        report_user_errors(call, f", given {describe_batch(batch)} of data({split})"),
+        context.randomness(),
+        autocast(part.precision, context.device),
+    ):
+        loss, weight = compute_raw_loss(context.task, model.module, batch, len(indices))
+    if not weight:
+        return indices  # the batch has zero weight
+    if problem := _diagnose_loss(loss):
+        raise CheckFailed(f"{call} returned {problem}")
+    assert isinstance(loss, Tensor)
+    with report_user_errors(f"the backward pass of {call}"):
+        torch.autograd.backward(loss)
+        if part.separate_aggregator:
+            model.require_unchanged(pair.first)
+        else:
+            model.weights()
+        model.take_gradient()
+    for name, attribute in vars(context.task).items():
+        if isinstance(attribute, nn.Module) and any(p.grad is not None for p in attribute.parameters()):
+            raise CheckFailed(
+                f"{call} uses self.{name}, which is not part of the module that {type(context.task).__name__}.model() "
+                "returns, so it would be neither trained nor saved. Make it part of the model, or freeze it with "
+                "requires_grad_(False)"
+            )
+    return indices
+
+
+def check_vectorized_pass(context: Context, pair: ModelPair, split: Split, indices: Tensor) -> None:
+    """Compute two clients' gradients on these samples in one vectorized pass."""
+    pair.used.load(pair.first)
+    try:
+        check_vmap(context, pair.used, split, indices)
+    except NotVectorizable as error:
+        raise CheckFailed(str(error)) from error
+
+
+def check_task_metrics(context: Context, model: FlatModel, split: Split, indices: Tensor) -> frozenset[str]:
+    """Evaluate these samples and return the metric names. Raises TooFewSamples if `Task.summary` may need more."""
+    task = type(context.task).__name__
+    collected, call = MetricState(), f"{task}.metrics()"
+    with torch.no_grad():  # as in evaluation, the batch does not require grad even if the data does
+        batch = load_checked_batch(context, split, indices)
+    with report_user_errors(call, f", given {describe_batch(batch)} of data({split})"), context.evaluation_mode():
+        try:
+            metrics: object = context.task._bind_split(split).metrics(model.module.eval(), batch)
+        except RuntimeError as error:
+            if "require grad" not in str(error):
+                raise
+            raise CheckFailed(
+                f"{call} computes a gradient, but evaluation runs under no_grad(). Wrap that code in "
+                "torch.enable_grad() and call requires_grad_() on its input"
+            ) from error
+    try:
+        collected.add(metrics, len(indices))
+        collected.require_summary(context.task)
+        with context.randomness():
+            return frozenset((*collected.sums, *collected.compute_metrics(context.task)))
+    except MetricsInvalid as error:
+        raise CheckFailed(str(error).replace("Task.", f"{task}.", 1)) from error
+    except USER_ERRORS as error:
+        saw_all = len(indices) == context.samples(split)
+        raise (CheckFailed if saw_all else TooFewSamples)(
+            f"{task}.summary() raises {describe_user_error(error)}", raised=True
+        ) from error
+
+
+def require_classes(context: Context, model: FlatModel, split: Split, indices: Tensor) -> None:
+    """Check that all labels are valid classes, if the loss is the default and labels are cheap to read.
+
+    The number of classes is taken from the model's output for `indices`.
+    """
+    if type(context.task).loss is not Task.loss or (labels := find_cheap_labels(context.dataset(split))) is None:
+        return
+    try:
+        inputs, _ = context.batch(split, indices)
+        with context.randomness(), torch.no_grad():
+            classes = model.module.eval()(inputs).shape[1]
+    except USER_ERRORS:  # the loss or metrics check reports this error
+        return
+    wrong = ((labels != IGNORE_INDEX) & ((labels < 0) | (labels >= classes))).nonzero()
+    if len(wrong):
+        first = int(wrong[0])
+        raise CheckFailed(
+            f"{type(context.task).__name__}.data({split}) has the label {int(labels[first])} in sample {first:,}, "
+            f"but the model outputs {classes} classes, 0 to {classes - 1}"
+        )
+
+
+def take_step(model: FlatModel, settings: Mapping[str, Any]) -> None:
+    """Take one optimizer step with zero gradients."""
+    parameters = model.trained
+    with report_user_errors(f"a step of the optimizer {settings['name']!r}"):
+        optimizer = model.optimizer(settings)
+        for parameter in parameters.values():
+            parameter.grad = torch.zeros_like(parameter)
+        step_once(optimizer)
+        export_optimizer_state(optimizer, parameters)
+
+
+def check_ensemble_predictions(context: Context, part: DryRunPlan, count: int) -> None:
+    """Check that the model's validation predictions can be ensembled."""
+    span: dict[str, Json] = {
+        "split": Split.VALIDATION,
+        "start": 0,
+        "count": min(count, DRY_RUN_SAMPLES),
+        "model": dict(part.model),
+    }
+    with report_user_errors("an ensemble"):
+        outputs, _ = predict({"weights": context.new_model(part.model).weights()}, span, context)
+        predictions = outputs["predictions"]
+        (predicted,) = (value for name, value in predictions.items() if name != "targets")
+        MemberPredictions.from_predictions([predicted] * 2, predictions["targets"], context.task.quantiles)
+        require_calibration_samples(count, context.task.quantiles)
+
+
+def check_classification(context: Context, part: DryRunPlan) -> None:
+    """Check that the task is a classification task, as negative flips require."""
+    with report_user_errors("predicting"):
+        try:
+            compute_predictions(context.new_model(part.model), Split.VALIDATION, torch.arange(1), context, classes=True)
+        except (PredictionsInvalid, CallUnknown) as error:
+            raise CheckFailed(
+                "merge.negative_flips compares predicted classes, but the task is not a classification task. Remove "
+                "merge.negative_flips"
+            ) from error
+
+
+def _diagnose_loss(loss: object) -> str:
+    """Describe a returned value that cannot serve as a loss; "" if it can."""
+    if not isinstance(loss, Tensor):
+        return f"{type(loss).__name__}, but the loss must be a tensor"
+    if loss.dim():
+        return f"a tensor of shape {list(loss.shape)}, but the loss must be a scalar: take its mean()"
+    if not loss.is_floating_point():
+        return f"a tensor of {loss.dtype}, but the loss must be floating-point"
+    if not loss.requires_grad:
+        return (
+            "a tensor that does not require grad: it depends on no trainable parameter, or was detached "
+            "(detach(), item(), no_grad())"
+        )
+    if not bool(loss.isfinite()):
+        return f"{loss.item()} at the initial weights: check the data and the model's initialization"
+    return ""
+
+
+def diagnose_dataset(dataset: object) -> str:
+    """Explain why this is not a map-style dataset, as a predicate that follows "data(…)"; "" if it is one."""
+    advice = "return a map-style dataset with __len__ and __getitem__"
+    if dataset is None:
+        return f"returned None; {advice}"
+    if isinstance(dataset, DataLoader):
+        return "returned a DataLoader; return the dataset itself, because Ripieno makes the batches"
+    if isinstance(dataset, IterableDataset):
+        kind = f"{_describe_type(dataset)}, an IterableDataset, whose samples cannot be indexed"
+        return f"returned {kind}; {advice}. For streamed data, use ripieno.data.Shards, which loads one shard at a time"
+    if hasattr(dataset, "iloc"):  # pandas: len() counts rows, but [] selects columns
+        return (
+            f"returned {_describe_type(dataset)}, which is indexed by column; return TensorDataset(inputs, "
+            "targets) instead"
+        )
+    if isinstance(dataset, Mapping):
+        return f"returned {_describe_type(dataset)}, which is indexed by key; {advice}"
+    missing = [name for name in ("__len__", "__getitem__") if not hasattr(dataset, name)]
+    return f"returned {_describe_type(dataset)}, which has no {' and no '.join(missing)}; {advice}" if missing else ""
+
+
+def pick_spaced_indices(dataset: Dataset[Any], count: int) -> Tensor:
+    """Return up to `count` >= 1 indices, evenly spaced over the samples that allow cheap random access."""
+    samples = count_random_access(dataset)
+    if samples <= count:
+        return torch.arange(samples)
+    return torch.linspace(0, samples - 1, count, dtype=torch.float64).round().long()
+
+
+def find_cheap_labels(dataset: Dataset[Any]) -> Tensor | None:
+    """Return the class labels, int64 [samples], if they are available without loading samples; else None."""
+    if isinstance(dataset, Subset):
+        inner = find_cheap_labels(dataset.dataset)
+        return None if inner is None else inner[torch.as_tensor(dataset.indices)]
+    try:
+        found = next((getattr(dataset, name) for name in LABEL_ATTRIBUTES if hasattr(dataset, name)), None)
+        if found is None and type(dataset) is TensorDataset:
+            found = dataset.tensors[-1]
+        labels = torch.as_tensor(found)
+    except Exception:  # a user's property may raise anything, and the run may never need it
+        return None
+    classes = labels.dim() == 1 and not (
+        labels.is_floating_point() or labels.is_complex() or labels.dtype == torch.bool
+    )
+    return labels.long() if classes else None
+
+
+def _describe_type(dataset: object) -> str:
+    name = type(dataset).__name__
+    return f"{'an' if name[:1] in 'AEIOU' else 'a'} {name}"

@@ -1,0 +1,185 @@
+"""Detection of state outside `state_dict`: a used and a fresh model with the same weights must give the same loss."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from math import isclose
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.nn.parameter import is_lazy
+
+from ripieno.trainers.data.batch_collation import map_batch
+from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, report_user_errors
+from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
+from ripieno.trainers.errors import FreezePatternUnmatched
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.models.model_construction import build_model
+from ripieno.trainers.models.reserved_model_arguments import strip_freeze_patterns
+from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.losses import compute_raw_loss
+from ripieno.trainers.tensors.allocator_tuning import memory_bytes
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+from ripieno.trainers.weights.model_file import find_first_mismatch, require_loadable
+
+MAX_MODEL_BYTES = 1_200_000_000
+"""Largest model that the dry run builds. For a larger one, only the data is checked."""
+
+
+class ModelPair(NamedTuple):
+    """The model that all checks run on (`used`), its initial weights (`first`) and an unused second model (`new`)."""
+
+    used: FlatModel
+    first: Tensors
+    new: nn.Module
+
+
+def build_model_pair(context: Context, part: DryRunPlan) -> ModelPair | None:
+    """Build both models; None if the model is too large for a dry run. Raises CheckFailed."""
+    arguments = ", ".join(f"{name}={value!r}" for name, value in strip_freeze_patterns(part.model).items())
+    call = f"{type(context.task).__name__}.model({arguments})"
+    with report_user_errors(call):
+        try:
+            module = _build_if_small(context, part, call)
+        except _ModelTooLarge:
+            return None
+        if not isinstance(module, nn.Module):
+            raise CheckFailed(f"{call} returned {type(module).__name__}, but must return a torch.nn.Module")
+        if lazy := [name for name, parameter in module.named_parameters() if is_lazy(parameter)]:
+            raise CheckFailed(
+                f"{call} has the lazy parameter {lazy[0]}, but the initial weights are created before the first batch. "
+                "Replace the Lazy layer by one with explicit sizes"
+            )
+        used = FlatModel(module, context.device)
+        with seed_rngs(context.seed + 1, context.device):
+            new = build_model(context.task, part.model)
+        first = used.weights()
+        require_loadable(used.layout, first, new)
+        return ModelPair(used, first, new.to(context.device))
+
+
+def require_no_hidden_state(context: Context, pair: ModelPair, split: Split, indices: Tensor) -> None:
+    """Raise CheckFailed unless the loss depends only on the weights, the samples and the seeded generators.
+
+    Any other state in the model or task is neither saved nor sent to other processes.
+    """
+    task, layout = type(context.task).__name__, pair.used.layout
+    halved = {**pair.first, PARAMETERS: pair.first[PARAMETERS] / 2}  # weights that neither model has seen
+    with report_user_errors(f"{task}.loss(), called on a model that had already been evaluated,"):
+        # a buffer changed by the checks on the other model
+        moved = find_first_mismatch(pair.new, layout.to_state_dict(pair.first))
+        pair.used.load(halved)
+        if name := moved or find_first_mismatch(pair.new, layout.to_state_dict(pair.first)):
+            raise CheckFailed(
+                f"{task}.model() shares {name} between the models that it returns, so training one changes the other. "
+                "Create all mutable tensors anew in each call, or return a copy.deepcopy"
+            )
+        pair.new.load_state_dict(layout.to_state_dict(halved))
+        batch = context.batch(split, indices)
+        for training in (False, True):
+            before, now = (_format_loss(context, module, batch, training) for module in (pair.used.module, pair.new))
+            if before != now and not _is_rounding(context, before, now):
+                raise CheckFailed(
+                    f"{task}.loss() is {before} for a model that has run before but {now} for a new model with the "
+                    "same weights, samples and seed. So the loss depends on state that is neither saved nor sent to "
+                    "workers. Keep all state in parameters and buffers (register_buffer). Avoid buffers with "
+                    "persistent=False, mutable or random attributes, and counters or generators in the model or the "
+                    "task"
+                )
+
+
+def _is_rounding(context: Context, one: str, other: str) -> bool:
+    """Return whether two losses may differ only because a GPU picks its kernels by the tensors' alignment."""
+    return context.device.type != "cpu" and bool(one and other) and isclose(float(one), float(other), rel_tol=1e-4)
+
+
+def _format_loss(context: Context, module: nn.Module, batch: Any, training: bool) -> str:
+    """Return the formatted loss, or "" if it fails in eval mode. The batch is not modified."""
+    own = map_batch(batch, _copy_leaf)
+    with context.randomness(), suppress(*(() if training else USER_ERRORS)):
+        loss, _ = compute_raw_loss(context.task, module.train() if training else module.eval(), own, 1)
+        return f"{float(loss):.9g}"
+    return ""
+
+
+def _copy_leaf(part: Any) -> Any:
+    return part.detach().clone().requires_grad_(part.requires_grad) if isinstance(part, Tensor) else copy.deepcopy(part)
+
+
+def _build_if_small(context: Context, part: DryRunPlan, call: str) -> object:
+    """Build the model. Raises _ModelTooLarge to skip it, or CheckFailed if it does not fit in memory."""
+    try:
+        with _limit_model_size(), seed_rngs(context.seed, context.device):
+            module: object = build_model(context.task, part.model)
+    except (_ModelTooLarge, MemoryError, RuntimeError) as error:
+        size_bytes = _count_bytes_on_meta(context, part)
+        _require_memory(part, call, size_bytes)
+        if size_bytes > MAX_MODEL_BYTES:
+            raise _ModelTooLarge from error
+        raise
+    if isinstance(module, nn.Module) and part.offloaded:
+        _require_memory(part, call, _count_bytes(module))
+    return module
+
+
+def _require_memory(part: DryRunPlan, call: str, size_bytes: int) -> None:
+    """Raise CheckFailed if the model and its offloaded state exceed this machine's memory."""
+    limit_bytes = memory_bytes()
+    if (whole := size_bytes * (part.offloaded + (not part.on_disk))) > limit_bytes:
+        more = f" ({whole / 1e9:,.1f} GB with offloaded state)" if part.offloaded else ""
+        fix = (
+            ". With fsdp or ZeRO stage 3, set RIPIENO_SHARED_DIR to a folder on disk to keep the weights there "
+            "instead of in memory"
+        )
+        raise CheckFailed(
+            f"{call} needs {size_bytes / 1e9:,.1f} GB{more}, but this machine has {limit_bytes / 1e9:,.1f} GB of memory"
+            f"{fix if part.trainer and not part.on_disk else ''}"
+        )
+
+
+class _ModelTooLarge(BaseException):
+    """The model is too large for a dry run. A BaseException, so that user code does not catch it."""
+
+
+@contextmanager
+def _limit_model_size() -> Iterator[None]:
+    """Raise _ModelTooLarge once the registered parameters exceed `MAX_MODEL_BYTES`, before they are initialized."""
+    seen, size_bytes = set[nn.Parameter](), 0
+
+    def count(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
+        nonlocal size_bytes
+        if parameter is not None and not is_lazy(parameter) and parameter not in seen:
+            seen.add(parameter)
+            size_bytes += parameter.nbytes
+        if size_bytes > MAX_MODEL_BYTES:
+            raise _ModelTooLarge
+
+    with register_module_parameter_registration_hook(count):
+        yield
+
+
+def _count_bytes(module: nn.Module) -> int:
+    return sum(tensor.nbytes for tensor in (*module.parameters(), *module.buffers()))
+
+
+def _count_bytes_on_meta(context: Context, part: DryRunPlan) -> int:
+    """Measure parameters and buffers on the meta device; 0 if the model cannot be built there.
+
+    Uses a copy of the task, which may cache what it builds.
+    Cost: 1.5 s, because torch imports its compiler.
+    """
+    try:
+        with seed_rngs(context.seed, context.device), torch.device("meta"):
+            module = build_model(copy.copy(context.task), part.model)
+        return _count_bytes(module)
+    except FreezePatternUnmatched:
+        raise
+    except USER_ERRORS:
+        return 0

@@ -1,0 +1,169 @@
+"""The weighted mean of a step's gradients, wherever they are: on the members of a group, or all in this process."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
+from typing import Literal, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from ripieno.trainers.gradient_exchange.fixed_point_gradients import choose_format
+from ripieno.trainers.gradient_exchange.gradient_buckets import Bucket, plan_buckets
+from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.model_buffer_averaging import BufferMean
+from ripieno.trainers.gradient_exchange.process_group import Group
+from ripieno.trainers.tensors.checksums import differ
+from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_host, read_scalars
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
+
+WireDtype: TypeAlias = Literal["int32", "bfloat16"]
+
+IN_FLIGHT = 4
+"""Buckets whose all-reduce may be under way at a time."""
+
+
+class MeanGradient(NamedTuple):
+    """The averaged gradient, identical on every member.
+
+    Attributes:
+        gradient: Flat mean gradient [P].
+        buffers: New values of at least the buffers that any gradient's pass changed.
+        unused: Indices of the parameters that no gradient has.
+        measured: This member's scalars from the `measure` of `average`.
+    """
+
+    gradient: Tensor
+    buffers: Tensors
+    unused: frozenset[int]
+    measured: Mapping[str, float]
+
+
+def average(
+    layout: Layout,
+    weights: Tensors,
+    own: Mapping[int, LocalGradient],
+    loss_weights: Sequence[float],
+    samples: Sequence[float],
+    group: Group,
+    wire_dtype: WireDtype = "int32",
+    measure: Callable[[Tensor], Mapping[str, Scalar]] = lambda mean: {},
+    out: Tensor | None = None,
+) -> MeanGradient:
+    """Average the gradients of a step. Every member calls this; one without a gradient contributes zeros.
+
+    Each bucket is sent as soon as backward has produced it.
+
+    Args:
+        layout: The model's layout.
+        weights: The weights at which the gradients were computed. The result is on their device.
+        own: This member's gradients, by their position among the step's.
+        loss_weights: How much each of the step's gradients counts; not all 0.
+        samples: How much each gradient's floating-point buffers count. Other buffers come from the first gradient.
+        group: The members.
+        wire_dtype: "bfloat16" halves the bytes, and its bits depend on the group.
+        measure: Called with the flat mean. Its scalars are read when the device has finished.
+        out: An earlier mean gradient to overwrite.
+    Returns:
+        The same mean on every member. With peers, the device has finished computing it.
+    Raises:
+        ExchangeAborted: The group failed. Otherwise whatever an own gradient's pass raised.
+    Exact: With "int32" the bits do not depend on who holds which gradient, and a single gradient passes unchanged.
+    Cost: One wait for the device; more in the first step of a group that changes a buffer, or that reshapes one.
+    """
+    if group.size == len(loss_weights) == 1 and wire_dtype == "int32":
+        return _take_whole(layout, weights, own[0], measure, out)
+    mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
+    shares = {position: loss_weights[position] / sum(loss_weights) for position in own}
+    start = _sum_floats if wire_dtype == "bfloat16" else _copy_bits if len(loss_weights) == 1 else _sum_integers
+    dtype = choose_format(mean.dtype).floating
+    in_flight: deque[tuple[Bucket, Callable[[], Tensor]]] = deque()
+
+    def finish_oldest() -> None:
+        bucket, result = in_flight.popleft()
+        bucket.unpack(result(), mean)
+
+    for bucket in plan_buckets(tuple(piece.size for piece in layout.pieces)):
+        terms = []
+        for position, gradient in own.items():
+            gradient.wait(segment.parameter for segment in bucket.segments)
+            terms.append((bucket.pack(gradient.tensors, dtype, mean.device), shares[position]))
+        in_flight.append((bucket, start(terms, bucket.allocate(mean, dtype), group)))
+        if len(in_flight) > IN_FLIGHT:
+            finish_oldest()
+    for gradient in own.values():
+        gradient.wait()
+    buffers = BufferMean(weights, own, samples, len(layout.pieces), group, mean.device)
+    while in_flight:
+        finish_oldest()
+    measured, flags = _read_and_verify(measure(mean), list(own.values()), buffers.flags)
+    return MeanGradient(mean, *buffers.finish(flags), measured)
+
+
+def _read_and_verify(
+    scalars: Mapping[str, Scalar], own: Sequence[LocalGradient], flags: Tensor
+) -> tuple[Mapping[str, float], list[int]]:
+    """Read the scalars and the flags, and verify the gradients, with one wait for the device."""
+    parts = [scalars, *(gradient.unread for gradient in own), {"flags": flags}]
+    tensors = {
+        (at, name): one for at, part in enumerate(parts) for name, one in part.items() if isinstance(one, Tensor)
+    }
+    copies = copy_to_host(tensors)
+    measured, *unread = (
+        read_scalars({name: copies.get((at, name), one) for name, one in part.items()})
+        for at, part in enumerate(parts[:-1])
+    )
+    for gradient, values in zip(own, unread, strict=True):
+        gradient.verify(values)
+    return measured, copies[len(parts) - 1, "flags"].tolist()
+
+
+def _take_whole(
+    layout: Layout,
+    weights: Tensors,
+    gradient: LocalGradient,
+    measure: Callable[[Tensor], Mapping[str, Scalar]],
+    out: Tensor | None,
+) -> MeanGradient:
+    """Return the only gradient of the only member, with one copy."""
+    gradient.wait()
+    mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
+    pairs = zip(gradient.tensors, layout.pieces, strict=True)
+    torch.cat([mean.new_zeros(piece.size) if one is None else one.to(mean.device) for one, piece in pairs], out=mean)
+    buffers = {name: new for name, new in gradient.buffers.items() if not new.is_cpu or differ(new, weights[name])}
+    measured, _ = _read_and_verify(measure(mean), [gradient], torch.empty(0))
+    return MeanGradient(mean, buffers, frozenset(gradient.list_unused()), measured)
+
+
+Terms: TypeAlias = Sequence[tuple[Tensor, float]]
+"""A member's packed gradients of one bucket, each with its share. They are only read."""
+
+
+def _sum_integers(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
+    """Start a bucket's all-reduce, which may use the memory of `out`. Returns a function that waits for the result."""
+    format_ = choose_format(out.dtype)
+    found = [format_.find_exponents(blocks) for blocks, _ in terms]
+    exponents = reduce(torch.maximum, found) if found else out.new_zeros(len(out), dtype=format_.exponent)
+    scales = format_.make_scales(group.maximum(exponents))
+    total = format_.quantize(*terms[0], scales, out) if terms else out.view(format_.integer).zero_()
+    for blocks, share in terms[1:]:
+        total += format_.quantize(blocks, share, scales, torch.empty_like(out))
+    wait = group.start_sum(total)
+    return lambda: format_.dequantize(wait(), scales)
+
+
+def _copy_bits(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
+    """Start a broadcast of a single gradient, by adding its bit patterns to the other members' zeros."""
+    own = out.copy_(terms[0][0]) if terms else out.zero_()
+    wait = group.start_sum(own.view(choose_format(out.dtype).integer))
+    return lambda: wait().view(out.dtype)
+
+
+def _sum_floats(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
+    out.zero_()
+    for blocks, share in terms:
+        out.add_(blocks, alpha=share)
+    return group.start_sum(out.bfloat16())

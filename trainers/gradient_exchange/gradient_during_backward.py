@@ -1,0 +1,105 @@
+"""A gradient on its worker, which the exchange can read while backward is still producing it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from threading import Condition
+
+import torch
+from torch import Tensor
+
+from ripieno.trainers.errors import BackwardTimeout
+from ripieno.trainers.tensors.device_transfer import Scalar
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, UNUSED, Layout
+
+
+class LocalGradient:
+    """A gradient that the compute thread writes and the exchange thread reads.
+
+    Attributes:
+        tensors: Flat gradient of each trainable parameter; None if it is unused or not computed yet.
+        buffers: The model's buffers after the pass, once it has finished.
+        metrics: Metrics that are known only after the pass.
+        unread: Scalars of a pass that was counted before its end. They are still on the device.
+        verify: Takes the values of `unread` and sets `metrics`. Raises if the gradient must not be used.
+        dropped: No step will use this gradient, so its backward pass may stop.
+        timeout_s: The time limit of `wait`, or None.
+    """
+
+    def __init__(self, parameters: int) -> None:
+        self.tensors: list[Tensor | None] = [None] * parameters
+        self.buffers: Tensors = {}
+        self.metrics: dict[str, float] = {}
+        self.unread: Mapping[str, Scalar] = {}
+        self.verify: Callable[[Mapping[str, float]], None] = lambda values: None
+        self.dropped = False
+        self.timeout_s: float | None = None
+        self._events: dict[int, torch.Event] = {}  # on an accelerator: when each tensor's kernels have run
+        self._end: torch.Event | None = None  # and those of the whole pass
+        self._finished = False
+        self._error: BaseException | None = None
+        self._changed = Condition()
+
+    def finish_from(self, layout: Layout, value: Tensors) -> None:
+        """Take over the "gradient" output of a work item, without copying it.
+
+        Raises:
+            WeightsMismatch: It belongs to another model.
+        """
+        layout.require_fits("a gradient", value)
+        unused = set(value[UNUSED].tolist()) if UNUSED in value else set()
+        parts = value[PARAMETERS].split_with_sizes([piece.size for piece in layout.pieces])
+        buffers = {name: tensor for name, tensor in value.items() if name.startswith(BUFFER)}
+        self.finish([None if number in unused else part for number, part in enumerate(parts)], buffers)
+
+    def publish(self, parameter: int, tensor: Tensor) -> None:
+        """Make one parameter's final gradient available."""
+        flat = tensor.reshape(-1)
+        if not flat.is_cpu:
+            self._events[parameter] = torch.accelerator.current_stream(flat.device).record_event()
+        with self._changed:
+            self.tensors[parameter] = flat
+            self._changed.notify_all()
+
+    def finish(self, tensors: Iterable[Tensor | None], buffers: Tensors) -> None:
+        """Make everything available that `publish` has not."""
+        rest = {n: one.reshape(-1) for n, one in enumerate(tensors) if one is not None and self.tensors[n] is None}
+        if device := next((one.device for one in (*rest.values(), *buffers.values()) if not one.is_cpu), None):
+            self._end = torch.accelerator.current_stream(device).record_event()
+        with self._changed:
+            for number, tensor in rest.items():
+                self.tensors[number] = tensor
+            self.buffers, self._finished = buffers, True
+            self._changed.notify_all()
+
+    def list_unused(self) -> list[int]:
+        """Return the indices of the parameters without a gradient, once the pass has finished."""
+        return [number for number, tensor in enumerate(self.tensors) if tensor is None]
+
+    def fail(self, error: BaseException) -> None:
+        """Make readers raise this error."""
+        with self._changed:
+            self._error = error
+            self._changed.notify_all()
+
+    def wait(self, parameters: Iterable[int] | None = None) -> None:
+        """Block until these parameters' gradients are final; None: until the whole pass has ended.
+
+        Raises:
+            BackwardTimeout: The time ran out. Otherwise whatever the pass raised.
+        """
+        missing = None if parameters is None else list(parameters)
+
+        def ready() -> bool:
+            complete = missing is not None and all(self.tensors[number] is not None for number in missing)
+            return complete or self._finished or self._error is not None
+
+        with self._changed:
+            if not self._changed.wait_for(ready, self.timeout_s):
+                raise BackwardTimeout(f"the backward pass made no progress for {self.timeout_s:g} s")
+            if self._error is not None:
+                raise self._error
+        for event in [self._end] if missing is None else {self._events.get(n, self._end) for n in missing}:
+            if event is not None:
+                event.wait()

@@ -1,0 +1,94 @@
+"""The input interface of a merge: names, shapes and dtypes up front, and tensors on demand."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
+
+
+class Header(NamedTuple):
+    """A tensor's shape and dtype."""
+
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+
+    def like(self) -> Tensor:
+        """Return a tensor of this shape and dtype on the meta device."""
+        return torch.empty(self.shape, dtype=self.dtype, device="meta")
+
+    def cast(self, dtype: torch.dtype) -> Header:
+        """Return the header with this dtype, if the tensor is floating-point."""
+        return self._replace(dtype=dtype) if self.dtype.is_floating_point else self
+
+
+class Source(Protocol):
+    """A model whose tensors are loaded on demand by name."""
+
+    @property
+    def name(self) -> str:
+        """The name that the user gave, used in errors."""
+
+    @property
+    def headers(self) -> Mapping[str, Header]:
+        """The shape and dtype of every tensor. Reads no tensor data."""
+
+    @property
+    def files(self) -> tuple[Path, ...]:
+        """The files that store the model; empty if it is in memory."""
+
+    def tensor(self, name: str) -> Tensor:
+        """Return the named tensor on the CPU. The caller must not modify it."""
+
+
+@dataclass(frozen=True, slots=True)
+class InMemory:
+    """A `Source` backed by a state dict."""
+
+    name: str
+    tensors: Tensors
+
+    @property
+    def headers(self) -> Mapping[str, Header]:
+        return get_headers(self.tensors)
+
+    @property
+    def files(self) -> tuple[Path, ...]:
+        return ()
+
+    def tensor(self, name: str) -> Tensor:
+        return self.tensors[name]
+
+
+def of_model(name: str, layout: Layout, value: Tensors) -> InMemory:
+    """Wrap a model's weights as a source. Tied tensors appear once, under their first name.
+
+    Args:
+        name: The name to use in errors.
+        layout: The model's layout.
+        value: The weights, flat or as a state dict.
+    Returns:
+        An in-memory source.
+    Raises:
+        WeightsMismatch: The weights do not match the layout.
+    """
+    flat = value if PARAMETERS in value else layout.flatten_state(value)
+    return InMemory(name, layout.to_untied_state(flat))
+
+
+def list_shared_tensors(models: Sequence[Source]) -> list[str]:
+    """Return the names of tensors with the same shape and dtype in all models, in the first model's order."""
+    first, *others = [model.headers for model in models]
+    return [name for name, header in first.items() if all(other.get(name) == header for other in others)]
+
+
+def get_headers(tensors: Tensors) -> Mapping[str, Header]:
+    """Return the header of each tensor."""
+    return {name: Header(tuple(tensor.shape), tensor.dtype) for name, tensor in tensors.items()}

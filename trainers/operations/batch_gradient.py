@@ -1,0 +1,102 @@
+"""The gradient of the loss on one training batch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from math import isfinite
+from typing import Any
+
+import msgspec
+from torch import Tensor
+
+from ripieno.trainers.errors import NonFinite
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.operations.search.autohas_subnet_rewards import Subnet, select_subnet
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tensors.deterministic_sums import squared_norm
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.backward import BackwardOptions, accumulate_gradient, iter_loss_scales
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+
+
+class GradientParams(BackwardOptions, frozen=True, kw_only=True):
+    """Batch `block` of `epoch`, both from 0. `chance` is the work id that seeds the RNGs; None uses the item's own."""
+
+    epoch: int
+    block: int
+    model: dict[str, Any]
+    chance: int | None = None
+    rough_norm: bool = False  # norm2 only informs the quorum; see `squared_norm`
+    subnet: Subnet | None = None  # for a supernet
+    upcoming: tuple[tuple[int, int], ...] = ()  # the (epoch, block) pairs reserved for this worker's next steps
+
+    def get_rng_context(self, context: Context) -> Context:
+        """Return the context whose work id seeds the RNGs."""
+        return context if self.chance is None else context.for_work(self.chance)
+
+    def indices(self, context: Context) -> Tensor:
+        """Begin the step, and return the indices of the block's samples. Raises BlockMissing."""
+        blocks = ((self.epoch, self.block), *self.upcoming)
+        steps = ((epoch, context.block(epoch, block, self.batch_size, self.drop_last)) for epoch, block in blocks)
+        return next(context.iter_steps(Split.TRAIN, steps, self.micro_batch_size))
+
+
+def compute_gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Compute the output "gradient", with the buffers after the forward pass, at the input "weights".
+
+    Metrics: loss (the batch mean), norm2 (‖g‖²), samples, weight (if it differs from samples) and,
+    in float16, the loss_scale that did not overflow.
+
+    Raises:
+        NonFinite: The loss or the gradient is NaN or Inf.
+        ModelChanged: The module modifies its own parameters.
+        Interrupted, BlockMissing, WeightsMismatch.
+    Cost: The forward and backward pass, plus 0.3 ms and 0.5 ms per million parameters. On an accelerator, one
+        copy of the trainable parameters each way, and two waits.
+    """
+    request = msgspec.convert(params, GradientParams)
+    model, indices = context.model(request.model), request.indices(context)
+    find_modified = partial(model.find_modified, inputs["weights"])
+    buffers: Tensors | None = None  # allocated late, to reuse memory that is freed during the pass
+    for scale in iter_loss_scales(request):
+        model.load(inputs["weights"])
+        rewards = select_subnet(request.subnet, model, context)
+        with request.get_rng_context(context).randomness():
+            passed = accumulate_gradient(model, indices, request, scale, context, measure=find_modified)
+        model.require_unmodified(passed.measured)
+        buffers = buffers or context.room(model.like())
+        value = model.take_gradient(buffers)
+        metrics = {
+            **rewards,
+            "loss": passed.loss,
+            "norm2": squared_norm(value[PARAMETERS], rough=request.rough_norm),
+            **make_size_metrics(len(indices), passed.weight),
+        }
+        if is_scale_final(metrics):
+            break
+    require_finite(metrics, request.epoch, request.block)
+    return {"gradient": value}, metrics | make_scale_metric(request, scale)
+
+
+def make_size_metrics(samples: int, weight: float) -> dict[str, float]:
+    """Return the metric "samples", and "weight" if it differs."""
+    return {"samples": float(samples), **({} if weight == samples else {"weight": weight})}
+
+
+def is_scale_final(metrics: Mapping[str, float]) -> bool:
+    """Return whether a smaller loss scale would not help: the gradient is finite, or the loss is not."""
+    return isfinite(metrics["norm2"]) or not isfinite(metrics["loss"])
+
+
+def make_scale_metric(options: BackwardOptions, scale: float) -> dict[str, float]:
+    """Return the metric "loss_scale" in float16."""
+    return {"loss_scale": scale} if options.precision == "float16" else {}
+
+
+def require_finite(metrics: Mapping[str, float], epoch: int, block: int) -> None:
+    """Raise NonFinite unless loss and norm2 are finite."""
+    for quantity, metric in (("loss", metrics["loss"]), ("gradient", metrics["norm2"])):
+        if not isfinite(metric):
+            raise NonFinite(quantity, epoch, block)

@@ -1,0 +1,124 @@
+"""Local training of several simulated clients in one work item."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from math import isfinite
+from typing import Any, Literal
+
+import msgspec
+import torch
+from torch import Tensor, nn
+
+from ripieno.trainers.data.client_partition import Partition
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.operations.federate.local_client_training import compute_client_metrics
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tensors.deterministic_sums import add_to, squared_distance
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.local_training_epochs import TrainingPlan, TrainingResult, train_epochs
+from ripieno.trainers.training.subset_loader import SubsetLoader
+from ripieno.trainers.training.vmap_client_training import train_stacked
+from ripieno.trainers.training.vmap_forward_backward import require_constant_buffers, should_vmap
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+
+
+class LocalUpdatesParams(msgspec.Struct, frozen=True):
+    """Parameters of the "local_updates" operation. For those not listed, see `LocalUpdateParams`.
+
+    Attributes:
+        clients: The clients' indices in the partition.
+        first_id: The work id that seeds the first client. The other clients use the following ids.
+        summed: Return only the sum of the clients' weights, "weighted" by loss weight or "equal". "" returns each one.
+    """
+
+    clients: list[int]
+    first_id: int
+    partition: Partition
+    epochs: int
+    batch_size: int
+    optimizer: dict[str, Any]
+    model: dict[str, Any]
+    drop_last: bool = False
+    proximal: float = 0.0
+    summed: Literal["", "weighted", "equal"] = ""
+
+
+def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Train several clients from the input "weights".
+
+    Outputs "updates", [clients, P] under "parameters". With `summed` it outputs "sum" instead: float64 [P], Σ nᵢ·yᵢ
+    over the clients that have a positive weight and did not diverge.
+
+    Metrics: <name>.<client> for each metric of `local_update`, also for diverged clients.
+
+    Raises:
+        NotVectorizable, PartitionImpossible, LabelsMissing.
+    Exact: Equals one work item per client up to rounding and dropout masks, and bit for bit if the model is not
+        vectorized and has no convolutions.
+    """
+    request = msgspec.convert(params, LocalUpdatesParams)
+    model, given = context.model(request.model), inputs["weights"][PARAMETERS]
+    model.load(inputs["weights"])
+    samples = context.clients(request.partition)
+    data = [
+        SubsetLoader(context.for_work(id_), Split.TRAIN, samples[client], request.batch_size, request.drop_last)
+        for id_, client in enumerate(request.clients, start=request.first_id)
+    ]
+    plan = TrainingPlan(request.epochs, request.optimizer, request.proximal)
+    train = _train_vectorized if should_vmap(model, context) else _train_sequentially
+    trained = train(model, inputs["weights"], data, plan, context)
+    shape, dtype = ((len(given),), torch.float64) if request.summed else ((len(data), len(given)), given.dtype)
+    answer = context.room({PARAMETERS: torch.empty(shape, dtype=dtype, device="meta")})
+    into = answer[PARAMETERS].fill_(-0.0) if request.summed else answer[PARAMETERS]
+    metrics: dict[str, float] = {}
+    for row, (one, weights) in enumerate(trained):
+        norm2 = squared_distance(weights, given)
+        found = compute_client_metrics(request.optimizer, one, len(data[row].indices), norm2)
+        metrics |= {f"{name}.{request.clients[row]}": metric for name, metric in found.items()}
+        if not request.summed:
+            into[row] = weights
+        elif one.weight and isfinite(found["loss"]) and isfinite(norm2):
+            add_to(into, weights, 1.0 if request.summed == "equal" else one.weight)
+    return {"sum" if request.summed else "updates": answer}, metrics
+
+
+def _train_vectorized(
+    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], plan: TrainingPlan, context: Context
+) -> Iterator[tuple[TrainingResult, Tensor]]:
+    """Train the clients with vmap. Return each one's result and final parameters. Raises NotVectorizable."""
+    rows = weights[PARAMETERS].new_empty((len(clients), len(weights[PARAMETERS])))
+    with context.randomness():
+        trained = train_stacked(model, context, clients, plan, rows)
+    return zip(trained, rows, strict=True)
+
+
+def _train_sequentially(
+    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], plan: TrainingPlan, context: Context
+) -> Iterator[tuple[TrainingResult, Tensor]]:
+    """Train the clients sequentially, yielding the same as `_train_vectorized`.
+
+    Convolutions use channels-last format, which saves an eighth of the CPU time, unless the model fails with it, for
+    example in `view`.
+    """
+
+    def trained(client: SubsetLoader, *, channels_last: bool) -> TrainingResult:
+        model.load(weights)
+        if channels_last:
+            model.put_channels_last()
+        with client.context.randomness():
+            return train_epochs(model, client.context.task, client, plan)
+
+    channels_last = any(isinstance(layer, nn.Conv2d) for layer in model.module.modules())
+    for client in clients:
+        try:
+            one = trained(client, channels_last=channels_last)
+        except RuntimeError:
+            if not channels_last:
+                raise
+            channels_last = False
+            one = trained(client, channels_last=False)
+        require_constant_buffers(model, weights)
+        yield one, model.weights()[PARAMETERS]

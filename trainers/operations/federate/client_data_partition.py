@@ -1,0 +1,53 @@
+"""The partition of the training data among simulated clients, computed early to validate and report it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+import torch
+
+from ripieno.trainers.data.client_partition import Partition, count_client_labels
+from ripieno.trainers.errors import LabelsMissing
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.worker_context import Context
+
+
+class PartitionParams(msgspec.Struct, frozen=True):
+    """The partition, and whether to report each listed client's size as a metric."""
+
+    partition: Partition
+    sizes: bool = False
+
+
+MAX_LISTED_CLIENTS = 10_000
+"""Maximum number of clients in the output."""
+
+
+def describe_partition(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Output "partition", which describes the first `MAX_LISTED_CLIENTS` clients.
+
+    It holds their concatenated "indices" and their "sizes" and, for labeled data, "labels" [classes] and "histogram"
+    [clients, classes].
+
+    Metrics: clients, smallest and largest (samples per listed client) and, with `sizes`, samples.<number>.
+
+    Raises:
+        PartitionImpossible, LabelsMissing.
+    """
+    request = msgspec.convert(params, PartitionParams)
+    clients = context.clients(request.partition)
+    parts = [clients[number] for number in range(min(len(clients), MAX_LISTED_CLIENTS))]
+    sizes = torch.tensor([len(part) for part in parts])
+    value = {"indices": torch.cat(parts), "sizes": sizes}
+    try:
+        labels = context.labels(Split.TRAIN)
+        value |= {"labels": torch.unique(labels), "histogram": count_client_labels(parts, labels)}
+    except LabelsMissing:
+        pass
+    metrics = {"clients": len(clients), "smallest": int(sizes.min()), "largest": int(sizes.max())}
+    if request.sizes:
+        metrics |= {f"samples.{number}": size for number, size in enumerate(sizes.tolist())}
+    return {"partition": value}, {name: float(metric) for name, metric in metrics.items()}

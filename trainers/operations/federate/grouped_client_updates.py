@@ -1,0 +1,90 @@
+"""Wrappers that let `combine` accept the stacked, summed or averaged updates of groups of clients."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from math import sqrt
+
+import msgspec
+import torch
+
+from ripieno.trainers.aggregation.model_averaging import average_models
+from ripieno.trainers.operations.federate.server_aggregation import UpdateInfo
+from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
+from ripieno.trainers.tensors.deterministic_sums import squared_distance, weighted_sum
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_mutable
+
+UPDATE, UPDATES, SUM, MEAN = "update.", "updates.", "sum.", "mean."
+"""Input prefixes for one client's update, and for stacked, summed and averaged updates. The first work id follows."""
+
+
+def with_stacked_updates(kind: Kind) -> Kind:
+    """Wrap `combine` so that an input "updates.<id>" is split into "update.<id>", "update.<id + 1>" and so on."""
+
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+        split: dict[str, Tensors] = {}
+        for name, value in inputs.items():
+            if name.startswith(UPDATES):
+                others, first_id = select_mutable(inputs["weights"]), int(name.removeprefix(UPDATES))
+                for row, flat in enumerate(value[PARAMETERS]):
+                    split[f"{UPDATE}{first_id + row}"] = {**others, PARAMETERS: flat}
+            else:
+                split[name] = value
+        return kind(split, params, context)
+
+    return run
+
+
+def with_summed_updates(kind: Kind) -> Kind:
+    """Wrap `combine` so that the inputs "sum.<id>" or "mean.<id>" become one update with the mean of all clients."""
+
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+        sums, means = (_select_groups(inputs, prefix) for prefix in (SUM, MEAN))
+        if not sums and not means:
+            return kind(inputs, params, context)
+        counted, weights = msgspec.convert(params["updates"], list[UpdateInfo]), inputs["weights"]
+        counts = [one.samples if one.weight is None else one.weight for one in counted]
+        whole = sum(counts)
+        if sums:
+            mean = {**select_mutable(weights), PARAMETERS: torch.empty_like(weights[PARAMETERS])}
+            weighted_sum([value[PARAMETERS] for value in sums.values()], [1 / whole] * len(sums), mean[PARAMETERS])
+        else:
+            first_ids, totals = list(means), [0.0] * len(means)
+            for one, count in zip(counted, counts, strict=True):
+                totals[bisect_right(first_ids, one.id) - 1] += count
+            mean = average_models(list(means.values()), totals)
+        norm = sqrt(squared_distance(mean[PARAMETERS], weights[PARAMETERS]))
+        others = {name: value for name, value in inputs.items() if not name.startswith((SUM, MEAN))}
+        total = UpdateInfo(counted[0].id, "", sum(one.samples for one in counted), weight=whole, norm=norm)
+        outputs, metrics = kind(
+            {**others, f"{UPDATE}{total.id}": mean},
+            {**params, "updates": [msgspec.to_builtins(total)]},
+            context,
+        )
+        norms = [one.norm or 0.0 for one in counted]
+        coherence = _compute_coherence([count * own for count, own in zip(counts, norms, strict=True)], whole * norm)
+        extra = {} if coherence is None else {"coherence": coherence}
+        client_counts = {name: metrics[name] * len(counted) for name in ("counted", "dropped")}
+        return outputs, {**metrics, **client_counts, "sum_norm2": sum(own**2 for own in norms), **extra}
+
+    return run
+
+
+def _select_groups(inputs: Mapping[str, Tensors], prefix: str) -> dict[int, Tensors]:
+    """Return the inputs with this prefix by their first work id, in ascending order."""
+    ids = sorted(int(name.removeprefix(prefix)) for name in inputs if name.startswith(prefix))
+    return {first_id: inputs[f"{prefix}{first_id}"] for first_id in ids}
+
+
+def _compute_coherence(lengths: Sequence[float], sum_norm: float) -> float | None:
+    """Return the norm-weighted mean pairwise cosine of vectors, from their norms aᵢ and the norm s of their sum.
+
+    This is (s² - Σ aᵢ²) / ((Σ aᵢ)² - Σ aᵢ²), or None if fewer than two vectors are nonzero.
+    """
+    squares = sum(length**2 for length in lengths)
+    if sum(length > 0 for length in lengths) < 2:
+        return None
+    return (sum_norm**2 - squares) / (sum(lengths) ** 2 - squares)

@@ -1,0 +1,92 @@
+"""Helpers of the merge operations: calibration samples and BatchNorm re-estimation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from ripieno.trainers.data.client_partition import Natural
+from ripieno.trainers.hooks.sparsity_masks import mask_merge
+from ripieno.trainers.merging.source_model_interface import InMemory
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.rng_seeding import derive_seed
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.epoch_batches import get_block
+from ripieno.trainers.training.worker_context import Context
+
+BATCHES, BATCH_SIZE = 50, 128
+"""Number and size of the training batches for re-estimating BatchNorm statistics."""
+
+
+class DataMergeParams(msgspec.Struct, frozen=True):
+    """Parameters of a data-dependent merge: the number of sources, non-default options, and the model arguments."""
+
+    sources: int
+    options: dict[str, Any]
+    model: dict[str, Any]
+
+
+def select_calibration_samples(context: Context, sources: int, samples: int, data: str) -> Sequence[Tensor]:
+    """Return up to `samples` training indices per source: the same for "all", or each source's "own".
+
+    Raises:
+        ClientIdsMissing: The dataset has no owners, or not one per source.
+    """
+    if data == "all":
+        return [context.order(0)[:samples]] * sources
+    own = context.clients(Natural(sources))
+    seeds = (derive_seed(context.seed, "source", number) for number in range(sources))
+    return [context.shuffled(Split.TRAIN, own[number], seed)[:samples] for number, seed in enumerate(seeds)]
+
+
+def finalize_merge(
+    model: FlatModel, merged: Mapping[str, Tensor], sources: Sequence[InMemory], context: Context
+) -> Tensors:
+    """Convert merged tensors to a weights value, with the sources' masks and re-estimated BatchNorm statistics."""
+    states = [source.tensors for source in sources]
+    weights = mask_merge(model.layout, model.layout.flatten_state(merged), states, context.task)
+    if not find_batch_norms(model.module):
+        return weights
+    model.load(weights)
+    # skip a shorter last batch, which would get the same weight
+    whole = max(1, context.samples(Split.TRAIN) // BATCH_SIZE)
+    blocks = range(min(BATCHES, whole))
+    indices = (get_block(context.order(0), block, BATCH_SIZE) for block in blocks)
+    with context.randomness():
+        update_batch_norm(model.module, context.task, (context.batch(Split.TRAIN, block) for block in indices))
+    return {**weights, **{name: buffer.clone() for name, buffer in model.buffers()}}
+
+
+def find_batch_norms(module: nn.Module) -> list[_BatchNorm]:
+    """Return the BatchNorm layers that track running statistics."""
+    layers = (layer for layer in module.modules() if isinstance(layer, _BatchNorm))
+    return [layer for layer in layers if layer.track_running_stats and layer.running_mean is not None]
+
+
+def update_batch_norm(module: nn.Module, task: Task, batches: Iterable[Any]) -> None:
+    """Set the running means and variances to their averages over these batches.
+
+    Runs the task's loss with all other layers in eval mode, and leaves the module in eval mode.
+
+    Source: Izmailov et al. 2018, arXiv:1803.05407.
+    """
+    layers = find_batch_norms(module)
+    momenta = [layer.momentum for layer in layers]
+    module.eval()
+    for layer in layers:
+        layer.reset_running_stats()
+        layer.momentum = None  # cumulative average over all batches
+        layer.train()
+    with torch.no_grad():
+        for batch in batches:
+            task.loss(module, batch)
+    for layer, momentum in zip(layers, momenta, strict=True):
+        layer.momentum = momentum
+    module.eval()

@@ -1,0 +1,123 @@
+"""Operations that let the engine write a model's files without building the model."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from math import prod
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+import torch
+from torch import Tensor
+
+from ripieno.trainers.merging.io.peft_base_checkpoint import find_base_reference
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.example_model_inputs import CallUnknown, record_call, save_call
+from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.compressed_model_file import COMPRESSED
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, FROZEN, PARAMETERS
+from ripieno.trainers.weights.model_file import describe_labels
+from ripieno.trainers.weights.peft_adapter_file import BASE
+
+EXAMPLE_SAMPLES = 2  # samples in MLflow's input example; tracing with one would fix the batch dimension
+
+
+class DescribeModel(msgspec.Struct, frozen=True):
+    """Parameters of the "describe_model" operation.
+
+    Attributes:
+        model: The arguments of `Task.model`.
+        forms: The dtype and shape of each tensor in the weights.
+        frozen_hash: The weights' hash of frozen parameters, if they have one.
+        omit_base: Refer to the base checkpoint of a peft model instead of including its tensors.
+    """
+
+    model: dict[str, Any]
+    forms: dict[str, tuple[str, list[int]]]
+    frozen_hash: list[int] | None
+    omit_base: bool = False
+
+
+def describe_weights(weights: Tensors) -> dict[str, Json]:
+    """Return the parameters of "describe_model" for these weights, except `model`."""
+    forms: Json = {
+        name: [str(tensor.dtype).removeprefix("torch."), list(tensor.shape)] for name, tensor in weights.items()
+    }
+    return {"forms": forms, "frozen_hash": weights[FROZEN].tolist() if FROZEN in weights else None}
+
+
+def describe_model(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Output the "template" for `fill_template`: the layout as JSON, and the frozen parameters that the weights omit.
+
+    Raises:
+        WeightsMismatch: The described weights do not fit the model.
+    """
+    request = msgspec.convert(params, DescribeModel)
+    if COMPRESSED in request.forms:  # already the contents of a file
+        encoded = json.dumps({"metadata": describe_labels(context.task)}).encode()
+        return {"template": {"layout": _to_tensor(encoded)}}, {}
+    module, layout = context.outline(request.model)
+    weights = {
+        name: torch.empty(shape, dtype=getattr(torch, dtype), device="meta")
+        for name, (dtype, shape) in request.forms.items()
+    }
+    if request.frozen_hash is not None:
+        weights[FROZEN] = torch.tensor(request.frozen_hash, dtype=torch.uint8)
+    state = layout.to_untied_state(weights)
+    fresh = {name: state[name] for name in layout.frozen if f"{FROZEN}.{name}" not in weights}
+    metadata = {name: first for name, first in layout.names if name != first} | describe_labels(context.task)
+    if request.omit_base and (base := find_base_reference(module, fresh)):
+        fresh = {name: tensor for name, tensor in fresh.items() if name not in base.tensors}
+        metadata[BASE] = msgspec.json.encode(base).decode()
+    frozen = {f"{FROZEN}.{name}": tensor for name, tensor in fresh.items()}
+    description = {
+        "trained": [[piece.name, piece.shape] for piece in layout.pieces],
+        "metadata": metadata,
+    }
+    return {"template": {"layout": _to_tensor(json.dumps(description).encode()), **frozen}}, {}
+
+
+def fill_template(template: Tensors, weights: Tensors) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors of a model file as views, without reading them, and its metadata, such as tied names."""
+    description = json.loads(bytes(view_bytes(template["layout"])))
+    if COMPRESSED in weights:
+        return dict(weights), description["metadata"]
+    shapes = dict(description["trained"])
+    parts = weights[PARAMETERS].split_with_sizes([prod(shape) for shape in shapes.values()])
+    state = {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
+    for name, tensor in {**template, **weights}.items():
+        if name.startswith((BUFFER, f"{FROZEN}.")):
+            state[name.partition(".")[2]] = tensor
+    return state, description["metadata"]
+
+
+def record_example(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Output "example": the bytes of a file with the model's input for two samples, or with why it is unknown."""
+    module = context.outline(msgspec.convert(params["model"], dict[str, Any])).module
+    with TemporaryDirectory() as folder:
+        file = Path(folder) / "example"
+        try:
+            save_call(record_call(context.task, module, _get_example_batch(context)), file)
+        except CallUnknown as unknown:
+            save_call(unknown, file)
+        return {"example": {"file": _to_tensor(file.read_bytes())}}, {}
+
+
+def _get_example_batch(context: Context) -> Any:
+    """Return a batch of two from the first non-empty split, repeating a lone sample. Raises CallUnknown."""
+    try:
+        for split in (Split.TEST, Split.VALIDATION, Split.TRAIN):
+            if samples := context.samples(split):
+                return context.batch(split, torch.arange(EXAMPLE_SAMPLES) % samples)
+    except Exception as error:  # raised by user code
+        raise CallUnknown(f"the task's data cannot be read here ({type(error).__name__}: {error})") from error
+    raise CallUnknown("no example input for the model can be made, because the task has no data on this machine")
+
+
+def _to_tensor(data: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)

@@ -1,0 +1,206 @@
+"""One segment of a search trial: training from one budget to the next, then validation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from math import ceil, isfinite
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+import torch
+from torch import Tensor
+
+from ripieno.trainers.hooks.step_hooks import LoopHooks, initialize_weights, strip_memory
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.operations.evaluate import validate_weights
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.optimizing.lr_schedules import Scheduled, resolve_percentages
+from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state, set_options
+from ripieno.trainers.rng_seeding import derive_seed
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.losses import run_batch_backward
+from ripieno.trainers.tensors.deterministic_sums import squared_norm
+from ripieno.trainers.tensors.device_transfer import copy_to_host, read_scalars
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples
+from ripieno.trainers.training.flops_and_latency import measure_costs
+from ripieno.trainers.training.options import LoopOptions
+from ripieno.trainers.training.training_steps import BatchSequence
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+
+STEP_TOLERANCE = 1e-9  # rounding tolerance, in steps, for a budget that ends exactly on a step
+
+
+class TrialSchedule(msgspec.Struct, frozen=True):
+    """A learning rate scheduler that steps each round or epoch of a trial of `epochs` epochs."""
+
+    settings: dict[str, Any]
+    per: Literal["round", "epoch"]
+    epochs: float
+
+
+class TrialParams(LoopOptions, frozen=True, kw_only=True):
+    """Train from epoch `start` to epoch `end` of the trial's own data order. Both may be fractional.
+
+    Attributes:
+        number: The trial's number. Data order and RNGs depend on the run's seed, this number and the step.
+        validation: The number of leading validation samples to use. 0 uses all, and None skips validation.
+        first: Seeds the initial weights; 0 gives those of `init`. Trials with the same value can be merged.
+        metric: The metric that the search optimizes, if any.
+        costs: Cost metrics to report; see `measure_costs`.
+        last: The trial ends with this segment, so the optimizer state is not output.
+        epochs: The length of the whole trial, if it may go on after this segment.
+        least: The value of `metric` that the trial must reach, in the direction of `mode`, for its weights to be
+            output.
+    """
+
+    number: int
+    start: float
+    end: float
+    optimizer: dict[str, Any]
+    validation: int | None
+    model: dict[str, Any]
+    first: int = 0
+    schedule: TrialSchedule | None = None
+    metric: str | None = None
+    costs: tuple[str, ...] = ()
+    last: bool = False
+    epochs: float = 0.0
+    least: float | None = None
+    mode: Literal["max", "min"] = "max"
+
+
+def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Train one segment, and output "weights" and "optimizer".
+
+    The inputs "weights" and "optimizer" continue the previous segment. "weights" alone sets the initial weights.
+
+    Metrics: train_loss (the segment's mean), samples, diverged and validation_<name>.
+
+    Three outcomes are results without outputs, not failures:
+        diverged: The loss, the weights or `metric` is not finite. The other metrics are samples and, if it is the
+            cause, `metric`.
+        is_outperformed: `metric` did not reach `least`. The other metrics are reported.
+        out_of_memory: The model does not fit. There are no other metrics.
+    Raises:
+        WeightsMismatch, OptimizerInvalid, ModelUnsupported, BlockMissing.
+    Exact: The segments from a to b and from b to c give the same bits as one from a to c.
+    Cost: 0.2 ms of overhead per step, plus one forward pass over the validation samples.
+    """
+    request = msgspec.convert(params, TrialParams)
+    try:
+        return _run_segment(request, inputs, context)
+    except (MemoryError, torch.OutOfMemoryError):
+        return {}, {"out_of_memory": 1.0}
+
+
+def count_steps(epochs: float, per_epoch: int) -> int:
+    """Return the number of steps in `epochs` epochs."""
+    return ceil(epochs * per_epoch - STEP_TOLERANCE)
+
+
+def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: Context) -> Outputs:
+    samples = {split: context.samples(split) for split in (Split.TRAIN, Split.VALIDATION)}
+    own = context.with_seed(derive_seed(context.seed, "trial", request.number))
+    model = own.model(request.model)
+    model.load(inputs["weights"] if "weights" in inputs else make_initial_weights(request, context))
+    parameters = model.trained
+    optimizer = model.optimizer(request.optimizer)
+    load_optimizer_state(optimizer, parameters, strip_memory(inputs.get("optimizer", {})))
+    hooks = LoopHooks(model, own, inputs.get("optimizer", {}), local=False)
+    seen, whole, total = 0, 0.0, 0.0
+    for size, weight, loss in _train_steps(request, own, model, optimizer, hooks):
+        seen, whole, total = seen + size, whole + weight, total + weight * loss
+    weights = model.weights(on_device=True)
+    metrics = compute_segment_metrics(
+        request,
+        SegmentTotals(seen, whole, total),
+        squared_norm(weights[PARAMETERS]),
+        lambda count: validate_weights(model, weights, range(count), own, request.metric),
+        samples[Split.VALIDATION],
+    )
+    if metrics["diverged"] or "beaten" in metrics:
+        return {}, metrics
+    metrics |= {**measure_costs(request.costs, model.module, own), **read_scalars(hooks.metrics)}
+    if request.last:
+        return {"weights": copy_to_host(weights)}, metrics
+    state = export_optimizer_state(optimizer, parameters) | copy_to_host(hooks.finish())
+    return {"weights": copy_to_host(weights), "optimizer": state}, metrics
+
+
+class SegmentTotals(NamedTuple):
+    """A segment's totals. `loss` is the sum of each batch's mean loss times its weight."""
+
+    samples: int
+    weight: float
+    loss: float
+
+
+def compute_segment_metrics(
+    request: TrialParams,
+    seen: SegmentTotals,
+    norm2: float,
+    validate: Callable[[int], Mapping[str, float]],
+    available: int,
+) -> dict[str, float]:
+    """Return a segment's metrics. `norm2` is the weights' squared norm, and `validate` takes a sample count."""
+    metrics = {"diverged": 0.0, "samples": float(seen.samples)}
+    if not (isfinite(seen.loss) and isfinite(norm2)):
+        return {**metrics, "diverged": 1.0}
+    count = 0 if request.validation is None else min(request.validation or available, available)
+    values = validate(count) if count else {}
+    chosen_by = f"validation_{request.metric}"
+    if not isfinite(value := values.get(chosen_by, 0.0)):
+        return {**metrics, "diverged": 1.0, chosen_by: value}
+    if request.least is not None and chosen_by in values:
+        is_outperformed = value < request.least if request.mode == "max" else value > request.least
+        metrics |= {"beaten": 1.0} if is_outperformed else {}
+    return {**metrics, **values, **({"train_loss": seen.loss / seen.weight} if seen.weight else {})}
+
+
+def make_initial_weights(request: TrialParams, context: Context) -> Tensors:
+    seed = derive_seed(context.seed, "first weights", request.first) if request.first else context.seed
+    drawn = context.with_seed(seed)
+    weights = initialize_weights(request.model, drawn.new_model(request.model).weights(), Split.TRAIN, drawn)
+    context.require_keepable(request.model, weights)
+    return weights
+
+
+def _train_steps(
+    request: TrialParams, own: Context, model: FlatModel, optimizer: torch.optim.Optimizer, hooks: LoopHooks
+) -> Iterator[tuple[int, float, float]]:
+    """Train, and yield (samples, weight, loss) of each step, stopping after a non-finite loss."""
+    steps = count_steps(max(request.epochs, request.end), _count_epoch_steps(request, own))
+    for step, indices in iter_segment_steps(request, own, optimizer):
+        with own.for_work(step).randomness():
+            optimizer.zero_grad()
+            lost = run_batch_backward(own.task, model.module, own.batch(Split.TRAIN, indices), len(indices))
+        loss = lost.mean.item()
+        yield len(indices), lost.weight, loss
+        if not isfinite(loss):
+            return
+        request.prepare_step(model.trained.values())
+        hooks.step(optimizer, (step + 1) / steps)
+    optimizer.zero_grad()
+
+
+def _count_epoch_steps(request: TrialParams, own: Context) -> int:
+    samples = count_kept_samples(own.samples(Split.TRAIN), request.batch_size, request.drop_last)
+    return count_blocks(samples, request.batch_size)
+
+
+def iter_segment_steps(
+    request: TrialParams, own: Context, optimizer: torch.optim.Optimizer
+) -> Iterator[tuple[int, Tensor]]:
+    """Yield (step, sample indices) for the segment, after applying the schedule to the optimizer."""
+    size, drop_last = request.batch_size, request.drop_last
+    per_epoch = _count_epoch_steps(request, own)
+    first, end = count_steps(request.start, per_epoch), count_steps(request.end, per_epoch)
+    if (schedule := request.schedule) is not None:
+        period = per_epoch if schedule.per == "epoch" else 1
+        settings = resolve_percentages(schedule.settings, ceil(count_steps(schedule.epochs, per_epoch) / period))
+    for step, indices in enumerate(BatchSequence(0, first, size, end - first, drop_last).indices(own), first):
+        if schedule is not None:
+            set_options(optimizer, own.scheduled(Scheduled(settings, step // period), request.optimizer))
+        yield step, indices

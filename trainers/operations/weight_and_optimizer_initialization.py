@@ -1,0 +1,101 @@
+"""Initial weights, initial optimizer state and dataset sizes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import torch
+
+from ripieno.trainers.hooks.step_hooks import initialize_weights
+from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.optimizing.functional_optimizer import Stepper, is_elementwise
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.pretrained_weight_loading import load_pretrained, stream_initial_weights
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import ParameterSlice
+
+
+class InitParams(msgspec.Struct, frozen=True):
+    """Parameters of the "init" operation.
+
+    Attributes:
+        model: The arguments of `Task.model`. None only counts the samples.
+        optimizer: The optimizer's name and options. None omits the optimizer state.
+        splits: The splits to count.
+        source: The input "given" is a merge source, so `Task.start` is not applied.
+    """
+
+    model: dict[str, Any] | None
+    optimizer: dict[str, Any] | None = None
+    splits: tuple[Split, ...] = tuple(Split)
+    source: bool = False
+
+
+def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Output "weights", as built by `torch.manual_seed(seed); task.model(…)`, and the initial "optimizer" state.
+
+    Optional inputs:
+        given: A pretrained state dict to take the weights from; see `Task.start`.
+        weights, optimizer, progress: The final state of a run to continue. The first two are output unchanged.
+            "progress" holds scalars, and tensors named "<output>/<name>" that form further outputs.
+    Metrics: parameters, <split>_samples, and each scalar of "progress".
+
+    Raises:
+        ModelUnsupported: Also if the weights cannot be saved and reloaded.
+        OptimizerInvalid, DataInvalid, WeightsMismatch.
+    """
+    request = msgspec.convert(params, InitParams)
+    samples = {f"{split}_samples": float(context.samples(split)) for split in request.splits}
+    if request.model is None:
+        return {}, samples
+    layout = context.outline(request.model).layout
+    metrics = {"parameters": float(layout.parameters), **samples}
+    if layout.dtype in (torch.float16, torch.bfloat16) and not request.source:
+        logging.getLogger("ripieno").warning(
+            "The trainable weights are %s, so small updates will be rounded away. Return a float32 model from "
+            "Task.model, and set `precision: bfloat16` in the spec for mixed precision.",
+            layout.dtype,
+        )
+    if "progress" in inputs:
+        layout.require_fits("weights", inputs["weights"])
+        carried = {name: {**inputs[name]} for name in ("weights", "optimizer")}
+        for key, tensor in inputs["progress"].items():
+            output, _, name = key.partition("/")
+            if name:
+                carried.setdefault(output, {})[name] = tensor
+            else:
+                metrics[key] = float(tensor)
+        return carried, metrics
+    if context.task._compute.shards_weights:
+        weights = stream_initial_weights(request.model, inputs.get("given"), context)
+    elif "given" not in inputs:
+        weights = context.new_model(request.model).weights()
+    elif request.source:
+        weights = layout.flatten_state(inputs["given"])
+    else:
+        weights = load_pretrained(request.model, inputs["given"], context)
+    if not request.source:  # a federation does not count the training split, which belongs to its clients
+        split = Split.TRAIN if Split.TRAIN in request.splits else Split.VALIDATION
+        weights = initialize_weights(request.model, weights, split, context)
+    context.require_keepable(request.model, weights)
+    outputs = {"weights": weights}
+    if request.optimizer is not None:
+        outputs["optimizer"] = _make_first_state(request.model, request.optimizer, context)
+    release_freed_memory()
+    return outputs, metrics
+
+
+def _make_first_state(arguments: Mapping[str, Any], optimizer: Mapping[str, Any], context: Context) -> Tensors:
+    """Return the optimizer's state before its first step. Most have none, which one element per parameter shows."""
+    layout = context.outline(arguments).layout
+    if context.task._compute.shards_weights and is_elementwise(layout, optimizer):
+        pieces = tuple(ParameterSlice(piece.name, (1,), 1, (1,)) for piece in layout.pieces)
+        if not Stepper(replace(layout, pieces=pieces), optimizer).first_state():
+            return {}
+    return context.stepper(arguments, optimizer).first_state()

@@ -1,6 +1,0 @@
-"""Secure aggregation: the server learns the sum of the sites' updates but no individual update."""
-
-from ripieno.trainers.secure.aggregation_protocol import Party, unmask_sum
-from ripieno.trainers.secure.shamir import combine_shares, split_secret
-
-__all__ = ["Party", "combine_shares", "split_secret", "unmask_sum"]

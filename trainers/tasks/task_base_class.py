@@ -1,0 +1,295 @@
+"""The Task class, which users subclass to define a model, data, loss and metrics."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import Dataset, default_collate
+
+from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS, Step
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.default_predictions import Targets, make_default_columns
+from ripieno.trainers.tasks.example_model_inputs import record_inference_call
+from ripieno.trainers.tasks.metrics import (
+    MetricValue,
+    Weighted,
+    compute_accuracy,
+    compute_coverage,
+    compute_cross_entropy,
+    compute_pinball_loss,
+    count_cross_entropy_targets,
+    count_tokens,
+    make_mean,
+)
+
+if TYPE_CHECKING:
+    from ripieno.trainers.tasks.previous_stage_outputs import Previous
+
+
+class Task(ABC):
+    """A model with its data, loss and metrics.
+
+    Each process creates one instance without arguments. All methods must be reproducible given the seeded global RNGs.
+
+    A batch is the result of `collate`, moved to the model's device. For samples (inputs, target) it is the pair of
+    inputs [B, …] and targets [B].
+    """
+
+    quantiles: Sequence[float] = ()
+    """Increasing levels in (0, 1) for quantile regression. The model's outputs are then [B, levels]."""
+
+    previous: Previous | None = None
+    """The model and table of the previous stage, if the spec's `previous` provides them. Not for use in `model`."""
+
+    _predicted_targets: Targets | None = None  # set while batches are loaded for `predict`
+    _compute = ComputeOptions()  # set from the spec by `load_task`
+
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        """Keep the empty hooks from hiding attributes of the same names in a base class that is listed after Task."""
+        super().__init_subclass__(**arguments)
+        for name in HOOK_ARGUMENTS:
+            owners = [base for base in cls.__mro__ if name in vars(base)]
+            if owners[0] is Task and len(owners) > 1:
+                setattr(cls, name, vars(owners[1])[name])
+
+    @staticmethod
+    def from_functions(**functions: Callable[..., Any]) -> type[Task]:
+        """Build a task class from existing functions: `Mine = Task.from_functions(model=Net, data=load)`.
+
+        Args:
+            **functions: Implementations of the methods with these names, without `self`. `model` and `data` are
+                required.
+        Returns:
+            A subclass of Task.
+        Raises:
+            TypeError: Task has no method with one of the names.
+        """
+        for name in functions:
+            if not callable(getattr(Task, name, None)) or name.startswith("_"):
+                raise TypeError(f"Task has no method {name!r}")
+        return type("FromFunctions", (Task,), {name: staticmethod(function) for name, function in functions.items()})
+
+    @abstractmethod
+    def model(self, *args: Any, **arguments: Any) -> nn.Module:
+        """Build a new model. Torch's global RNG is seeded before the call.
+
+        Args:
+            *args: Not passed. Declare named arguments with defaults instead.
+            **arguments: The values under `model:` in the spec.
+        Returns:
+            The model. All trainable parameters must have the same floating-point dtype.
+        """
+
+    @abstractmethod
+    def data(self, split: Split) -> Dataset[Any]:
+        """Load a dataset. Called once per process and split.
+
+        Args:
+            split: The split to load.
+        Returns:
+            A map-style dataset (`len` and indexing) that is the same on every machine.
+        """
+
+    def start(self, model: nn.Module, given: dict[str, Tensor]) -> Mapping[str, Tensor]:
+        """Select the pretrained tensors to load into the model.
+
+        By default all tensors are loaded unchanged, and none may be missing.
+
+        Args:
+            model: Newly initialized model.
+            given: State dict of the checkpoint named by the spec's `start`. May be modified.
+        Returns:
+            Tensors keyed by the model's names. Omitted ones keep their initial values.
+        """
+        return given
+
+    def initialise(self, model: nn.Module, batches: Iterator[Any]) -> None:  # noqa: B027
+        """Initialize weights from data. Called once, after `start` and before training, with gradients disabled.
+
+        Args:
+            model: The model, in train mode. Change its trainable parameters and buffers in place.
+            batches: The batches of one training epoch. In a federation they are the server's validation data.
+        """
+
+    def after_step(self, model: nn.Module, step: Step) -> Mapping[str, float | Tensor] | None:
+        """Adjust the model after each optimizer step. Called with gradients disabled.
+
+        Keep state in `step.memory` or in buffers, not in `self`: the next call may be in another process.
+
+        Args:
+            model: The model with the new weights, and the step's gradient in `.grad`. Change its trainable parameters
+                and buffers in place.
+            step: The step's number, the hook's memory and the optimizer's state.
+        Returns:
+            Numbers to log as `hook/<name>`, or None.
+        """
+        return None
+
+    def collate(self, samples: list[Any]) -> Any:
+        """Build a batch, like a DataLoader's `collate_fn`. Override it to pad samples of different lengths.
+
+        Args:
+            samples: Items of the dataset. Must not be modified.
+        Returns:
+            The batch. The default is torch's `default_collate`.
+        """
+        return default_collate(samples)
+
+    def order(self, data: Dataset[Any], samples: Tensor) -> Tensor:
+        """Return the sample order of one training epoch, like a sampler. The global RNGs are seeded per epoch.
+
+        The default shuffles the samples, using the dataset's `shuffled(samples)` method if it has one.
+
+        Args:
+            data: The dataset returned by `data`.
+            samples: Indices into it, int64 [N]: all of them, or those of one federated client.
+        Returns:
+            N indices taken from `samples`, possibly with repeats. Batches are consecutive slices of them.
+        """
+        if hasattr(data, "shuffled"):
+            shuffled: Tensor = data.shuffled(samples)
+            return shuffled
+        return samples[torch.randperm(len(samples))]
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
+        """Compute the training loss. The default is cross entropy, or the pinball loss if `quantiles` is set.
+
+        Args:
+            model: The model.
+            batch: A batch from `collate`.
+        Returns:
+            The scalar mean over the batch's samples. For a mean over something else, such as unpadded tokens, return
+            `Weighted(mean, tokens)` so that batches are weighted correctly.
+        """
+        inputs, targets = batch
+        outputs = model(inputs)
+        return (
+            compute_pinball_loss(outputs, targets, self.quantiles)
+            if self.quantiles
+            else compute_cross_entropy(outputs, targets)
+        )
+
+    def metrics(self, model: nn.Module, batch: Any) -> Mapping[str, MetricValue]:
+        """Compute the evaluation metrics of one batch.
+
+        The default reports `loss`. It adds `accuracy` in [0, 1] for class scores [B, classes, …] with integer targets
+        [B, …], or `compute_coverage` (the fraction of targets between the outer quantiles) if `quantiles` is set.
+
+        Args:
+            model: The model, in eval mode with gradients disabled.
+            batch: A batch from `collate`.
+        Returns:
+            Metrics by name. A number is a mean over the samples and a `Weighted` is a mean with its own weight; both
+            are averaged exactly over the split. A `Total` or an `Each` is passed to `summary`.
+        """
+        if type(self).loss is Task.loss and not self.quantiles:
+            inputs, targets = batch
+            outputs = model(inputs)
+            weight = int(count_cross_entropy_targets(targets, len(targets)))
+            loss = make_mean(compute_cross_entropy(outputs, targets), weight, len(targets))
+        else:
+            own = self.loss(model, batch)
+            loss = own if isinstance(own, Weighted) else own.item()
+            outputs, targets = _predict_pair(model, batch)
+        if self.quantiles and outputs is not None:
+            return {"loss": loss, "coverage": compute_coverage(outputs, targets, self.quantiles)}
+        accuracy = compute_accuracy(outputs, targets)
+        return {"loss": loss} if accuracy is None else {"accuracy": accuracy, "loss": loss}
+
+    def tokens(self, batch: Any) -> int:
+        """Count the tokens in a batch, for throughput metrics.
+
+        Args:
+            batch: A batch from `collate`.
+        Returns:
+            The count, or 0 if the batch is not text. The default counts the integers [B, T] in `input_ids` or in the
+            batch's first element, except those excluded by `attention_mask`.
+        """
+        return count_tokens(batch)
+
+    def summary(self, figures: Mapping[str, Any]) -> Mapping[str, float]:
+        """Compute metrics that need the whole split, such as AUC or macro F1.
+
+        Args:
+            figures: The accumulated results of `metrics` by name: means as floats, each `Total` as a CPU tensor, and
+                each `Each` as a CPU tensor of all rows in sample order.
+        Returns:
+            Additional metrics by name.
+        """
+        return {}
+
+    def predict(self, model: nn.Module, batch: Any) -> Mapping[str, Any]:
+        """Compute the columns that the verb `predict` writes for one batch.
+
+        For class scores, the default returns `prediction`, `confidence` and `probabilities`, and with labels `target`
+        and the cross-entropy `loss`. For other outputs it returns `prediction` and `target`. It calls the model as
+        `metrics` does.
+
+        Args:
+            model: The model, in eval mode with gradients disabled.
+            batch: A batch from `collate`. Its targets are None if the files have no labels.
+        Returns:
+            By column name, a tensor [B, …], an array or a list with one value per sample.
+        """
+        call = record_inference_call(self, model, batch)
+        outputs = model(*call.args, **call.kwargs)
+        targets = batch[-1] if isinstance(batch, tuple | list) and len(batch) > 1 else None
+        classifies = type(self).loss is Task.loss and not self.quantiles
+        return make_default_columns(outputs, targets, self._predicted_targets or Targets(), classifies=classifies)
+
+    def load_files(self, files: Sequence[Path]) -> Dataset[Any] | None:
+        """Load new files for the verb `predict`.
+
+        Args:
+            files: The paths in `predict.files`.
+        Returns:
+            A map-style dataset whose samples `collate` accepts. The default, None, reads the `text` columns for a
+            `HuggingFaceTask`, and otherwise the columns of the `ArrowData` that `data` returns for the test split.
+        """
+        return None
+
+    @property
+    def _has_custom_metrics(self) -> bool:
+        return type(self).metrics is not Task.metrics
+
+    @property
+    def _has_custom_order(self) -> bool:
+        return type(self).order is not Task.order
+
+    def _restore_labels(self, labels: str) -> None:  # noqa: B027
+        """Use the classes that a model file recorded as JSON, if any. Adapters to other libraries override it."""
+
+    def _warn_of_differences(self, model: nn.Module) -> None:  # noqa: B027
+        """Warn where training would surprise a user of another library. Called by the dry run, on a spare model."""
+
+    def _warn_once(self, message: str) -> None:
+        if message not in (logged := vars(self).setdefault("_ripieno_warnings", set())):
+            logged.add(message)
+            logging.getLogger("ripieno").warning("warning: %s", message)
+
+    def _bind_split(self, split: Split) -> Self:
+        """Return the task whose `collate` and `metrics` handle this split. Adapters to other libraries override it."""
+        return self
+
+
+def _predict_pair(model: nn.Module, batch: Any) -> tuple[Any, Any]:
+    """Return (outputs, targets) for an (inputs, targets) batch.
+
+    Returns (None, None) for other batches, and if the class dimension may be the last one, as in language models.
+    """
+    if not (isinstance(batch, tuple | list) and len(batch) == 2):
+        return None, None
+    inputs, targets = batch
+    try:
+        outputs = model(inputs)
+    except TypeError:  # the model takes further arguments, which a custom loss passes
+        return None, None
+    shapes = [getattr(part, "shape", ()) for part in (outputs, targets)]
+    return (None, None) if len(shapes[0]) > 2 and shapes[0][:-1] == shapes[1] else (outputs, targets)

@@ -1,0 +1,187 @@
+"""Forward and backward passes vectorized with `vmap` over clients that have their own weights and batches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import isclose
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call, vmap
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils.data import default_collate
+
+from ripieno.trainers.data.batch_collation import CPU, map_batch
+from ripieno.trainers.errors import NotVectorizable
+from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.metrics import IGNORE_INDEX, INTEGER_DTYPES, Weighted, check_weight
+from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER
+
+Gradients: TypeAlias = Sequence[Tensor | None]
+"""A gradient [clients, *shape] for each trainable parameter, or None if the loss does not use it."""
+
+MAX_VMAP_ELEMENTS = 1 << 16
+"""Largest model, in elements, for which vmap is faster on a CPU.
+
+With 79,510 elements a client takes 15 ms either way; with 159,010 it takes 20 ms alone and 24 ms in a stack of five.
+"""
+
+LOSS_TOLERANCE = 1e-3
+"""Relative tolerance for losses that should differ only by rounding."""
+
+
+class StackedPasses:
+    """Vectorized gradients of the task's loss.
+
+    `torch.func.grad` is slower (1.8 against 1.3 ms per client and epoch, for an MLP of 2,410 parameters and 20 clients)
+    and takes 2 s to import torch's compiler.
+    """
+
+    def __init__(self, task: Task, model: FlatModel) -> None:
+        """Raise NotVectorizable if the model has a BatchNorm layer in train mode."""
+        for name, layer in model.module.named_modules():
+            if isinstance(layer, _BatchNorm) and layer.training:
+                raise NotVectorizable(
+                    f"layer {name!r} is a BatchNorm, which depends on the whole batch; GroupNorm is supported"
+                )
+        self._model = model
+        self._names = [f"module.{piece.name}" for piece in model.layout.pieces]
+        self._buffers = {name: buffer.clone() for name, buffer in model.buffers()}
+        self._vmapped_loss = vmap(self._compute_loss, in_dims=(0, 0, None), randomness="different")
+        self._loss_module = _LossModule(task, model.module)
+
+    def gradients(
+        self, parameters: Sequence[Tensor], batches: Any, samples: int
+    ) -> tuple[Gradients, Sequence[tuple[float, float]]]:
+        """Return the gradients, and each client's (mean loss, weight).
+
+        Args:
+            parameters: The trainable parameters as [clients, *shape], requiring gradients.
+            batches: The result of `stack_batches`.
+            samples: The batch size.
+        Raises:
+            NotVectorizable: The pass cannot be vectorized.
+            MetricsInvalid: A loss weight is invalid.
+        """
+        try:
+            means, weights = self._vmapped_loss(list(parameters), batches, samples)
+            gradients = torch.autograd.grad(means.sum(), list(parameters), allow_unused=True)
+        except (MemoryError, torch.OutOfMemoryError):
+            raise
+        except Exception as error:  # anything that torch or the user's code raises about batched tensors
+            raise NotVectorizable(f"{type(error).__name__}: {error}".partition("\n")[0]) from error
+        totals = torch.stack([means.detach().double(), weights.detach()], dim=1).tolist()
+        return gradients, [(mean, check_weight("Task.loss", weight)) for mean, weight in totals]
+
+    def require_constant_buffers(self) -> None:
+        """Raise NotVectorizable if a buffer has changed since construction."""
+        require_constant_buffers(self._model, self._buffers)
+
+    def _compute_loss(self, parameters: Sequence[Tensor], batch: Any, samples: int) -> tuple[Tensor, Tensor]:
+        given = dict(zip(self._names, parameters, strict=True))
+        result: tuple[Tensor, Tensor] = functional_call(self._loss_module, given, (batch, samples))
+        return result
+
+
+class _LossModule(nn.Module):
+    """The loss as a module, so that `functional_call` substitutes parameters for all of `Task.loss`."""
+
+    def __init__(self, task: Task, module: nn.Module) -> None:
+        super().__init__()
+        self.task, self.module = task, module
+
+    def forward(self, batch: Any, samples: int) -> tuple[Tensor, Tensor]:
+        """Return the mean loss and its weight, like `compute_raw_loss`."""
+        loss = self.task.loss(self.module, batch)
+        mean, weight = loss if isinstance(loss, Weighted) else (loss, samples)
+        assert isinstance(mean, Tensor), "checked by the dry run"
+        if type(self.task).loss is Task.loss and batch[1].dtype in INTEGER_DTYPES:
+            weight = (batch[1] != IGNORE_INDEX).sum()
+        if isinstance(weight, Tensor):
+            return mean, weight.to(mean.device, torch.float64)
+        return mean, torch.full((), weight, dtype=torch.float64, device=mean.device)
+
+
+def should_vmap(model: FlatModel, context: Context) -> bool:
+    """Return whether to vectorize over a worker's clients instead of training them sequentially."""
+    return context.device != CPU or model.layout.size <= MAX_VMAP_ELEMENTS
+
+
+def require_constant_buffers(model: FlatModel, buffers: Tensors) -> None:
+    """Raise NotVectorizable if the model's buffers, which all clients share, differ from `buffers`."""
+    for name, buffer in model.buffers():
+        if not same_bits(buffer, buffers[name]):
+            raise NotVectorizable(
+                f"the forward pass modifies the buffer {name.removeprefix(BUFFER)}, which the clients would share"
+            )
+
+
+def check_vmap(context: Context, model: FlatModel, split: Split, samples: Tensor) -> None:
+    """Run a trial pass for two clients, which also triggers 0.4 s of torch imports. Raises NotVectorizable."""
+    parameters = [one.detach().expand(2, *one.shape).clone().requires_grad_() for one in model.trained.values()]
+    passes, half = StackedPasses(context.task, model), samples[: len(samples) // 2]
+    with context.randomness():
+        passes.gradients(parameters, stack_batches(context, split, [samples, samples]), len(samples))
+    passes.require_constant_buffers()
+    if len(half) and can_pad(context, split, half):
+        model.module.eval()  # without dropout
+        (_, ((single, weight), _)), (_, ((filled, _), _)) = (
+            passes.gradients(parameters, stack_batches(context, split, [half, others]), len(others))
+            for others in (half, samples)
+        )
+        model.module.train()
+        if weight and not isclose(single, filled, rel_tol=LOSS_TOLERANCE):
+            raise NotVectorizable("the model's output for a sample depends on the other samples in the batch")
+
+
+def can_pad(context: Context, split: Split, samples: Tensor) -> bool:
+    """Return whether a batch can be padded with samples whose target the loss ignores.
+
+    This holds for the default loss with integer targets, if the model treats samples independently.
+    """
+    if type(context.task).loss is not Task.loss or context.task.quantiles:
+        return False
+    return context.batch(split, samples[:1])[1].dtype in INTEGER_DTYPES
+
+
+def stack_batches(context: Context, split: Split, samples: Sequence[Tensor]) -> Any:
+    """Stack the clients' batches into tensors [clients, samples, …], padding the smaller ones.
+
+    Raises:
+        NotVectorizable: The batches contain non-tensors or differ in shape.
+    """
+    sizes = [len(indices) for indices in samples]
+    largest = max(sizes)
+    if min(sizes) == largest:
+        return _stack_equal_batches(context, split, samples)
+    filled = [torch.cat([indices, indices[:1].expand(largest - len(indices))]) for indices in samples]
+    inputs, targets = _stack_equal_batches(context, split, filled)
+    more = torch.arange(largest) >= torch.tensor(sizes)[:, None]
+    ignored = more.to(targets.device).view(*more.shape, *[1] * (targets.dim() - 2))
+    return inputs, targets.long().masked_fill(ignored, IGNORE_INDEX)
+
+
+def _stack_equal_batches(context: Context, split: Split, samples: Sequence[Tensor]) -> Any:
+    if context.collate is default_collate:
+        whole = context.batch(split, torch.cat(list(samples)))
+        return map_batch(whole, lambda part: _require_tensor(part).unflatten(0, (len(samples), -1)))
+    batches = [context.batch(split, indices) for indices in samples]
+    parts: list[list[Tensor]] = []
+    for batch in batches:
+        parts.append([])
+        map_batch(batch, lambda part: parts[-1].append(_require_tensor(part)))
+    if len({tuple(part.shape for part in client_parts) for client_parts in parts}) > 1:
+        raise NotVectorizable("the clients' batches differ in shape; pad all samples to one length in Task.collate")
+    stacked = map(torch.stack, zip(*parts, strict=True))
+    return map_batch(batches[0], lambda part: next(stacked))
+
+
+def _require_tensor(part: Any) -> Tensor:
+    if not isinstance(part, Tensor):
+        raise NotVectorizable(f"the clients' batches contain a {type(part).__name__}, but only tensors can be stacked")
+    return part
