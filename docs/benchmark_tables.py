@@ -348,10 +348,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Method": "search", "Seeds in the top 3": "in top 3", "Cost": "cost", "Regret": "regret, points"},
     ),
     "search_quality": Table(
-        "search_quality --part SETTING", "search_quality_*-MNIST* search_quality_MNIST*",
-        {"Setting": "setting", "Method": "method", "Accuracy, %": lambda row: "{accuracy %:.1f}±{±:.1f}".format(**row),
-         "Cost, trainings": "trainings", "Tau": "tau", "Seeds": "seeds"},
-        having="setting",
+        "search_quality --part SETTING", "search_quality_*_long search_quality_*_short", {"Method": "method"},
+        pivot=("setting", with_error("accuracy %", "±")),
     ),
     "search_macro": Table(
         "search_quality --part none --traces FOLDER", "search_quality_macro", {"Method": "method"}, having="table",
