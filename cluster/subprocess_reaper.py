@@ -1,4 +1,6 @@
-"""`python -I -S subprocess_reaper.py STATUS_FD OWNER_PID GRACE_S ARGUMENT...`: run a command, outlive its descendants.
+"""`python -I -S subprocess_reaper.py STATUS_FD OWNER_PID GRACE_S ARGUMENT...`
+
+Runs a command and outlives its descendants.
 
 The reaper is a Linux child subreaper, so a descendant that loses its parent becomes the reaper's child, whatever its
 session. It runs as two nested processes: if either of them or the owner dies, a survivor kills everything below it.

@@ -41,9 +41,7 @@ def serve(argument: str) -> None:
     """Run a worker that adds timestamps to its results."""
     from ripieno.trainers.models.flat_parameters import FlatModel
 
-    gradient = import_module(
-        "ripieno.trainers.operations.batch_gradient"
-    )  # the package exports a function of this name
+    gradient = import_module("ripieno.trainers.operations.batch_gradient")
 
     settings = WorkerSettings.from_json(argument)
     assert settings.training is not None

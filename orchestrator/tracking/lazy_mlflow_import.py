@@ -21,6 +21,6 @@ def import_for_metrics() -> None:
 
 
 def import_for_models() -> None:
-    """Add what `import_for_metrics` left out. Call this before importing `logged_model`."""
+    """Add what `import_for_metrics` left out. Call this before importing `mlflow_logged_model`."""
     while _incomplete:
         importlib.reload(importlib.import_module(_incomplete.pop(0)))

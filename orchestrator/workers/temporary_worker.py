@@ -95,7 +95,7 @@ class SingleWorker:
         """Return `function(folder, *args)`, computed by the worker. What it prints goes to this process's stderr.
 
         Args:
-            function: A module-level function with type annotations; see `json_function_calls`.
+            function: A module-level function with type annotations; see `json_remote_calls`.
             inputs: Values of `folder` that the function reads.
             work_id: Values that the function stores as "<work_id>.<name>" are copied back.
 

@@ -7,4 +7,4 @@ RANKS = "ranks"
 """As a metric, the number of ranks used. As a parameter, the number to use (default: all of the worker's)."""
 
 SHARDED = "sharded"
-"""The parameter of work items in which each rank uses its own shard of a replica; see `sharded_replica`."""
+"""The parameter of work items in which each rank uses its own shard of a replica; see `sharded_model_all_reduce`."""

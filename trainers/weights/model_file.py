@@ -1,7 +1,7 @@
 """The model file: safetensors with every parameter and persistent buffer by name, tied ones once.
 
 It includes tensors that a custom `state_dict` omits, and `safetensors.torch.load_model` can read it. The exceptions
-are the final models of peft runs and of `compress`; see `adapter_file` and `compressed_file`.
+are the final models of peft runs and of `compress`; see `peft_adapter_file` and `compressed_model_file`.
 """
 
 from __future__ import annotations

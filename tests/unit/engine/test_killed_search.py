@@ -40,7 +40,7 @@ class Killer:
 
 def use_own_memory(patch: pytest.MonkeyPatch, folder: Path) -> None:
     """Use private shared memory, because other tests' runs would clean up after the killed one."""
-    for module in ("storage.run_folder", "running.open_run_storage"):
+    for module in ("storage.run_folder", "running.run_storage_handles"):
         patch.setattr(f"ripieno.orchestrator.{module}.SHM_ROOT", folder)
 
 
