@@ -23,7 +23,11 @@ def get_device_name(device: torch.device) -> str:
 def limit_memory(device: torch.device, fraction: float) -> None:
     """Let this process allocate only a fraction of the current device's memory, so that it cannot starve others."""
     if (set_fraction := getattr(torch.get_device_module(device), "set_per_process_memory_fraction", None)) is None:
-        logging.getLogger("ripieno").warning("torch cannot limit the memory of a shared %s device.", device.type)
+        logging.getLogger("ripieno").warning(
+            "torch cannot limit the memory of a shared %s device, so one worker may use up the memory that the other "
+            "workers on that device need.",
+            device.type,
+        )
     else:
         set_fraction(float(fraction))
 

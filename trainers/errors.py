@@ -400,8 +400,8 @@ class Overflowed(NonFinite):
 
     def __str__(self) -> str:
         return (
-            "an update became NaN or Inf after the compression error of earlier steps was added to it. Lower the "
-            "learning rate or set clip_norm."
+            "an update became NaN or Inf when gradient compression added the unsent remainder of earlier updates "
+            "(error feedback). Lower the learning rate or set clip_norm."
         )
 
 

@@ -77,15 +77,18 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
     grow: Annotated[
         Literal["gradient", "random", "momentum", "exploration"],
         Meta(
-            description="how a mask update chooses the weights to activate. `gradient` takes the largest "
-            "gradients (RigL), and `random` chooses at random (SET). `momentum` takes the largest "
-            "momentum, also across layers (sparse momentum). `exploration` adds a bonus for rarely "
-            "active weights to the gradient (DST-EE)"
+            description="how a mask update chooses the weights to activate. `gradient` takes the largest gradients "
+            "(RigL), and `random` chooses at random (SET). `momentum` takes the largest momentum, and "
+            "can move active weights between layers (sparse momentum). `exploration` is like `gradient`, "
+            "but favors weights that were rarely active (DST-EE)"
         ),
     ] = "gradient"
     distribution: Annotated[
         Literal["erk", "uniform"],
-        Meta(description="initial density of each layer: higher in small layers (Erdős-Rényi kernel), or equal"),
+        Meta(
+            description="how the active weights are first divided among the layers. `erk` (Erdős-Rényi kernel) makes "
+            "small layers denser than large ones. `uniform` gives all layers the same density"
+        ),
     ] = "erk"
     every: (
         Annotated[
@@ -93,9 +96,9 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
             Meta(
                 ge=1,
                 le=1_000_000_000,
-                description="optimizer steps between updates of the sparsity masks (default: 100). With "
-                "train.local_steps above 1 and in `federate`, it counts rounds of weight averaging "
-                "instead (default: 5)",
+                description="optimizer steps between updates of the sparsity masks (default: 100). In `federate`, or "
+                "if train.local_steps is above 1, the unit is rounds of weight averaging instead "
+                "(default: 5)",
             ),
         ]
         | None
@@ -133,9 +136,9 @@ class WatchOptions(Struct, frozen=True, kw_only=True):
             Meta(
                 ge=1,
                 le=1_000_000_000,
-                description="optimizer steps between measurements of the layers. With train.local_steps above 1 "
-                "and in `federate`, it counts rounds of weight averaging instead. Default: 2% of the "
-                "training",
+                description="optimizer steps between measurements of the layers. In `federate`, or if "
+                "train.local_steps is above 1, the unit is rounds of weight averaging instead. Default: "
+                "2% of the training",
             ),
         ]
         | None

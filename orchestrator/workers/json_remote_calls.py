@@ -57,7 +57,10 @@ def _to_builtin(value: Any) -> Any:
         return value.model_dump(mode="json", exclude_unset=True)
     if hasattr(value, "tolist"):  # from NumPy or torch
         return value.tolist()
-    raise TypeError(f"a value of type {type(value).__name__} cannot be sent to another process")
+    raise TypeError(
+        f"a value of type {type(value).__name__} cannot be sent to another process; use numbers, strings, lists and "
+        "dicts"
+    )
 
 
 def _from_builtin(kind: type, value: Any) -> Any:

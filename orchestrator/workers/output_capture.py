@@ -60,7 +60,10 @@ def _send(record: Mapping[str, Any], file: IO[bytes] | None) -> None:
             connection.close()  # makes the engine discard the partial file
             raise
         if not (sent and connection.send(RECORD, json.dumps(record).encode())):
-            _print_once("Some logged metrics or files are lost, because the run's engine was unreachable.")
+            _print_once(
+                "Some logged metrics or files are lost, because this worker could not reach the process that records "
+                "the run."
+            )
 
 
 @cache

@@ -67,7 +67,10 @@ class TaskSettings:
             compute = msgspec.convert({**values.get("compute", {}), "profile": None}, ComputeOptions)
             return replace(settings, deterministic=values["deterministic"], compute=compute)
         except (KeyError, TypeError) as error:
-            raise ValueError(f"the settings sent by the engine are invalid: {error!r}") from error
+            raise ValueError(
+                f"the task settings received from the run are invalid: {error!r}. Check that all machines run the "
+                "same version of Ripieno"
+            ) from error
 
 
 def resolve_device(name: str) -> torch.device:

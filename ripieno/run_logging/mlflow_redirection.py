@@ -193,7 +193,10 @@ class _Artifacts(ArtifactRepository):  # type: ignore[misc]
 
     def _download_file(self, remote_file_path: str, local_path: str) -> None:
         if (contents := _tables.get(_qualify(self._get_name(remote_file_path)))) is None:
-            raise FileNotFoundError(f"{remote_file_path} cannot be read back while the run is in progress")
+            raise FileNotFoundError(
+                f"the MLflow artifact {remote_file_path} cannot be downloaded while the run is in progress; keep a "
+                "local copy if your code needs the file again"
+            )
         Path(local_path).write_bytes(contents)
 
     def _get_name(self, *parts: str | None) -> str:

@@ -44,8 +44,8 @@ class TrimmedMean(Rule, frozen=True):
         Meta(
             ge=0,
             lt=0.5,
-            description="fraction of the largest client values, and of the smallest, that is dropped before each "
-            "weight is averaged",
+            description="fraction of the clients' values to drop at each end (largest and smallest) before "
+            "averaging, separately for each model weight",
         ),
     ] = 0.2
 

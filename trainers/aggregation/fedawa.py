@@ -27,8 +27,8 @@ class FedAwa(Rule, frozen=True):
         Meta(
             gt=0,
             le=1e6,
-            description="learning rate of the Adam optimizer that learns each client's weight in the average, on a log "
-            "scale",
+            description="learning rate of the Adam optimizer that learns the logarithm of each client's weight in "
+            "the average",
         ),
     ] = 0.01
 

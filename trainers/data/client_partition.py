@@ -144,7 +144,9 @@ def partition(description: Partition, dataset: Dataset[Any]) -> tuple[Tensor, ..
 def _split_by_client(owners: Tensor, clients: int) -> DisjointClients:
     found = int(owners.max()) + 1
     if found != clients:
-        raise ClientIdsMissing(f"the dataset has {found:,} clients, but the spec asks for {clients:,}")
+        raise ClientIdsMissing(
+            f"the dataset has {found:,} clients, but the spec asks for {clients:,}; set federate.clients to {found}"
+        )
     return DisjointClients.from_client_ids(owners, clients)
 
 
@@ -219,7 +221,10 @@ def read_client_ids(dataset: Dataset[Any]) -> Tensor:
     else:
         raise ClientIdsMissing("the dataset has neither an attribute `clients` nor a method `client_of`")
     if names.shape != (count,):
-        raise ClientIdsMissing(f"the dataset's `clients` has shape {list(names.shape)} for {count:,} samples")
+        raise ClientIdsMissing(
+            f"the dataset's `clients` has shape {list(names.shape)} for {count:,} samples, but must hold one client "
+            "ID per sample"
+        )
     return torch.from_numpy(np.unique(names, return_inverse=True)[1])
 
 

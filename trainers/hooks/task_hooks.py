@@ -45,7 +45,9 @@ def call_after_step(module: nn.Module, step: Step, context: Context) -> dict[str
     if metrics is None:
         return {}
     if not isinstance(metrics, Mapping):
-        raise HookInvalid("Task.after_step", f"returned {_describe(metrics)}. Return numbers by name, or None")
+        raise HookInvalid(
+            "Task.after_step", f"returned {_describe(metrics)}. Return a dict from metric names to numbers, or None"
+        )
     for name, value in metrics.items():
         if not (isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)):
             raise HookInvalid("Task.after_step", f"returned {_describe(value)} as {name!r}. Return a single number")

@@ -121,7 +121,11 @@ def _write_difference(request: Request, recipe: Recipe, write: Writer) -> int:
 
 def _save_residual(model: Source, base: Source, out: Path, options: Options) -> None:
     packed = write_residual(model, base, out, options["share"])
-    quality = "lossless" if packed.exact else f"keeping {packed.kept:.1%} of the squared norm of the difference"
+    quality = (
+        "lossless"
+        if packed.exact
+        else f"keeping {packed.kept:.1%} of the difference from the base model (by squared norm)"
+    )
     print(f"{describe_bytes(packed.bytes)} for a model of {describe_bytes(packed.model_bytes)}, {quality}")
     print(f"{out} can be loaded in place of the model, as long as the base model {base.name} still exists")
 

@@ -34,8 +34,9 @@ def lrq(
 def _learn_rounding(model: CompressibleModel, steps: int, lr: float, rank: int) -> None:
     if not (grams := model.compute_input_grams()):
         raise CompressionInvalid(
-            f"learned rounding needs the inputs of a Linear or Conv2d layer, but {model.matrices[0]} and the other "
-            "selected matrices belong to no such layer that the task calls. Remove flexround or lrq"
+            "learned rounding needs the inputs of a Linear or Conv2d layer, but none of the matrices to compress "
+            f"(such as {model.matrices[0]}) is in such a layer that runs in the forward pass. Remove flexround or lrq "
+            "from compress.method"
         )
     for name, gram in grams.items():
         if all(factor.codes is not None for factor in model.tensors[name].factors):

@@ -55,10 +55,14 @@ def build_pipeline(methods: Mapping[str, Mapping[str, Any]]) -> Pipeline:
         if len(names[phase]) > 1:
             both = " and ".join(names[phase])
             raise CompressionInvalid(
-                f"{both} each {phase} the weights; put these methods in separate entries of the list"
+                f"{both} each {phase} the weights, so they cannot be combined; put them in separate entries of "
+                "compress.method"
             )
     if names["refine"] and not names["quantize"]:
-        raise CompressionInvalid(f"{names['refine'][0]} refines quantized weights; add quantize or round to its entry")
+        raise CompressionInvalid(
+            f"{names['refine'][0]} refines quantized weights; add the method quantize or round to the same entry of "
+            "compress.method"
+        )
     return [(method, method.options(options)) for method, options in found]
 
 

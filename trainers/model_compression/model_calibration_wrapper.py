@@ -104,7 +104,9 @@ class CompressibleModel:
             CompressionInvalid: The task has no training data.
         """
         if not self._context.samples(Split.TRAIN):
-            raise CompressionInvalid("the method calibrates on training data, but Task.data returned none")
+            raise CompressionInvalid(
+                "the compression method calibrates on training data, but Task.data returned no training samples"
+            )
         return (batch for _, batch in self._context.batches(Split.TRAIN, self._context.order(0)[: self._samples]))
 
     def compute_loss(self, batch: Any, replaced: Tensors | None = None) -> Tensor:

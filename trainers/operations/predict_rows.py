@@ -65,7 +65,10 @@ class _Source:
             self.kept = map_columns(request.files, keep, dataset._strings if isinstance(dataset, ArrowData) else ())
             if len(self.kept) != self.samples:
                 problem = f"has {len(self.kept):,} rows, but Task.load_files returns {self.samples:,} samples"
-                raise DataInvalid(name, f"{problem}, so columns cannot be copied. Set predict.keep to []")
+                raise DataInvalid(
+                    name,
+                    f"{problem}, so the input's columns cannot be copied to the predictions. Set predict.keep to []",
+                )
         with predicting(context.task, self.targets):
             fingerprint = [*context.fingerprint_split(self.split).values()]
         self.metrics = {"samples": float(self.samples), **({"fingerprint": fingerprint[0]} if fingerprint else {})}

@@ -87,7 +87,10 @@ def _check_interface(name: str) -> None:
             "without arguments. Use another optimizer",
         )
     if callable(getattr(kind, "eval", None)):
-        reason = "the optimizer swaps in other weights in eval(), so Ripieno would evaluate and save the wrong ones"
+        reason = (
+            "the optimizer has an eval() method that swaps in separate weights for evaluation. Ripieno never calls "
+            "that method, so it would evaluate and save the wrong weights"
+        )
         raise OptimizerInvalid(name, f"is not supported: {reason}. To average weights, use train.average")
 
 
@@ -123,7 +126,11 @@ def _check_group_option(settings: Mapping[str, Any], group: Mapping[str, Any], o
         is_shared = _same_bits(one, neither) or _same_bits(one, both)
     if is_shared:
         raise OptimizerInvalid(
-            settings[NAME], f"has one value of {option!r} for all parameters; set it outside `groups`"
+            settings[NAME],
+            (
+                f"has one value of {option!r} for all parameters, so groups cannot override that option; set it "
+                "outside `groups`"
+            ),
         )
 
 

@@ -146,7 +146,7 @@ def _read_cells(rows: Iterator[Row], file: Path) -> tuple[Any, list[int]]:
     while chunk := list(islice(rest, CHUNK_ROWS)):
         for row in chunk:
             if row.cells == header.cells and len(names) > 1 and not all(map(str.isdigit, filter(None, row.cells))):
-                fix = "Remove it or, if it is data, rename a column"
+                fix = "Remove the repeated line or, if that line is data, rename a column in the header"
                 raise DataInvalid(str(file), f"line {row.line} repeats the header in line {header.line}. {fix}")
             if len(row.cells) < len(names) or any(row.cells[len(names) :]):
                 problem = f"line {row.line} has {len(row.cells)} cells, but the header in line {header.line} has "

@@ -81,7 +81,8 @@ def _describe_mismatch(chunks: list[Any], values: Sequence[Any], start: int, err
         except CONVERSION_ERRORS:
             failing = middle
     problem = (
-        f"record {start + failing} has {json.dumps(values[fitting])[:40]}, which does not fit the column ({error})"
+        f"record {start + failing} has {json.dumps(values[fitting])[:40]}, which does not fit the type of the "
+        f"column's earlier values ({error})"
     )
     return f"{problem}. Give all values one type"
 

@@ -391,8 +391,8 @@ class HuggingFaceTask(Task):
             ids = [index in ids for index in range(len(self._class_ids))]
         elif any(isinstance(one, int) and one not in (0, 1) for one in label) and float not in map(type, label):
             raise ValueError(
-                f"a row has the labels {label}, which may be class ids or regression targets; give class names, a 0 "
-                "or 1 for each class, or floats for regression"
+                f"a row has the labels {label}, which may be class ids or regression targets; for multi-label "
+                "classification, give class names or a 0 or 1 for each class; for regression, give floats"
             )
         return {LABELS: torch.tensor(ids, dtype=torch.float32)}
 

@@ -66,7 +66,11 @@ def get_class_id(label: Any, class_ids: Mapping[str, int], *, numbers_are_names:
     if not is_name:
         return int(label) if isinstance(label, bool) else label
     if (name := label if isinstance(label, str) else str(int(label))) not in class_ids:
-        fix = "" if isinstance(label, str) else ", or, if the labels are class ids, use names that are not numbers"
+        hint = (
+            ". Integer labels are read as class names, because all class names are numbers. If the labels are "
+            "indices into `classes`, give the classes non-numeric names"
+        )
+        fix = "" if isinstance(label, str) else hint
         raise ValueError(
             f"the label {label!r} is not among the classes {list(class_ids)}; list all class names as `classes` in "
             f"the task{fix}"

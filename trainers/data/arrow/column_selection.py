@@ -71,7 +71,8 @@ class Selection:
             if name not in schema.names:
                 raise DataInvalid(
                     str(file),
-                    f"the argument `nulls` names the unused column {name!r}{suggest_name(name, schema.names)}",
+                    f"the argument `nulls` names the column {name!r}, which is not among the columns that the dataset "
+                    f"reads{suggest_name(name, schema.names)}",
                 )
             kind = schema.field(name).type
             widens = pa.types.is_null(kind) or (pa.types.is_integer(kind) and isinstance(value, float))

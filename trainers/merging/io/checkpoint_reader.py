@@ -42,7 +42,8 @@ ADAPTER_HINT = (
     "set `base` to the adapter's base model, or merge the adapter into its base model first (peft's merge_and_unload)"
 )
 SIGNATURE_HINT = (
-    "to apply its differences to a model, merge this file in a spec that has no `task`, with that model as `base`"
+    "to add the weight differences in this file to a model, merge this file in a spec that has no `task`, with that "
+    "model as `base`"
 )
 
 SHARD = re.compile(r"(?P<stem>.+)-(?P<number>\d+)-of-(?P<count>\d{1,6})(?P<ending>\.safetensors|\.bin)")

@@ -60,7 +60,11 @@ def write_signature(model: Source, base: Source, folder: Path, layers: Sequence[
                 raise SourceNonFinite(source.name, name, count_non_finite(tensor), tensor.numel())
         signature[name] = round_to_dtype(_project_out(own.double() - base_tensor, base_tensor.double()), own.dtype)
     if not signature:
-        raise SourceInvalid(model.name, f"the selected layers are identical to those of the base {base.name!r}")
+        raise SourceInvalid(
+            model.name,
+            f"the selected layers are identical to those of the base {base.name!r}, so there is no difference to "
+            "store; set `layers` to layers that were fine-tuned",
+        )
     with write_folder_atomically(folder), (folder / FILE).open("wb") as stream:
         stream.writelines(encode(signature))
     return signature

@@ -61,7 +61,8 @@ class Residual:
         if crc32(view_bytes(base_tensor)) != self._check[name]:
             raise SourceInvalid(
                 self._name,
-                f"the stored difference (residual) was computed from a different base model: tensor {name!r} differs",
+                f"the stored difference (residual) was computed from a different base model: tensor {name!r} differs. "
+                "Restore the original base model",
             )
         if name + EXACT in self._stored.headers:
             return _decompress_xor(self._stored.tensor(name + EXACT), base_tensor)

@@ -112,7 +112,9 @@ def write_residual(
     """
     changed = [name for name in model.headers if not same_bits(model.tensor(name), base.tensor(name))]
     if not changed:
-        raise SourceInvalid(model.name, f"the model is identical to its base {base.name!r}")
+        raise SourceInvalid(
+            model.name, f"the model is identical to its base {base.name!r}, so there is no difference to store"
+        )
     sizes = {name: form.like().nbytes for name, form in model.headers.items()}
     limit = _Budget(share, sum(sizes.values()), metadata)
     fits = not share or sum(sizes[name] for name in changed) <= limit.max_bytes
@@ -151,7 +153,7 @@ class _Budget(NamedTuple):
         if fixed > self.max_bytes:
             needed = ceil(1000 * fixed / self.model_bytes) / 1000
             problem = (
-                f"{self.share:g} times the model's size is too small a limit for the tensors that must be "
+                f"the size limit ({self.share:g} times the model's size) is too small for the tensors that must be "
                 f"stored without loss; use at least {needed:g}"
             )
             raise OptionInvalid(RESIDUAL.name, "share", problem)

@@ -128,7 +128,10 @@ def _normalize(data: dict[str, Any], note: Callable[[str], None]) -> dict[str, A
             data[key] = data[key].removeprefix(prefix)
     for key in sorted(data.keys() & MISPLACED.keys()):
         del data[key]
-        note(f"{key!r} has no effect at the top level, as in mergekit; it belongs under `{MISPLACED[key]}`")
+        note(
+            f"{key!r} has no effect at the top level of the configuration (mergekit also ignores it there); it "
+            f"belongs under `{MISPLACED[key]}`"
+        )
     match data.get("modules"):
         case {"default": dict(module), **others} if not others and not data.keys() & module.keys():
             del data["modules"]

@@ -152,7 +152,9 @@ def _quantize_update(update: Tensors, weights: Tensors, weight: float) -> Tensor
 def _get_party(request: SecureParams, context: Context) -> Party:
     """Return the site's protocol state. Raises SecureSumRefused if this process has none."""
     if request.client not in context.parties:
-        raise SecureSumRefused(request.client, "the site restarted during this round and lost its keys")
+        raise SecureSumRefused(
+            request.client, "the site restarted during this round and lost its keys for secure aggregation"
+        )
     return context.parties[request.client]
 
 

@@ -230,7 +230,8 @@ class LightningTask(Task):
         for path, metric in logged_metrics.find_metrics(module).items():
             if metric.update_count > updates[path]:
                 raise ValueError(
-                    f"{hook} updates self.{path}, but LightningTask does not keep such state from one epoch to the next"
+                    f"{hook} updates self.{path}, but LightningTask does not keep a metric's state from one epoch to "
+                    "the next. Update the metric in the step method instead"
                 )
         results |= {name: value.mean if isinstance(value, Weighted) else value for name, value in logs.means.items()}
         return results | logged_metrics.reduce_logs(module, [{"objects": logs.objects, "reduced": logs.reduced}])
@@ -278,8 +279,8 @@ class LightningTask(Task):
         if optimizers and (names := [name for name, it in trained.items() if id(it) not in optimized]):
             self._warn_once(
                 f"{owner}.configure_optimizers leaves out {_abbreviate(names)}, but Ripieno trains every parameter "
-                "that requires a gradient. List them under `frozen` in the spec, or, to train them, set "
-                "ignore = ['configure_optimizers'] in the task."
+                "that requires a gradient. To freeze the omitted parameters, list them under `frozen` in the spec. "
+                "To train them, set ignore = ['configure_optimizers'] in the task."
             )
 
     def _build_optimizers(self, module: Any) -> list[Optimizer]:
