@@ -88,7 +88,9 @@ def _write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged:
     a text model that cannot be traced gets the transformers flavor too.
     """
     if (needed_bytes := EXPORT_COPIES * files.weights.stat().st_size) > memory_bytes():
-        raise MemoryError(f"the export needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory")
+        raise MemoryError(
+            f"exporting the model needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory"
+        )
     task, model = load_trained_model(files.task, files.arguments, files.weights, paths)
     is_text = is_text_model(task, model)
     if not (is_text and (isinstance(task, HuggingFaceTask) or is_adapter(model))):

@@ -104,7 +104,9 @@ def list_actions(run: Submitted | None) -> Iterator[RunAction]:
     elif run.status is not Status.STOPPING:
         yield RunAction("pause", "Pause", "The run saves a snapshot and frees its resources until you resume it.")
     if run.status not in FINISHED_STATUSES:
-        hint = "From -1000 to 1000. A run with a higher priority starts sooner and can preempt others."
+        hint = (
+            "The priority ranges from -1000 to 1000. A run with a higher priority starts sooner and can preempt others."
+        )
         yield RunAction("priority", "Priority", hint, run.priority)
         yield RunAction("cancel", "Cancel", "The run saves a snapshot and ends. It can still be resumed.")
 

@@ -20,7 +20,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 
 POOL_ENDED = Failure(
-    Cause.PREEMPTED, "the work was lost because the run's previous engine process ended together with its workers"
+    Cause.PREEMPTED, "the run was interrupted during this computation; no action is needed, as the run has resumed"
 )
 
 

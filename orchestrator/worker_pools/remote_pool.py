@@ -284,7 +284,7 @@ class RemotePool:
         self._zero_s = monotonic() - now_s
         gone = Failure(
             Cause.PREEMPTED,
-            "the work was lost because the run's previous engine process ended together with its workers",
+            "the run was interrupted during this computation; no action is needed, as the run has resumed",
         )
         lost = [self._make_failure(assignment, gone) for assignment in outstanding]
         self._held[:0] = [*lost, *(Left(worker, Cause.PREEMPTED) for worker in present)]

@@ -281,7 +281,7 @@ class VirtualPool:
         heapify(self._heap)
         lost = Failure(
             Cause.PREEMPTED,
-            "the work was lost because the run's previous engine process ended together with its workers",
+            "the run was interrupted during this computation; no action is needed, as the run has resumed",
         )
         failures: list[Event] = [self._make_failure(assignment, lost) for assignment in outstanding]
         failures.extend(Left(worker, Cause.PREEMPTED) for worker in present)

@@ -68,7 +68,8 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
             local = Path(gettempdir(), f"ripieno-checkpoints-{settings.endpoint.run}-{os.getpid()}")
             _warn(
                 f"this node cannot reach {checkpoints} ({error.strerror}), so its checkpoints go to {local} and do "
-                "not survive a preemption. Put `state` or `storage` on a file system that all nodes share."
+                "not survive a preemption. Point the spec key `state` or `storage` to a file system that all nodes "
+                "share."
             )
             local.mkdir(mode=0o700, exist_ok=True)
             checkpoints = str(local)

@@ -116,7 +116,10 @@ class _Node:
             for rank, found in exits.items():
                 del running[rank]
                 if found.killed and end is not None:
-                    message = f"rank {rank} was killed {start[GRACE]:g} s after SIGTERM; see command.grace_s"
+                    message = (
+                        f"rank {rank} was killed {start[GRACE]:g} s after SIGTERM; raise command.grace_s to give it "
+                        "more time to exit"
+                    )
                     self._print_line("warning: ", "stderr", message)
             if end is None and (end := self._find_reason_to_stop(exits, bool(running), start["start"])) is not None:
                 for command in running.values():
@@ -154,5 +157,5 @@ def _describe_start_error(program: str, error: OSError) -> End:
     if program.endswith(".py"):
         message += f". Start it as: python {program}"
     elif missing and (" " in program or "=" in program):
-        message += ". No shell reads the command: give each argument separately, or start it with sh -c"
+        message += ". The command is not run by a shell: give each argument separately, or start the command with sh -c"
     return {"exit_code": NOT_FOUND if missing else NOT_EXECUTABLE}, Failure(Cause.UNFIT, sanitize_text(message))

@@ -190,7 +190,10 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
     if site.task and site.task != training.task:
         raise CannotJoin(f"the run trains {training.task}, but this site accepts only --task {site.task}")
     if site.processes > 1 and training.compute.precision == "float16":
-        raise CannotJoin("the run trains in float16, but a site with several processes has no loss scaling")
+        raise CannotJoin(
+            "the run trains in float16, but a site with several processes has no loss scaling. Join with --processes "
+            "1, or train in bfloat16"
+        )
     keep_freed_memory()
     make_deterministic(training.threads, training.deterministic)
     try:
@@ -199,7 +202,10 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
     except Exception as error:  # the user's module may raise anything
         raise CannotJoin(f"this site cannot load the run's task: {type(error).__name__}: {error}") from error
     if site.processes > 1 and (training.compute.hooks.sparse or has_hook(task, "after_step")):
-        raise CannotJoin("the run uses `sparse` or Task.after_step, which a site with several processes cannot run")
+        raise CannotJoin(
+            "the run uses `sparse` or Task.after_step, which a site with several processes cannot run. Join with "
+            "--processes 1"
+        )
     set_data_folder(task, training.task, site.data)
     context = Context(task, training.seed, torch.device(site.device), interrupted=session.interrupted)
     if site.processes == 1:

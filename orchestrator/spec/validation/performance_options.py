@@ -27,7 +27,9 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         yield from _reject_all({**used, ("tf32",): spec.tf32 is not None}, "applies only to a Task", ("task",))
     if spec.train is not None and spec.train.fixed_gradients:
         key = "gradients_per_round" if spec.train.gradients_per_round else "elastic_batch"
-        why = f"cannot be combined with train.{key}, whose batches are not assigned to workers in advance"
+        why = (
+            f"cannot be combined with train.{key}, because a worker then does not know in advance which batches to load"
+        )
         yield from _reject_all({LOADER: used[LOADER]}, why, ("train", key))
     if spec.search is not None and spec.search.trainer is not None and spec.search.precision == "float16":
         why = "is float16, but trials with search.trainer have no loss scaling. Use bfloat16."
@@ -43,7 +45,7 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
             {key: used[key] for key in (LOADER, ("profile",))}, why, ("federate", "local", "privacy")
         )
     elif federate.has_real_sites:
-        why = "is not available on real clients (sites), which send nothing but updates"
+        why = "is not available on real clients (sites), which send the server only model updates, not profiler traces"
         yield from _reject_all({("profile",): spec.profile}, why, ("federate", "clients"))
 
 

@@ -189,5 +189,8 @@ def _validate_multi_host(spec: Spec) -> Iterator[Violation]:
         why = f"is {hosts}, but the {ranks} processes of a worker cannot be split equally among that many hosts. "
         yield reject(keys, f"{why}Use {resource}: {fits} or {resource}: {fits + hosts}.", (*PER_WORKER, resource))
     if spec.resources.placement == "strict_pack":
-        why = f"is {hosts}, but strict_pack places all workers on one node. Use placement: pack."
+        why = (
+            f"is {hosts}, but resources.placement is strict_pack, which allows only one node. Set resources.placement "
+            "to pack."
+        )
         yield reject(keys, why, ("resources", "placement"))

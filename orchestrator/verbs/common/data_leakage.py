@@ -46,7 +46,10 @@ def warn_about_leakage(spec: Spec, run: str) -> None:
                 "than they really are"
             )
         elif leaked := _find_splits_in_training_data(earlier, context):
-            problem = f"this run trains on {leaked} samples of {run}, so the two runs' metrics are not comparable"
+            problem = (
+                f"this run trains on samples that {run} used as {leaked} data, so the two runs' metrics are not "
+                "comparable"
+            )
         else:
             return
         _log.warning("data_leakage", message=f"{problem}; {fix}")

@@ -114,11 +114,17 @@ def _summarize(strategy: Compression, rows: Sequence[Mapping[str, Any]]) -> Iter
         yield "", f"and {left_out} more in results/sizes.arrow"
     yield "before", _format_entry(source)
     if adapter_bytes := strategy.state.adapter_bytes:
-        yield "adapter", f"about {adapter_bytes:,} bytes alone; all other sizes include the base model"
+        yield (
+            "adapter",
+            f"about {adapter_bytes:,} bytes without the base model; all other sizes shown include the base model",
+        )
     metric, max_loss = strategy.settings.metric, strategy.settings.max_loss
     if chosen is source:
-        why = f"no smaller candidate is within max_loss {max_loss:g} of the original model's validation {metric}"
-        yield "source kept", f"the model is not compressed: {why}. Raise compress.max_loss, or try milder options"
+        why = f"no smaller candidate has a validation {metric} within {max_loss:g} of the original model's"
+        yield (
+            "source kept",
+            f"the model is not compressed: {why}. Raise compress.max_loss, or try options that compress less",
+        )
         return
     yield "after", _format_entry(chosen)
     losses = {split: strategy.compute_loss(chosen, split) for split in chosen.splits}

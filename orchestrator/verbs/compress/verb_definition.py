@@ -51,7 +51,7 @@ def _describe(spec: Spec) -> Pairs:
         ("candidates", f"{compress.count_candidates():,}, with {methods}"),
         (
             "chosen by",
-            f"smallest file within {compress.max_loss:g} of the original model's validation {compress.metric}",
+            f"smallest file whose validation {compress.metric} is within {compress.max_loss:g} of the original model's",
         ),
     ]
 

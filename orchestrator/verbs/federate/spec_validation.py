@@ -112,7 +112,10 @@ def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
             other: Keys = ("federate", *path)
             yield reject(keys, f"cannot be combined with {format_keys(other)}: {why}. Remove one of them.", other)
     if federate.evaluate_clients and federate.evaluate_clients.split != "validation" and not federate.has_real_sites:
-        why = "applies only to real clients (sites); simulated clients hold out training samples. Remove it."
+        why = (
+            "applies only to real clients (sites); simulated clients are evaluated on samples held out from their "
+            "training data. Remove federate.evaluate_clients.split."
+        )
         yield reject((*keys, "split"), why, ("federate", "clients"))
 
 
@@ -203,8 +206,8 @@ def _validate_personal(federate: Federate) -> Iterator[Violation]:
     keys, rule = ("federate", "personal"), federate.aggregation
     if federate.has_real_sites:
         why = (
-            "stores each client's personal parameters on the server, but those of a real client (site) must not "
-            "leave its machine. "
+            "stores each client's personal parameters on the server, but a real client (site) must not send its "
+            "personal parameters anywhere. "
         )
         yield reject(keys, f"{why}Use simulated clients, or remove federate.personal.", ("federate", "clients"))
     if rule.rule.uses_proxy:
@@ -347,7 +350,7 @@ def _validate_proxy(federate: Federate) -> Iterator[Violation]:
         return
     keys: Keys = ("federate", "proxy", "split")
     if federate.proxy.split == "train":
-        why = "is train, so the server would learn from its clients' private samples. Use validation."
+        why = "is train, so the server would learn from its clients' private samples. Set it to validation."
         yield reject(keys, why)
     elif federate.proxy.split == "test":
         why = "is test, so test samples would leak into training. Use validation."
@@ -401,8 +404,8 @@ def _validate_buffered(federate: Federate) -> Iterator[Violation]:
         yield reject(("federate", "server_optimizer"), why, rule)
     if federate.updates_per_round > federate.population:
         why = (
-            f"is {federate.updates_per_round} but there are {federate.population} clients, and each client can have "
-            "only one update in the buffer. "
+            f"is {federate.updates_per_round} but there are {federate.population} clients, and the server buffers at "
+            "most one update per client. "
         )
         keys = (*rule, federate.aggregation.name, "buffer")
         yield reject(keys, f"{why}Use at most {federate.population}.", ("federate", "clients"))

@@ -62,7 +62,10 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
         why = "has no effect without merge.parents, because nothing is trained. Remove merge.frozen."
         yield reject(("merge", "frozen"), why, PARENTS)
     if merge.negative_flips is not None and merge.parents is None and merge.base is None:
-        why = "is measured against the base model, but there is none. Set merge.base, such as base: run:RUN."
+        why = (
+            "limits the share of samples that the base model gets right and the merged model gets wrong, but there is "
+            "no base model. Set merge.base, such as base: run:RUN."
+        )
         yield reject(("merge", "negative_flips"), why, BASE)
     if merge.parents is not None:
         for keys, value in ((SOURCES, merge.sources), (BASE, merge.base)):

@@ -97,7 +97,8 @@ def _describe(spec: Spec) -> Pairs:
     bound = (
         ""
         if merge.negative_flips is None
-        else f", with at most {merge.negative_flips:.1%} negative flips (samples that the merge newly gets wrong)"
+        else f", with at most {merge.negative_flips:.1%} negative flips (samples that the base model gets right and "
+        "the merged model gets wrong)"
     )
     candidates = ", ".join(dict.fromkeys(name for name, _ in merge.grid))
     return [

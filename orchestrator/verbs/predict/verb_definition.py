@@ -64,10 +64,16 @@ def _validate(spec: Spec) -> Iterator[Violation]:
     if predict.start is None:
         yield reject(("predict", "start"), "is missing. Set it to the trained model, such as run:last.")
     if predict.files and predict.split != "test":
-        why = "cannot be combined with predict.files, which replace the split. Remove one of them."
+        why = (
+            "cannot be combined with predict.files, because predictions are made either for files or for a split of "
+            "the task's data. Remove one of them."
+        )
         yield reject(("predict", "split"), why, ("predict", "files"))
     if predict.keep and not predict.files:
-        why = "names columns of predict.files, which is not set. For a split, return the columns from Task.predict."
+        why = (
+            "lists input columns to copy from predict.files, but predict.files is not set. Remove predict.keep, and "
+            "return the extra columns from Task.predict."
+        )
         yield reject(("predict", "keep"), why)
     for key in ("frozen", "registered_as"):
         if getattr(predict, key):

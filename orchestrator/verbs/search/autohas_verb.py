@@ -164,8 +164,8 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
         compared.append(
             (
                 "agreement",
-                f"rank correlation (Kendall's tau) of {tau:.2f} between the search's rewards and the results of "
-                f"{len(ranking)} retrained configurations",
+                f"rank correlation (Kendall's tau) of {tau:.2f} between the ranking of {len(ranking)} configurations "
+                "by the search and their ranking after retraining",
             )
         )
     if (samples := autohas.validation_samples) > autohas.settings.validation:

@@ -48,7 +48,7 @@ def validate_constraints(spec: Spec, space: Space) -> Iterator[Violation]:
     found = sum(map(space.allows, configs)) if valid else DRAWS
     if configs and found < MIN_FEASIBLE:
         alternative = (
-            "Narrow the ranges in search.space instead."
+            "Narrow the ranges in search.space so that more configurations satisfy the constraints."
             if found
             else "Loosen search.constraints or widen search.space."
         )

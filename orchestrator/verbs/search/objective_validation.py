@@ -89,7 +89,7 @@ def _validate_target(search: Search, space: Space) -> Iterator[Violation]:
     names = [parameter.name for _, parameter in walk_parameters(space)]
     for number, argument in enumerate(search.command or ()):
         if "\0" in argument or not (number or argument.strip()):
-            yield reject((*COMMAND, number), f"is {argument!r}, which no program can receive. Remove it.")
+            yield reject((*COMMAND, number), f"is {argument!r}, which is blank or contains a NUL character. Remove it.")
         for name in PLACEHOLDER.findall(argument) if PLACEHOLDER.fullmatch(argument.rpartition("=")[2]) else ():
             if name not in names:
                 yield reject(
@@ -102,7 +102,10 @@ def _validate_method(search: Search) -> Iterator[Violation]:
     if name in NEED_WEIGHTS:
         yield reject(METHOD, f"is {name}, which shares weights between trials and so needs a Task. Use asha or tpe.")
     if name in NEED_LENGTH and search.max_step == inf:
-        why = f"is needed by {name}. Set it to the number of steps that a full trial reports, which must be above 1."
+        why = (
+            f"is needed by the search method {name}. Set it to the number of steps that a full trial reports (more "
+            "than 1)."
+        )
         yield reject(("search", "epochs"), why, METHOD)
     for key in ("first", "interval"):
         if (steps := getattr(search.method.options, key, None) or 0) >= search.max_step:

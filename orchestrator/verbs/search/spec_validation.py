@@ -97,7 +97,10 @@ def _validate_schedule(search: Search, space: Space) -> Iterator[Violation]:
     momentum = ("optimizer.momentum",) if schedule.options.get("cycle_momentum", True) else ()
     for keys, parameter in walk_parameters(space):
         if parameter.name in ("optimizer.lr", *momentum):
-            why = f"has no effect, because {schedule.name} sets it. Remove it, or use CosineAnnealingLR instead."
+            why = (
+                f"has no effect, because the schedule {schedule.name} overwrites this value. Remove it from "
+                "search.space, or set search.learning_rate_schedule to CosineAnnealingLR."
+            )
             yield reject((*SPACE, *keys), why, ("search", "learning_rate_schedule"))
 
 
@@ -252,8 +255,8 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
     for key in ("budget_s", "patience", *(() if search.has_supernet else ("budget_steps", "budget_gpu_s"))):
         if getattr(search, key) is not None:
             why = (
-                f"limits ordinary trials, but autohas runs policy updates instead of trials. Remove search.{key}, and "
-                f"limit the search with search.method.autohas.{limit}."
+                "applies only to search methods that run separate trials, which autohas does not. Remove "
+                f"search.{key}, and limit the search with search.method.autohas.{limit}."
             )
             yield reject(("search", key), why, ("search", "method"))
     if options.cost is not None and not options.cost.targets:
@@ -263,7 +266,11 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
         yield from () if faults else _validate_supernet(search, options, discretize(space, options.values))
         return
     if options.trainings is not None:
-        yield reject((*AUTOHAS, "trainings"), "applies only to a supernet. Remove it, or remove `weights`.")
+        yield reject(
+            (*AUTOHAS, "trainings"),
+            "applies only to a supernet (one network whose weights all candidates share). Remove this key, or remove "
+            "search.method.autohas.weights.",
+        )
     yield from _validate_quorum(search, options)
     yield from _validate_groups(search, options)
 
@@ -283,19 +290,30 @@ def _validate_supernet(search: Search, options: AutohasOptions, decisions: tuple
     weights = (*AUTOHAS, "weights")
     for name in SHORT_RUN_OPTIONS:
         if getattr(options, name) != AutohasOptions.model_fields[name].default:
-            yield reject((*AUTOHAS, name), "has no effect on a supernet. Remove it, or set weights to fresh.", weights)
+            yield reject(
+                (*AUTOHAS, name),
+                "has no effect on a supernet (one network whose weights all candidates share). Remove this key, or "
+                "set search.method.autohas.weights to fresh.",
+                weights,
+            )
     for decision in decisions:
         parent = None if decision.parent is None else decisions[decision.parent]
         is_number = all(type(option) in (int, float) for option in decision.options)
         is_tunable = decision.name.startswith("optimizer.") and is_number and parent is None
         if not (is_tunable or decision.name.startswith("model.")) or (parent and not parent.name.startswith("model.")):
             why = (
-                f"has {decision.name}, but a supernet can follow only model arguments and unconditional numeric "
-                "options of the optimizer. Remove it, or set search.method to asha."
+                f"has {decision.name}, but autohas with a supernet can search only model arguments and numeric "
+                f"optimizer options that depend on no other choice. Remove {decision.name}, or set search.method to "
+                "asha."
             )
             yield reject(("search", "space"), why, weights)
     if not any(decision.name.startswith("model.") for decision in decisions):
-        yield reject(("search", "space"), "has no model argument for a supernet. Set search.method to asha.", weights)
+        yield reject(
+            ("search", "space"),
+            "has no model argument, but autohas with a supernet needs architectures to choose from. Add a model "
+            "argument, or set search.method to asha.",
+            weights,
+        )
     if (k := options.quorum.results or 0) > search.max_worker_count:
         why = f"is {k}, but a step has one gradient from each of {search.max_worker_count} workers. Use a smaller k."
         yield reject((*AUTOHAS, "quorum", options.quorum.name, "k"), why, ("search", "workers"))
@@ -317,7 +335,8 @@ def _validate_groups(search: Search, options: AutohasOptions) -> Iterator[Violat
     if options.resolve_weights(decisions) == "fresh":
         why = (
             "selects which candidates share weights, but in this search no weights are shared. Set "
-            "search.method.autohas.weights to `young` or `kept`."
+            "search.method.autohas.weights to `young` (shared, and reset periodically) or `kept` (shared, and never "
+            "reset)."
         )
         yield reject((*AUTOHAS, "group_by"), why, (*AUTOHAS, "weights"))
 
@@ -330,7 +349,7 @@ def _validate_quorum(search: Search, options: AutohasOptions) -> Iterator[Violat
     candidates = options.candidates or max(4, search.max_worker_count)
     if (k := quorum.results or 0) > candidates:
         why = (
-            f"is {k} but each policy update tries only {candidates} candidates, so no update could finish. "
-            f"Use k <= {candidates}."
+            f"is {k} but autohas tries only {candidates} candidates per update, so no update could finish. Use k <= "
+            f"{candidates}."
         )
         yield reject((*AUTOHAS, "quorum", quorum.name, "k"), why, (*AUTOHAS, "candidates"))

@@ -87,7 +87,10 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     search = get_search_section(spec)
     budget = f"at most {_format_budget(search)}, including rewards and retraining"
     if not search.has_autohas_budget:
-        budget = f"one training (at least {DEFAULT_STEPS:,} steps) for the search, and {prod(search.retraining)} more"
+        budget = (
+            f"one training (at least {DEFAULT_STEPS:,} steps) for the search, and {prod(search.retraining)} more for "
+            "retraining"
+        )
     return [("data", f"{local.samples(Split.TRAIN):,} samples"), ("cost", budget)]
 
 

@@ -154,8 +154,8 @@ def _validate_exchange(spec: Spec, train: Train) -> Iterator[Violation]:
     option, dtype = find_central_option(spec), train.exchange_dtype
     if option and train.exchange == "collective":
         why = (
-            f"is collective, but {format_keys(option[0])} needs the central exchange: {option[1]}. Set train.exchange "
-            "to auto or central."
+            f"is collective, but {format_keys(option[0])} needs the central exchange (one process averages all "
+            f"gradients): {option[1]}. Set train.exchange to auto or central."
         )
         yield reject(("train", "exchange"), why, option[0])
     elif dtype != "int32" and (option or train.exchange == "central"):
@@ -188,7 +188,8 @@ def _validate_overlap(train: Train) -> Iterator[Violation]:
     elif train.quorum.name != "full" and Need.PARTS not in train.quorum.needs:
         why = (
             f"is {train.quorum.name}, which drops late workers' results, but train.overlap needs a result from every "
-            "worker. Set train.quorum to full (wait for all) or bell (take partial results)."
+            "worker. Set train.quorum to full (wait for all workers) or bell (slow workers send the local steps that "
+            "they have finished)."
         )
         yield reject(("train", "quorum"), why, ("train", "overlap"))
 
@@ -211,8 +212,8 @@ def _validate_local_steps(train: Train) -> Iterator[Violation]:
         yield reject(("train", "outer_optimizer"), why, steps)
     if train.has_local_optimizer and train.learning_rate_rule == "knee":
         why = (
-            "is knee, which is not supported when each worker runs its own optimizer (train.local_steps or "
-            "train.trainer). Use constant or proportional."
+            "is knee, a learning rate rule that is not supported when each worker runs its own optimizer "
+            "(train.local_steps or train.trainer). Use constant or proportional."
         )
         yield reject(("train", "learning_rate_rule"), why, steps)
     if train.has_local_optimizer and train.trainer is not None and train.learning_rate_plateau is not None:

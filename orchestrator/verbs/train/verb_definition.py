@@ -232,7 +232,9 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
     warn_about_leakage(spec, checkpoint.run)
     if spec.sparse is not None and spec.sparse.drop:
         warn_about_difference(
-            checkpoint.run, "sparse.until now refers to the new total of epochs, so the sparsity masks may change again"
+            checkpoint.run,
+            "sparse.until is now a fraction of the epochs of both runs together, so the sparsity masks may "
+            "change again",
         )
     return pack_final_state(checkpoint, _build_settings(parse_stored(checkpoint.spec)), _build_settings(spec))
 

@@ -53,7 +53,12 @@ def chart_clients(table: pa.Table) -> Iterator[Chart]:
             "mean cosine similarity between the clients' updates; 0 means unrelated",
             0,
         ),
-        ("gamma", "FedLAW's scale γ", "factor γ by which FedLAW multiplies the averaged weights", 1),
+        (
+            "gamma",
+            "FedLAW's scale γ",
+            "factor γ by which the aggregation rule FedLAW multiplies the averaged weights",
+            1,
+        ),
     ):
         if name in columns:
             reference = Series([rounds[0], rounds[-1]], [neutral] * 2, color="gray", kind="dashed")

@@ -370,7 +370,9 @@ def _find_failure(client: str, metrics: Mapping[str, float]) -> Failure | None:
     """Return the failure that the client would have had if trained alone."""
     if not metrics["weight"]:
         return Failure(
-            Cause.UNFIT, f"client {client} cannot take part: it has too few samples, or a total loss weight of 0"
+            Cause.UNFIT,
+            f"client {client} cannot take part: it has too few samples, or the weights of its samples in the loss "
+            "sum to 0",
         )
     if not (isfinite(metrics["loss"]) and isfinite(metrics["update_norm"])):
         problem = f"the loss of client {client} became NaN or Inf. Lower the learning rate or the local epochs."

@@ -150,14 +150,19 @@ def chart_policy(table: pa.Table) -> Iterator[Chart]:
     low, high = ([mean + sign * sd for mean, sd in zip(means, columns["reward_sd"], strict=True)] for sign in (-1, 1))
     data = [build_band(x, low, high, "± standard deviation", "pale"), Series(x, means, "mean")]
     yield Chart(
-        "reward", "rewards of the configurations tried in each policy update", data, "update", "reward", per_row=2
+        "reward",
+        "rewards (scores) of the configurations that AutoHAS sampled for each update of its sampling distribution",
+        data,
+        "update",
+        "reward",
+        per_row=2,
     )
     data = [
         Series(x, columns[name], name.removeprefix(TOP_PROBABILITY), PALETTE[place % len(PALETTE)])
         for place, name in enumerate(name for name in columns if name.startswith(TOP_PROBABILITY))
     ]
     data.append(Series(x, columns["confidence"], "whole configuration", "gray", "dashed"))
-    caption = "probability that the policy gives to the most likely value of each hyperparameter"
+    caption = "probability with which AutoHAS samples the most likely value of each hyperparameter"
     yield Chart("policy confidence", caption, data, "update", "probability", y_range=(0, 1.02), per_row=2)
 
 

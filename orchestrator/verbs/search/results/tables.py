@@ -158,7 +158,7 @@ def store_as_residuals(files: Sequence[Path], share: float) -> Pairs:
     )
     return [
         ("kept", f"{len(files)} trials in {describe_bytes(now_bytes)} instead of {describe_bytes(whole_bytes)}"),
-        ("", f"{len(packed)} stored as residuals from the best trial's weights, {method}"),
+        ("", f"{len(packed)} stored as residuals (differences from the best trial's weights), {method}"),
     ]
 
 

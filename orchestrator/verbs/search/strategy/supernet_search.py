@@ -254,8 +254,9 @@ class SupernetSearch(PolicySearch):
         gradients = int(search / (1 + (1 - WARM_UP) * scoring))
         if gradients < settings.candidates * (updates + 2):
             raise RunFailed(
-                f"the budget of {budget:,.0f} steps leaves too few for the search, since training its result takes "
-                f"{whole:,.0f}. Raise the budget (search.method.autohas.trainings), or set search.method to asha"
+                f"the budget of {budget:,.0f} steps leaves too few for the search, because training the chosen "
+                f"configuration alone takes {whole:,.0f} steps. Raise the budget (search.method.autohas.trainings), "
+                "or set search.method to asha"
             )
         return Plan(gradients, updates, horizon, top, runs // top)
 
