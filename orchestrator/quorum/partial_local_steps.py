@@ -35,7 +35,7 @@ class Bell:
 
     def __post_init__(self) -> None:
         if not 0 < self.part <= 1:
-            raise ValueError(f"the quorum bell needs 0 < part <= 1, got part = {self.part}")
+            raise ValueError(f"quorum.bell.part is {self.part}, but must be above 0 and at most 1")
 
     def decide(self, evidence: Evidence) -> Decision:
         n = evidence.present

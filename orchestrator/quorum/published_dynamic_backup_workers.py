@@ -56,7 +56,7 @@ class Dbw:
 
     def __post_init__(self) -> None:
         if self.curvature not in ("losses", "steps"):
-            raise ValueError(f"dbw curvature must be 'losses' or 'steps', got {self.curvature!r}")
+            raise ValueError(f"quorum.dbw.curvature must be 'losses' or 'steps', got {self.curvature!r}")
 
     def decide(self, evidence: Evidence) -> Decision:
         n = evidence.present

@@ -161,7 +161,9 @@ def _load(core: Core, point: RestorePoint, state: Json) -> None:
         raise DecisionMismatch(point.batches, str(point.code), str(get_code_version())) from error
 
 
-DECISIONS_DIFFER = "replaying the run's journal gave different decisions than the run recorded"
+DECISIONS_DIFFER = (
+    "replaying the run's journal gave different decisions (such as which worker computes what) than the run recorded"
+)
 
 
 class ReplayCheck:

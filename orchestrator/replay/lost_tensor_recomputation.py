@@ -117,7 +117,9 @@ class Lineage:
                 if not _load(input_ref, values):
                     pending.append(input_ref)
                 elif is_remote_ref(values.get(input_ref)):
-                    raise ValueMissing(input_ref, "the result was stored only on the worker that computed it")
+                    raise ValueMissing(
+                        input_ref, "it was stored only on the worker that computed it, so this machine cannot read it"
+                    )
         return Recomputation([needed[work_id] for work_id in sorted(needed)], missing)
 
 

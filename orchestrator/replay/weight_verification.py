@@ -123,7 +123,7 @@ def _compare_predictions(strategy: Prediction, lineage: Lineage, values: Values,
         values.release([ref])
         recomputed = execute(lineage.get_producer(ref))[0]["rows"]
         if fingerprint(values.get(recomputed)) != stored:
-            return [f"the predictions differ in the part that starts at sample {start:,}"]
+            return [f"the recomputed and stored predictions differ in the part that starts at sample {start:,}"]
         values.release([recomputed])
     return ()
 

@@ -28,7 +28,9 @@ MODEL_SAVED_NOTE = (
     "Training finished and the model is saved. Only its final metrics are missing; resume the run to compute them."
 )
 
-TRUNCATED_NOTE = "the earliest rounds, because `keep_journal: since_snapshot` deleted their records"
+TRUNCATED_NOTE = (
+    "the earliest rounds are missing from the charts, because `keep_journal: since_snapshot` deleted their records"
+)
 
 
 def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:

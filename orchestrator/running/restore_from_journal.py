@@ -35,7 +35,7 @@ DEVICE_CHANGED_NOTE = (
     "rounding and random numbers differ between devices, so the weights will differ from those of an uninterrupted "
     "run, and `ripieno replay` will check only which work was assigned, not the weights"
 )
-DATA_CHANGED_NOTE = "the run continues with the current data, and a replay may not reproduce its weights"
+DATA_CHANGED_NOTE = "the run continues with the changed data, so `ripieno replay` may not reproduce the run's weights"
 
 _log = structlog.get_logger()
 
@@ -153,4 +153,4 @@ def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
         return
     run.local()  # imports the task from its original location
     if files := find_changed_sources(run.spec.task, run.started.sources):
-        _log.warning("task_changed", files=", ".join(files), so="the rest of the run uses the changed code")
+        _log.warning("task_changed", files=", ".join(files), so="the rest of the run uses the changed task code")

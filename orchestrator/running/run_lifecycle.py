@@ -94,8 +94,8 @@ _log = structlog.get_logger()
 
 
 TRUNCATED_NOTE = (
-    "the rounds, timings and workers from before the last resume, because `keep_journal: since_snapshot` deleted "
-    "their records"
+    "this summary omits the rounds, timings and workers from before the last resume, because "
+    "`keep_journal: since_snapshot` deleted their records"
 )
 
 

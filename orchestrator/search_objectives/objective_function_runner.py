@@ -93,7 +93,8 @@ def _load_function(source: FunctionSource) -> Callable[[dict[str, Any]], Any]:
         loading.pop()
     if isinstance(function, type) or not callable(function) or inspect.iscoroutinefunction(function):
         raise ObjectiveInvalid(
-            "the objective is not a plain function. Write def objective(config), which returns metrics"
+            "the objective must be a function, and not a class or an async function. Write def objective(config), "
+            "which returns metrics"
         )
     try:
         inspect.signature(function).bind({})

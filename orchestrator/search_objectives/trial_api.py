@@ -114,7 +114,7 @@ def parse_report(metrics: Any, step: Any = None) -> Report:
                 f"the metric name {name!r:.80} is not a printable string of {MAX_NAME_CHARS} or fewer characters"
             )
     if step is not None and not (isfinite(step := _to_number(STEP, step)) and step >= 0):
-        raise ValueError(f"the step is {step}, but must be a finite number that is not negative")
+        raise ValueError(f"the reported step is {step}, but must be a finite number that is not negative")
     return Report({name: _to_number(name, value) for name, value in named.items()}, step)
 
 

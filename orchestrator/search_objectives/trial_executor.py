@@ -201,7 +201,10 @@ class ObjectiveExecutor:
         """Record the latest metrics, and return a failure if they are unusable."""
         if UNNAMED in metrics:
             if not self._settings.bare_numbers:
-                reason = "the objective's result is a number without a name. Set search.mode to min or max"
+                reason = (
+                    "the objective's result is a number without a name, so Ripieno cannot tell whether lower or higher "
+                    "is better. Set search.mode to min or max"
+                )
                 return Failure(Cause.UNFIT, reason)
             metrics[self._settings.metric] = metrics.pop(UNNAMED)
         if len(trial.metrics.keys() | metrics.keys()) > MAX_METRICS:

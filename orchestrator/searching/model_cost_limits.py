@@ -48,7 +48,7 @@ class ModelCosts:
         if not within:
             limits = " and ".join(f"{limit:,g} {name}" for name, limit in self.targets.items())
             raise RunFailed(
-                f"no scored configuration has at most {limits}. Raise the limit or the weight in "
-                "search.method.autohas.cost, or add smaller models to search.space"
+                f"no scored configuration has at most {limits}. In search.method.autohas.cost, raise that limit, or "
+                "raise `weight` (the penalty for exceeding the limit). You can also add smaller models to search.space"
             )
         return nlargest(top, within, key=policy.log_probability)

@@ -74,7 +74,9 @@ def read_recorded_run(folder: Path, spec: Spec) -> RecordedRun:
     except RunFailed:
         pass  # the timings before the failure are still valid
     if not found.timings.gradients_s or not found.watch.init:
-        raise CannotSimulate(f"--trace: run {found.run} has no finished gradient. Use a run that trained.")
+        raise CannotSimulate(
+            f"--trace: run {found.run} computed no gradient. Use a run with at least one training step."
+        )
     return found
 
 

@@ -20,24 +20,29 @@ class Cost(Section):
         default=None, ge=1, le=1_000_000_000_000, description="target number of trainable parameters"
     )
     flops: float | None = Field(
-        default=None, gt=0, le=1e18, description="target number of FLOPs that Task.metrics needs for one sample"
+        default=None,
+        gt=0,
+        le=1e18,
+        description="target number of FLOPs per sample, counted while Task.metrics evaluates the model",
     )
     latency_s: float | None = Field(
         default=None,
         gt=0,
         le=1e6,
-        description="target time in seconds that Task.metrics takes for one sample on a worker",
+        description="target latency in seconds per sample, measured while Task.metrics evaluates the model on a worker",
     )
     weight: float = Field(
         default=0.1,
         gt=0,
         le=1e6,
-        description="amount subtracted from a candidate's reward if its cost misses the target by 100%",
+        description="strength of the penalty for missing a target. A candidate model's reward (derived from its "
+        "validation metric) is reduced by weight * abs(cost / target - 1). With `limit: true`, only a cost above the "
+        "target is penalized",
     )
     limit: bool = Field(
         default=False,
-        description="if true, the targets are upper limits: cheaper models are not penalized, and the chosen model "
-        "exceeds none of them",
+        description="if true, the targets are upper limits: a model below a target is not penalized, and the chosen "
+        "model exceeds no target",
     )
 
     @property
@@ -55,8 +60,8 @@ class AutohasOptions(Section):
         gt=1,
         le=1e6,
         description="compute budget of a supernet (weight-sharing) search, as a multiple of the cost of training one "
-        "model. It includes scoring the candidates and retraining the best ones. Default: the search costs one "
-        "training or 8,000 steps, whichever is more, and the retraining of search.confirm is extra",
+        "model. The budget includes scoring the candidates and retraining the best ones. Default: the cost of training "
+        "one model or of 8,000 steps, whichever is more, plus the final retraining (search.confirm)",
     )
     updates: int = Field(
         default=100,
@@ -69,18 +74,19 @@ class AutohasOptions(Section):
         default=None,
         ge=2,
         le=10_000,
-        description="number of configurations that AutoHAS tries for each policy update. Default: one per worker, "
-        "but at least four",
+        description="number of configurations that AutoHAS tries before each update of its policy (the distribution "
+        "that it samples configurations from). Default: one per worker, but at least four",
     )
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
-        description="rule for how many workers to wait for. With `weights: supernet`, it applies to the gradients of "
-        "each training step. Otherwise, it applies to the candidates' scores in each policy update",
+        description="rule for how many workers to wait for. With `weights: supernet`, the rule sets how many gradients "
+        "each training step waits for. Otherwise, it sets how many candidates' scores AutoHAS waits for before it "
+        "updates its sampling distribution (the policy)",
     )
     late: bool = Field(
         default=True,
-        description="if true, a candidate's score that arrives too late for its policy update is used in the next "
-        "update",
+        description="if true, a candidate's score that arrives after AutoHAS has updated its sampling distribution "
+        "(the policy) is used in the next update",
     )
     steps: int = Field(
         default=20,
@@ -93,8 +99,9 @@ class AutohasOptions(Section):
         default=None,
         ge=1,
         le=1_000_000_000,
-        description="number of validation samples that candidates are scored on. A new subset is drawn for each "
-        "policy update. Default: the batch size (at least 32) for a supernet, otherwise 256",
+        description="number of validation samples that candidates are scored on. A new subset is drawn for each update "
+        "of the AutoHAS sampling distribution (the policy). Default: the batch size (at least 32) with `weights: "
+        "supernet`, and 256 otherwise",
     )
     values: int | None = Field(
         default=None,
@@ -108,16 +115,16 @@ class AutohasOptions(Section):
         description="the weights that each candidate starts from. `supernet` trains shared weights once, as `train` "
         "would, and scores candidates along the way. The other values train each candidate briefly: `fresh` from new "
         "weights, `kept` from one set of shared weights, and `young` from shared weights that are reset periodically. "
-        "`auto` picks `supernet` if a budget is set. It also does so if a supernet supports search.space and no "
-        "AutoHAS option other than `cost` is set. Otherwise, `auto` picks `kept` if only the architecture is "
-        "searched, and `fresh` if not",
+        "`auto` picks `supernet` if a budget is set (`trainings`, search.budget_steps or search.budget_gpu_s). `auto` "
+        "also picks `supernet` if a supernet supports search.space and all AutoHAS options except `cost` have their "
+        "defaults. Otherwise, `auto` picks `kept` if only the architecture is searched, and `fresh` if not",
     )
     renew: int = Field(
         default=5,
         ge=1,
         le=1_000_000_000,
-        description="number of policy updates between resets of the shared weights. It applies only with `weights: "
-        "young`",
+        description="with `weights: young`, how often the weights that candidates share are reset, counted in updates "
+        "of the AutoHAS sampling distribution (the policy)",
     )
     share_steps: int = Field(
         default=1,
@@ -135,8 +142,8 @@ class AutohasOptions(Section):
         default=None,
         ge=0,
         le=1_000_000_000,
-        description="number of warm-up iterations, which train the shared weights without updating the policy. "
-        "Default: a quarter of the `updates` option with `weights: kept`, and 0 otherwise",
+        description="number of warm-up iterations, which train the shared weights but leave the AutoHAS sampling "
+        "distribution (the policy) unchanged. Default: 0, or a quarter of the `updates` option if `weights` is `kept`",
     )
     cost: Cost | None = Field(
         default=None,
@@ -147,32 +154,43 @@ class AutohasOptions(Section):
         default=None,
         gt=0,
         le=1e6,
-        description="learning rate of the Adam optimizer that trains the AutoHAS policy. Default: 0.3, lowered "
-        "automatically for a supernet with many policy updates",
+        description="learning rate of the Adam optimizer that trains the AutoHAS policy (the distribution that "
+        "configurations are sampled from). Default: 0.3, lowered automatically in a supernet search with many policy "
+        "updates",
     )
     momentum: float = Field(
-        default=0.9, ge=0, lt=1, description="beta1 of the Adam optimizer that trains the AutoHAS policy"
+        default=0.9,
+        ge=0,
+        lt=1,
+        description="beta1 of the Adam optimizer that trains the AutoHAS policy (the distribution that configurations "
+        "are sampled from)",
     )
     baseline: Literal["leave_one_out", "average", "none"] = Field(
         default="leave_one_out",
-        description="baseline that is subtracted from each reward. `leave_one_out` is the mean reward of the other "
-        "candidates in the same update, `average` is a running average, and `none` subtracts nothing",
+        description="REINFORCE baseline that is subtracted from each candidate's reward (derived from its validation "
+        "metric). `leave_one_out` is the mean reward of the other candidates in the same update, `average` is a "
+        "running average, and `none` subtracts nothing",
     )
     entropy: float = Field(
-        default=0.0, ge=0, le=1e6, description="weight of the entropy bonus, which keeps the AutoHAS policy exploring"
+        default=0.0,
+        ge=0,
+        le=1e6,
+        description="weight of the entropy bonus, which keeps AutoHAS from settling on one configuration too early",
     )
     floor: float = Field(
         default=0.0,
         ge=0,
         lt=1,
-        description="share of the policy's probability that is spread evenly over all options, so that every option "
-        "can still be sampled. If it is 0, a supernet search still uses 0.3 for the architecture choices",
+        description="share of the sampling probability that AutoHAS spreads evenly over all values of a "
+        "hyperparameter, so that every value can still be sampled. With `floor: 0`, a supernet search still uses 0.3 "
+        "for the architecture choices",
     )
     confident: float = Field(
         default=0.9,
         gt=0,
         le=1,
-        description="the search stops early once the policy gives one configuration more than this probability",
+        description="the search stops early once AutoHAS's probability of sampling one particular configuration "
+        "exceeds this value",
     )
 
     def resolve_weights(self, decisions: Sequence[Category]) -> Literal["fresh", "young", "kept"]:

@@ -35,8 +35,8 @@ class Compress(ByMetric, VerbSection):
         default=0.01,
         ge=0,
         le=1e9,
-        description="how much worse the validation metric of the compressed model may be than that of the original. "
-        "For example, 0.01 allows losing one point of accuracy",
+        description="how much worse the validation metric may become through compression, as an absolute difference "
+        "from the original model. For example, 0.01 allows accuracy to fall from 0.90 to 0.89",
     )
     layers: list[Pattern] = Field(
         default=["*"], min_length=1, max_length=1000, description="name patterns of the parameters to compress"

@@ -131,7 +131,11 @@ class GaussianMechanism(Section):
 
     delta: float = Field(default=1e-5, gt=0, lt=1, description="delta of (epsilon, delta) differential privacy")
     noise_multiplier: float = Field(
-        default=1.0, ge=0, le=1e6, description="standard deviation of the noise, as a multiple of clip_norm"
+        default=1.0,
+        ge=0,
+        le=1e6,
+        description="standard deviation of the Gaussian noise added for differential privacy, as a multiple of "
+        "clip_norm",
     )
     epsilon: float | None = Field(
         default=None,
@@ -159,9 +163,8 @@ class SamplePrivacy(GaussianMechanism):
     clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="clipping norm for per-sample gradients")
     before: list[PriorSteps] = Field(
         default=[],
-        description="earlier differentially private training on the same samples, which counts toward the privacy "
-        "budget: the epsilon of differential privacy that training may spend. Default: read from the runs that "
-        "produced the model in federate.start",
+        description="earlier differentially private training on the same samples. The privacy that it spent counts "
+        "toward this run's budget, `epsilon`. Default: read from the runs that produced the model in federate.start",
     )
 
 
@@ -261,7 +264,8 @@ class Proxy(Section):
         default=200,
         ge=1,
         le=1_000_000_000,
-        description="maximum number of labeled samples that the server holds (the proxy set)",
+        description="maximum size of the proxy set, a small labeled dataset that the server holds for aggregating "
+        "client updates",
     )
     split: Literal["train", "validation", "test"] = Field(
         default="validation",
@@ -284,8 +288,8 @@ class EvaluateClients(Section):
     )
     split: Literal["validation", "test"] = Field(
         default="validation",
-        description="split of each real client (site) to evaluate. A simulated client holds out a tenth of its "
-        "training samples instead",
+        description="data split on which each real client (site) evaluates the model. A simulated client instead "
+        "evaluates on a held-out tenth of its training samples",
     )
 
 
@@ -312,8 +316,8 @@ class Federate(VerbSection):
         default=1.0,
         ge=1,
         le=10_000,
-        description="factor by which a round samples more clients than it needs. The round uses the clients that "
-        "answer first. For example, 1.3 samples 30% more",
+        description="factor by which a round samples more clients than it needs. For example, 1.3 samples 30% more "
+        "clients than federate.clients_per_round. The round uses the clients that answer first",
     )
     prefetch: int = Field(
         default=1,

@@ -25,7 +25,10 @@ def find_central_option(spec: Spec) -> tuple[Keys, str] | None:
     if train.compression is not None:
         return ("train", "compression"), "an all-reduce cannot sum compressed gradients"
     if train.overlap:
-        return ("train", "overlap"), "overlapped updates are applied by one central process, not by an all-reduce"
+        return (
+            "train",
+            "overlap",
+        ), "with train.overlap, one central process applies the updates, so no all-reduce is used"
     if gpu % 1 and train.max_worker_count > 1:
         return ("resources", "per_worker", "gpu"), "NCCL cannot connect workers that share a GPU"
     return None
@@ -51,7 +54,7 @@ def choose_exchange(spec: Spec) -> Choice:
     if option := find_central_option(spec.as_started):
         return Choice("central", f"{format_keys(option[0])} needs it")
     if spec.train.exchange_dtype != "int32":
-        return Choice("collective", "train.exchange_dtype applies only to an all-reduce")
+        return Choice("collective", "train.exchange_dtype is set, and that setting needs an all-reduce")
     if spec.started_on_gpus:
         return Choice("collective", "the workers have GPUs")
     if spec.train.max_worker_count == 1 and spec.train.trainer is None:

@@ -25,7 +25,9 @@ class SourceFile(Section):
         min_length=1,
         description="path of a .safetensors file, or of a folder with safetensors shards and their index file",
     )
-    name: str = Field(default="", description="name under which this model is shown. Default: its path")
+    name: str = Field(
+        default="", description="name under which this model is shown in the results. Default: the model's path"
+    )
     model: dict[str, JsonValue] | None = Field(
         default=None,
         description="arguments of Task.model that this model was built with. Default: the arguments stored in the "

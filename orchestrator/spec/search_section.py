@@ -38,8 +38,8 @@ class Confirm(Section):
         default=2,
         ge=2,
         le=10_000,
-        description="number of random seeds that each configuration is retrained with. All configurations use the "
-        "same seeds",
+        description="number of random seeds with which each of the best configurations is retrained after the search. "
+        "All configurations use the same seeds",
     )
 
 
@@ -69,10 +69,13 @@ class TrialResources(Section):
     """The part of a worker's resources that one trial takes."""
 
     cpu: Annotated[float, Field(gt=0, le=10_000)] | str = Field(
-        default=1.0, description="CPU cores: a number, or an expression over the hyperparameters, such as n_jobs"
+        default=1.0,
+        description="CPU cores for each trial: a number, or an expression over the hyperparameters, such as n_jobs",
     )
     gpu: Annotated[float, Field(ge=0, le=1024)] | str = Field(
-        default=0.0, description="GPUs: a fraction or an integer, or an expression, such as 1 + (width > 512)"
+        default=0.0,
+        description="GPUs for each trial: a fraction, an integer, or an expression over the hyperparameters, such as 1 "
+        "+ (width > 512)",
     )
 
 
@@ -82,16 +85,16 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     objective: str | None = Field(
         default=None,
         min_length=1,
-        description="function to search instead of a task, written as package.module:function. It takes a "
-        "configuration and returns metrics",
+        description="function whose hyperparameters are searched, as an alternative to a Task class. Write it as "
+        "package.module:function. The function takes a configuration and returns metrics",
     )
     command: list[str] | None = Field(
         default=None,
         min_length=1,
         max_length=10_000,
-        description="program and arguments to search instead of a task. Each {NAME} is replaced by the value of that "
-        "hyperparameter. The other hyperparameters are appended as --NAME=VALUE. The program must print its metrics "
-        'in a line such as RIPIENO_METRICS {"loss": 0.5}',
+        description="program to run for each trial, with its arguments, as an alternative to a Task class. Each {NAME} "
+        "in the arguments is replaced by the value of that hyperparameter. The other hyperparameters are appended as "
+        '--NAME=VALUE. The program must print its metrics in a line such as RIPIENO_METRICS {"loss": 0.5}',
     )
     workers: Workers = Field(description="number of processes, each training one trial at a time")
     space: dict[str, JsonValue] = Field(
@@ -115,14 +118,15 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         default=27,
         ge=1,
         le=100_000,
-        description="maximum number of trials. With `method: pbt`, it is the population size",
+        description="maximum number of trials. With `method: pbt` (population-based training), it is the population "
+        "size",
     )
     epochs: float = Field(
         default=1.0,
         gt=0,
         le=1e6,
-        description="maximum epochs per trial. When a function or command is searched, it is the last step that a "
-        "trial may report, and by default there is no limit",
+        description="maximum epochs per trial. If trials run your own function or command, this key is the highest "
+        "step number that a trial may report, with no limit by default",
     )
     budget_s: float | None = Field(
         default=None,
@@ -234,8 +238,8 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     )
     trial_resources: TrialResources | None = Field(
         default=None,
-        description="resources of each trial of a function or command. A worker then runs as many trials at once as "
-        "fit into resources.per_worker. Default: a trial has its whole worker",
+        description="CPU cores and GPUs for each trial, if trials run your own function or command. A worker then runs "
+        "as many trials at once as fit into resources.per_worker. Default: a trial has its whole worker",
     )
 
     @model_validator(mode="before")

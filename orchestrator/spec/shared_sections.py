@@ -150,8 +150,8 @@ class ParameterGroup(Section):
     match: str = Field(min_length=1, description="pattern of parameter names, such as '*.bias' or 'head.*'")
     name: str | None = Field(
         default=None,
-        description="name of a separate optimizer for this parameter group. It inherits no options from the main "
-        "optimizer, so set its lr too. Default: the main optimizer",
+        description="name of a separate optimizer for this parameter group. The separate optimizer inherits no options "
+        "from the main one, so set lr in this group too. Default: the main optimizer",
     )
 
 
@@ -214,8 +214,8 @@ class PerWorker(Section):
         default=0.0,
         ge=0,
         le=1e6,
-        description="GB of host memory to reserve. A worker is placed only on a node with that much unreserved "
-        "memory, but can use more",
+        description="GB of host memory to reserve. A worker is placed only on a node with that much unreserved memory. "
+        "The amount does not limit what the worker can use",
     )
     gpu_type: str | None = Field(
         default=None, description="required GPU model, by its name in Ray, such as H100 or A10G. Default: any GPU"
@@ -308,7 +308,7 @@ class Times(Section):
         ge=0.1,
         le=1e6,
         description="seconds between a worker's heartbeats, which are used to detect frozen or disconnected workers. "
-        "Raise it if healthy workers on a busy host are reported as lost",
+        "Raise this value if healthy workers on a busy host are reported as lost",
     )
     patience_s: float = Field(
         default=300.0,
@@ -357,7 +357,9 @@ class Inject(Section):
 
     slow: Slow | None = Field(default=None, description="a deliberately slow worker")
     delay: Delay | None = Field(
-        default=None, description="a random delay added to everything that a worker computes, such as each gradient"
+        default=None,
+        description="simulated stragglers: a random delay added to everything that a worker computes, such as each "
+        "gradient",
     )
 
 

@@ -102,8 +102,8 @@ class Stage(OneVerb):
     previous: Literal["start", "input", "both"] = Field(
         default="start",
         description="how this stage uses the previous stage's model. With `start`, the stage starts from that model's "
-        "weights. With `input`, the stage starts from new weights, and the task reads the previous model and its "
-        "predictions as Task.previous",
+        "weights. With `input`, the stage starts from new weights, and your Task class can read the previous model and "
+        "its predictions from Task.previous",
     )
 
 
@@ -132,7 +132,7 @@ class Spec(OneVerb):
     compress: Compress | None = COMPRESS
     predict: Predict | None = PREDICT
     command: Command | None = Field(
-        default=None, description="a program to run as it is, such as an existing training script"
+        default=None, description="an external program to run without changes, such as an existing training script"
     )
     then: list[Stage] = Field(
         default=[],
@@ -143,7 +143,8 @@ class Spec(OneVerb):
     previous: str | None = Field(
         default=None,
         pattern="^run:.",
-        description="an earlier run, written as run:RUN, whose model and predictions the task reads as Task.previous",
+        description="an earlier run, written as run:RUN, whose model and predictions your Task class can read from "
+        "Task.previous",
     )
     serve: Serve | None = Field(
         default=None,
@@ -164,7 +165,10 @@ class Spec(OneVerb):
         "evaluations, after checkpoints and at the end of the run. A callback can stop the run",
     )
     state: str = Field(
-        default="./runs", min_length=1, description="folder that stores runs: journals, snapshots and models"
+        default="./runs",
+        min_length=1,
+        description="folder that stores each run's journal (event log), snapshots (saved states to resume from) and "
+        "model",
     )
     storage: str | None = Field(
         default=None,
@@ -189,7 +193,7 @@ class Spec(OneVerb):
     deterministic: Literal["strict", "warn", "off"] = Field(
         default="strict",
         description="what to do about nondeterministic torch operations. `strict` raises an error, `warn` logs a "
-        "warning, and `off` allows them. Only with `strict` does `ripieno replay` also compare the weights",
+        "warning, and `off` allows them. `ripieno replay` can verify the run's weights only with `strict`",
     )
     evaluation_batch_size: int = Field(default=250, ge=1, le=1000, description="batch size for evaluation")
     evaluation_precision: Literal["float32", "bfloat16", "float16"] = Field(

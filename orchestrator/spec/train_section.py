@@ -91,8 +91,8 @@ class EarlyStopping(Best):
         default=0.0,
         ge=0,
         le=1e30,
-        description="amount by which the metric must beat its value at the last improvement to count as a new "
-        "improvement",
+        description="minimum change of the validation metric that counts as an improvement for early stopping. The "
+        "change is measured from the metric's value at the last improvement",
     )
 
 
@@ -112,7 +112,10 @@ class Plateau(ByMetric):
         default=1e-4, ge=0, le=1e30, description="minimum relative change of the metric that counts as an improvement"
     )
     cooldown: int = Field(
-        default=0, ge=0, le=1_000_000_000, description="evaluations to ignore after the learning rate was reduced"
+        default=0,
+        ge=0,
+        le=1_000_000_000,
+        description="number of evaluations after a learning rate reduction that do not count toward `patience`",
     )
     min_lr: float = Field(default=0.0, ge=0, le=1e6, description="lower bound of the learning rate")
 
@@ -127,7 +130,9 @@ class Checkpoints(Section):
     )
     keep: int = Field(default=3, ge=1, le=100_000, description="number of periodic checkpoints to keep")
     best: Best | None = Field(
-        default=None, description="if set, the checkpoint with the best value of this validation metric is saved too"
+        default=None,
+        description="if set, the checkpoint with the best value of this validation metric is saved, in addition to any "
+        "periodic checkpoints",
     )
 
 
@@ -162,8 +167,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
     late: Literal["drop", "interrupt"] = Field(
         default="drop",
-        description="what to do with a gradient that is too late for its optimizer step. `drop` lets it finish and "
-        "discards it. `interrupt` stops it at the next micro-batch",
+        description="what to do with a gradient that is too late for its optimizer step. `drop` lets the worker finish "
+        "and discards the gradient. `interrupt` stops the computation at the next micro-batch",
     )
     learning_rate_schedule: Schedule | None = Field(
         default=None, description="learning rate schedule. Default: constant"
@@ -175,9 +180,9 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
     learning_rate_rule: Literal["constant", "proportional", "knee"] = Field(
         default="constant",
-        description="how the learning rate depends on k, the number of gradients averaged in a step. `constant` "
-        "ignores k. `proportional` multiplies the rate by k / workers. `knee` multiplies it by (k / workers)^p, "
-        "where p is fitted by learning rate range tests before training",
+        description="how the learning rate changes when a step averages gradients from only a fraction of the workers. "
+        "`constant` leaves the rate unchanged. `proportional` multiplies the rate by that fraction. `knee` multiplies "
+        "the rate by a power of that fraction, and fits the exponent with learning rate range tests before training",
     )
     local_steps: int = Field(
         default=1,
@@ -188,8 +193,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
     outer_optimizer: Optimizer | None = Field(
         default=None,
-        description="optimizer that applies the workers' averaged weight change after their local steps. Default: "
-        "SGD with Nesterov momentum 0.9 and lr 0.7, or lr 0.5 with train.overlap. With one worker, one local step or "
+        description="optimizer that applies the workers' averaged weight change after their local steps. Default: SGD "
+        "with Nesterov momentum 0.9 and lr 0.7 (lr 0.5 if train.overlap is true). With one worker, one local step or "
         "top_k compression, the default is plain SGD with lr 1",
     )
     overlap: bool = Field(

@@ -30,7 +30,7 @@ class Asha(Brackets):
                 gt=0,
                 le=1e6,
                 description="epochs that trials train before they are first compared. Default: search.epochs / eta², "
-                "which gives three levels of training length (rungs)",
+                "where `eta` is the reduction factor. That default gives three training lengths (rungs)",
             ),
         ] = None,
         propose: Propose = "evenly",

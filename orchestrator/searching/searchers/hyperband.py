@@ -32,8 +32,9 @@ class Hyperband(Brackets):
             Meta(
                 ge=2,
                 le=20,
-                description="number of Hyperband brackets (runs of successive halving). The first bracket stops "
-                "trials as early as epoch search.epochs / eta^(brackets - 1), and the last bracket stops none early",
+                description="number of Hyperband brackets (runs of successive halving). The first bracket can stop "
+                "trials at epoch search.epochs / eta^(brackets - 1), where `eta` is the reduction factor. The last "
+                "bracket trains every trial for all of search.epochs",
             ),
         ] = 3,
         propose: Propose = "evenly",

@@ -93,7 +93,8 @@ class Pbt:
             Meta(
                 ge=0,
                 le=1,
-                description="probability that a copied hyperparameter is resampled instead of being changed slightly",
+                description="probability that a hyperparameter copied from a better trial is resampled from "
+                "search.space instead of being changed slightly",
             ),
         ] = 0.25,
         explore: Annotated[

@@ -73,7 +73,7 @@ def validate_trial_trainer(spec: Spec, search: Search) -> Iterator[Violation]:
     yield from _validate_step_options("search", search, name)
     if search.autohas is not None:
         why = (
-            f"is {name}, but autohas trains each candidate in one process. Remove search.trainer, or set "
+            f"is {name}, but the autohas method trains each candidate in one process. Remove search.trainer, or set "
             "search.method to asha."
         )
         yield reject(where, why, ("search", "method"))
