@@ -112,7 +112,7 @@ def test_a_single_process_worker_gets_the_resources_of_one_host() -> None:
         ),
         (
             on_hosts(2, placement="strict_pack", cpu=2),
-            "resources.per_worker.hosts … 2 … strict_pack … placement: pack",
+            "resources.per_worker.hosts … 2 … strict_pack … resources.placement to pack",
         ),
     ],
 )
