@@ -194,9 +194,9 @@ class DecisionMismatch(BadInput):
     def __str__(self) -> str:
         return (
             f"the run was written by {self.stored_version}, but the installed version is {self.current_version}, "
-            f"which would assign different work to the workers from journal entry {self.batch:,} on. The run was not "
-            "modified. To resume or inspect it, install the version that wrote it. Otherwise start a new run from its "
-            "last checkpoint or model."
+            f"which does not reproduce the run's recorded history (from journal entry {self.batch:,} on). The run was "
+            "not modified. To resume or inspect it, install the version that wrote it. Otherwise start a new run "
+            "from its last checkpoint or model."
         )
 
 

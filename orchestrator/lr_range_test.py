@@ -96,13 +96,16 @@ def range_test(
         RunFailed: Training failed, or the loss never decreased.
     """
     if spec.searches_objective:
-        raise RangeTestUnsupported("a range test needs a Task, but this spec searches a function or command.")
+        raise RangeTestUnsupported(
+            "a learning rate range test needs a Task, but this spec searches a function or command."
+        )
     if spec.search is not None:
         spec = _build_trial_spec(spec, spec.search)
     if spec.train is None or spec.then:
         kind = "a chain" if spec.then else spec.verb
         raise RangeTestUnsupported(
-            f"a range test needs a `train` or `search` spec with no further stages (`then`), but this spec is {kind}."
+            "a learning rate range test needs a `train` or `search` spec with no further stages (`then`), but this "
+            f"spec is {kind}."
         )
     with TemporaryDirectory(prefix="range-test-") as folder:
         measured = CurveRecorder(stop, on_progress)

@@ -54,7 +54,9 @@ def load_site(folder: Path) -> Identity:
     sites = parse_site_uris(_get_alt_names(pair.certificate).get_values_for_type(x509.UniformResourceIdentifier))
     if len(sites) != 1:
         raise CertificateInvalid(
-            str(folder / CERTIFICATE_FILE), f"is not a site certificate (no {SITE}… name); use a site-NAME folder"
+            str(folder / CERTIFICATE_FILE),
+            f"is not a site certificate (no {SITE}… name); use one of the site-NAME folders that `ripieno certs "
+            "init` created",
         )
     return Identity(sites[0], folder, pair.certificate.not_valid_after_utc)
 
@@ -68,7 +70,10 @@ def load_server(folder: Path, host: str) -> Identity:
     pair = _load_verified(folder)
     names = get_certificate_hosts(pair.certificate)
     if not names:
-        raise CertificateInvalid(str(folder / CERTIFICATE_FILE), "is not a server certificate; use the 'server' folder")
+        raise CertificateInvalid(
+            str(folder / CERTIFICATE_FILE),
+            "is not a server certificate; use the 'server' folder that `ripieno certs init` created",
+        )
     if host not in ("", "0.0.0.0", "::") and make_general_name(host) not in names:
         raise CertificateInvalid(
             str(folder / CERTIFICATE_FILE),
@@ -95,7 +100,9 @@ def read_pair(certificate_file: Path, key_file: Path) -> KeyPair:
         raise CertificateInvalid(str(key_file), f"is not an unencrypted PEM private key ({error})") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
         raise CertificateInvalid(
-            str(key_file), f"does not match {certificate_file.name} in the same folder; copy both files again"
+            str(key_file),
+            f"does not match {certificate_file.name} in the same folder; copy the key and the certificate again "
+            "from the folder that `ripieno certs init` created",
         )
     return KeyPair(key, certificate)
 

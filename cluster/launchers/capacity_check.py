@@ -59,14 +59,14 @@ def require_capacity(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceR
                 raise CannotFit(
                     f"{sum(other.gpu == need.gpu for other in needs)} workers of {need.gpu:g} GPUs each",
                     f"{where} has {ResourceRequest(0, capacity.gpu)}, and only {UNITS // gpu} of these workers can "
-                    "share a GPU, because a fraction cannot span GPUs",
+                    "share a GPU, because each worker must fit on a single GPU",
                 )
             if len(needs) == 1:
                 raise CannotFit(f"{need} on one node", f"no node of {where} has that many resources")
             raise CannotFit(
                 f"{len(needs)} processes of up to {need} each",
-                f"the nodes of {where} do not have enough resources for these processes, because a process cannot "
-                "span nodes",
+                f"the nodes of {where} do not have enough resources for these processes, because each process must "
+                "get all its resources from a single node",
             )
 
 

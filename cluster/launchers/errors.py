@@ -73,8 +73,9 @@ class EngineUnreachable(ClusterError):
     def __str__(self) -> str:
         node, address, problem = self.args
         return (
-            f"the node {node} cannot connect to the run's engine at {address}: {problem}. Allow TCP connections from "
-            "the nodes to any port of the engine's machine, or start the run on the cluster with `ray job submit`."
+            f"the node {node} cannot connect to the run's engine (its main process) at {address}: {problem}. Allow "
+            "TCP connections from the nodes to any port of the engine's machine, or start the run on the cluster "
+            "with `ray job submit`."
         )
 
 

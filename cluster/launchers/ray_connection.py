@@ -59,12 +59,16 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
     if ray.is_initialized():
         if environment.image and ray.get_runtime_context().runtime_env.get("image_uri") != environment.image:
             raise ImageUnusable(
-                environment.image, "this process connected to Ray without the image; call ray.shutdown() first"
+                environment.image,
+                "this program is already connected to Ray without that image; call ray.shutdown() before "
+                "starting the run",
             )
         yield
         return
     if private and environment.image:
-        raise ImageUnusable(environment.image, "Ripieno's private Ray instance cannot start containers")
+        raise ImageUnusable(
+            environment.image, "the local Ray instance that Ripieno starts by default cannot run containers"
+        )
     before = signal.getsignal(signal.SIGTERM)
     logging.getLogger("ray._private.worker").addFilter(_filter_sigterm_warning)
     reload_ray_settings()

@@ -63,5 +63,8 @@ class RayJobs:
         except ClusterError as error:
             raise OSError(str(error)) from error
         if not address:
-            raise OSError(f"the Ray cluster at {self._address} has no dashboard, which the Ray Jobs API requires")
+            raise OSError(
+                f"the Ray cluster at {self._address} has no dashboard, which the Ray Jobs API requires; start the "
+                "head node with --include-dashboard=true"
+            )
         return f"http://{address}"

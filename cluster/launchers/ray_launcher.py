@@ -411,7 +411,10 @@ class RayLauncher:
         if others and now_s - self._starved_since_s >= PREEMPT_AFTER_S:
             self._starved_since_s = now_s
             self._relocate(
-                others[-1], "was preempted to free resources for a process that the run cannot do without", watcher
+                others[-1],
+                "was preempted so that another process of this run, such as a required worker, can use its "
+                "resources; no action is needed",
+                watcher,
             )
 
     def _is_preemptible(self, launch: Launch) -> bool:

@@ -45,7 +45,7 @@ class Sites:
         if hello.worker != site:
             return f"the certificate is for site {site!r}, but the worker is named {hello.worker!r}"
         if site not in self.names:
-            return f"site {site!r} is not in this run's list of sites"
+            return f"site {site!r} is not in this run's list of sites (serve.sites in the spec)"
         if hello.role != self.role:
             return f"a site must have role {self.role!r}, got {hello.role!r}"
         if hello.slots != 1:

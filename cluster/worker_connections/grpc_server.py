@@ -276,14 +276,17 @@ class SessionServer:
         if self._closing:
             return "the engine has shut down"
         if hello.protocol != PROTOCOL:
-            return f"the worker uses protocol version {hello.protocol}, but the engine uses {PROTOCOL}"
+            return (
+                f"the worker uses protocol version {hello.protocol}, but the run's main process uses {PROTOCOL}; "
+                "install the same Ripieno version on both machines"
+            )
         if site and self._sites is not None:
             if reason := self._sites.explain_rejection(site, hello):
                 return reason
         elif hello.run != self._endpoint.run:
             return f"the worker belongs to run {hello.run!r}, but this is run {self._endpoint.run!r}"
         elif not hmac.compare_digest(hello.secret.encode(), self._secret.encode()):
-            return "the worker's secret does not match this run"
+            return "the worker's secret (its authentication token) is not the one that this run issued"
         if hello.slots < 1:
             return "the worker offers 0 slots"
         known = self._peers.get(hello.worker)

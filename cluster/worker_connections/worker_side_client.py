@@ -55,7 +55,10 @@ class EngineGone(Exception):
         self.worker, self.tried_s, self.last = worker, tried_s, last
 
     def __str__(self) -> str:
-        return f"worker {self.worker} could not reach the engine for {self.tried_s:g} s and is exiting: {self.last}"
+        return (
+            f"worker {self.worker} could not reach the engine (the run's main process) for {self.tried_s:g} s and is "
+            f"exiting: {self.last}"
+        )
 
 
 class WorkerSession:
@@ -262,7 +265,9 @@ class WorkerSession:
             if self._hello.last_epoch != before:
                 pauses_s, lost_s = iter(BACKOFF_S), monotonic()
                 if not self._closing.is_set():
-                    self._report(f"lost the connection to the engine ({last}); retrying for {self._patience_s:g} s")
+                    self._report(
+                        f"lost the connection to the run's main process ({last}); retrying for {self._patience_s:g} s"
+                    )
             pause_s = next(pauses_s, BACKOFF_S[-1])
             if monotonic() + pause_s - lost_s > self._patience_s:
                 self._end(EngineGone(self.worker, self._patience_s, last))

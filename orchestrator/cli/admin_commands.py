@@ -27,7 +27,8 @@ POLL_S = 1.0
 def usage(
     days: Annotated[float, typer.Option(metavar="N", help="Report the usage of the last N days.")] = 30.0,
     by: Annotated[
-        Literal["user", "project"] | None, typer.Option(help="Sum by user or by project. Default: a row for each pair.")
+        Literal["user", "project"] | None,
+        typer.Option(help="Sum the usage by user or by project. Default: one row per combination of user and project."),
     ] = None,
     state: State = RUNS,
     json: Json = False,
@@ -116,7 +117,7 @@ def policy(
         place = f"{file}:{error.line}" if error.line else f"{file}:"
         raise Refused(f"{place} {error.problem}. The policy was not changed.") from None
     _connect(state).set_policy(document.data)
-    print(f"the policy in {file} is now in effect")
+    print(f"the quotas and limits in {file} are now in effect")
 
 
 def hold(reason: Reason = "", state: State = RUNS) -> None:

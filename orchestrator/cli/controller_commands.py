@@ -31,8 +31,8 @@ PolicyName = Annotated[
     typer.Option(
         metavar="NAME",
         help="Scheduling policy. `goodput` gives spare resources to the runs that speed up most. `las` (least "
-        "attained service) favors the runs that have used the least so far. `fifo` keeps the order of submission. "
-        "`backfill` lets later runs start early if they delay no other run.",
+        "attained service) favors the runs that have used the least compute time so far. `fifo` keeps the order "
+        "of submission. `backfill` lets later runs start early if they delay no other run.",
     ),
 ]
 Shares = Annotated[
@@ -122,9 +122,13 @@ def controller(
 
     require_policy(policy)
     limits = Limits(
-        _parse_named_numbers(share or (), float, "the weight of a share must be a positive number, such as ann=3"),
-        _parse_named_numbers(quota or (), int, "a quota must be a positive integer, such as ann=4"),
-        _parse_named_numbers(hours or (), float, "hours must be a positive number, such as ann=100"),
+        _parse_named_numbers(
+            share or (), float, "--share takes a user or project and a positive number, such as ann=3"
+        ),
+        _parse_named_numbers(quota or (), int, "--quota takes a user or project and a positive integer, such as ann=4"),
+        _parse_named_numbers(
+            hours or (), float, "--hours takes a user or project and a positive number, such as ann=100"
+        ),
     )
     address, metrics_address = str(parse_address(listen)), None if metrics is None else parse_address(metrics)
     if engines_on_ray and (local or address.startswith(LOOPBACK)):

@@ -23,8 +23,9 @@ MALLOC_OPTIONS = {-1: 1 << 28, -3: 1 << 25}
 
 METHOD_HELP = (
     "The name of a merge method, such as uniform, slerp, task_arithmetic, ties, dare, della or sce. A mergekit YAML "
-    "file is accepted too. `residual` stores one MODEL as its difference from --base. `signature` extracts the "
-    "robustness that MODEL gained over --base, as a patch to add to other models."
+    "file is accepted too. `residual` stores one MODEL as its difference from --base. `signature` takes a MODEL that "
+    "was fine-tuned from --base on corrupted data, and saves a patch that makes other models more robust to that "
+    "corruption."
 )
 
 
@@ -56,7 +57,8 @@ def merge(
         bool,
         typer.Option(
             "--keep-heads",
-            help="Copy from the first MODEL any tensor that the models do not all share, such as a classifier head.",
+            help="If a tensor, such as a classifier head, is missing from some models or differs in shape, copy it "
+            "from the first MODEL.",
         ),
     ] = False,
     allow_unrelated: Annotated[

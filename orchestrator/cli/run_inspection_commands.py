@@ -202,7 +202,7 @@ def _print_queue(queued: Sequence[Submitted], *, limited: bool, followed: bool) 
     is_cut = limited and sum(run.status not in FINISHED_STATUSES for run in queued) == limit
     note = (
         [
-            f"only {limit} of the controller's runs are shown, beginning with started runs and your own; use --all to "
+            f"only {limit} of the controller's runs are shown (started runs and your own runs first); use --all to "
             "list the rest"
         ]
         if is_cut

@@ -296,7 +296,10 @@ def _format_time_saved(saved: TimeSaved) -> str:
         source += f", {saved.unfinished} with an unfinished gradient"
     actual, full = format_duration(saved.actual_s), format_duration(saved.same_data_s)
     if same_data < 0.005:  # would be shown as 0%
-        return f"none: gradients took {actual}, vs. {prefix}{full} if every round had waited for all workers; {source}"
+        return (
+            f"none: computing the gradients took {actual}, vs. {prefix}{full} if every round had waited for all "
+            f"workers; {source}"
+        )
     return (
         f"{prefix}{same_data:.0%} vs. waiting for all workers ({actual} instead of {full} for the same data; "
         f"{same_rounds:.0%} for the same number of rounds); {source}"
@@ -326,7 +329,7 @@ def _list_fault_rows(faults: Faults) -> Iterator[tuple[str, str]]:
     for name, failovers_s, until in (
         ("worker", faults.worker_s, "until a replacement worker took part in a round"),
         ("aggregator", faults.aggregator_s, "until the next step"),
-        ("engine", faults.engine_s, "from the crash to the first new round"),
+        ("engine", faults.engine_s, "from the crash of the run's main process to the next round"),
     ):
         if failovers_s:
             longest = f" median, {format_seconds(max(failovers_s))} max" if len(failovers_s) > 1 else ""

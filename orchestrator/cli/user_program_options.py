@@ -86,7 +86,9 @@ def make_command_overrides(
             )
         return []
     if spec is not None and nodes is None and (gpus, cpus) != (None, None):
-        raise typer.BadParameter("with a SPEC, --gpus and --cpus need --nodes, because they are totals of all nodes.")
+        raise typer.BadParameter(
+            "with a SPEC, --gpus and --cpus need --nodes, because they give the total over all nodes. Add --nodes N."
+        )
     node_gpus = None if gpus is None else gpus / (nodes or 1)
     if node_gpus is not None and node_gpus % 1 and (gpus or 0) >= 1:
         raise typer.BadParameter(f"--gpus {gpus:g} cannot be split into whole GPUs for --nodes {nodes or 1}.")

@@ -88,7 +88,10 @@ def apply_guarantees(entries: Sequence[Entry], limits: Limits) -> tuple[list[Ent
             eligible[entry.run] = structs.replace(entry, preemptible=True)
         else:
             del eligible[entry.run]
-            why = f"needs {size} non-preemptible {kind}s, but the guarantee of {entry.account} is {guarantee} at a time"
+            why = (
+                f"needs {size} non-preemptible {kind}s, but {entry.account} may hold only {guarantee} of those at a "
+                f"time (guaranteed_{kind.lower()}s)"
+            )
             if why != entry.why:
                 reasons[entry.run] = why
     return [*eligible.values()], reasons

@@ -44,7 +44,10 @@ class AdmissionRules:
         """Return the request as it is counted here. Raises Refused if the run is not allowed or could never start."""
         module = task.partition(":")[0]
         if self.tasks and not task:
-            raise Refused(f"this controller allows only runs with a task from: {', '.join(self.tasks)}")
+            raise Refused(
+                "this run has no `task`, but this controller allows only runs with a task from: "
+                f"{', '.join(self.tasks)}"
+            )
         if self.tasks and not any(f"{module}.".startswith(f"{allowed}.") for allowed in self.tasks):
             raise Refused(f"tasks from {module} are not allowed on this controller; allowed: {', '.join(self.tasks)}")
         max_capacity = get_max_capacity(self.capacity, self.grows_to)

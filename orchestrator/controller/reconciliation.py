@@ -277,8 +277,10 @@ class Controller:
         last_output = f"last output: {last_error}"
         if deaths > entry.retries:
             times = "once" if deaths == 1 else f"{deaths} times"
-            return self._set_status(entry, now_s, Status.FAILED, why=f"the engine died {times}; {last_output}")
-        why = f"the engine died and will be restarted; {last_output}"
+            return self._set_status(
+                entry, now_s, Status.FAILED, why=f"the run's main process died {times}; {last_output}"
+            )
+        why = f"the run's main process died and will be restarted; {last_output}"
         return self._set_status(entry, now_s, Status.WAITING, deaths=deaths, why=why)
 
     def _decide(self, part: str, pool_entries: Sequence[Entry], free: FreeCapacity, now_s: float) -> PoolDecision:
@@ -419,7 +421,7 @@ class Controller:
     def _kill(self, entry: Entry) -> Entry:
         """Kill an engine that did not stop in time. The run holds its resources until the engine is gone."""
         self._engines.kill(entry)
-        why = f"the engine did not stop within {STOP_GRACE_S / 60:g} minutes and is being killed"
+        why = f"the run's main process did not stop within {STOP_GRACE_S / 60:g} minutes and is being killed"
         if entry.why == why:
             return entry
         _log.warning("run_killed", run=entry.run, why=why)

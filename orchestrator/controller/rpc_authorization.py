@@ -114,8 +114,8 @@ def require_role(
                     raise _RateExceeded
                 if caller.role < minimum:
                     raise Refused(
-                        f"permission denied: {user} has role {caller.role.name.lower()}, "
-                        f"but this call needs {minimum.name.lower()}"
+                        f"permission denied: {user} has role {caller.role.name.lower()}, but this call needs "
+                        f"{minimum.name.lower()}; ask an operator for an access file with that role"
                     )
                 response = method(self, request, caller)
             except _RateExceeded:

@@ -46,10 +46,12 @@ def require_free_name(run: str, spec: Spec, queue: Queue) -> None:
         and (chain := queue.find(stage["chain"]))
         and chain.spec.get("then")
     ):
-        raise Refused(f"the run name {run!r} is reserved for a stage of the chain {chain.run}; choose another name")
+        raise Refused(
+            f"the run name {run!r} is reserved for a stage of the multi-stage run {chain.run}; choose another name"
+        )
     for name in list_stage_names(spec, run) if spec.then else ():
         if queue.find(name) is not None:
-            raise Refused(f"a stage of {run} would be named like the existing run {name}; choose another name")
+            raise Refused(f"a stage of {run} would get the same name as the existing run {name}; choose another name")
 
 
 def require_shared_storage(spec: Spec) -> None:
@@ -91,7 +93,10 @@ def resolve_references(value: Any, queue: Queue, user: str, run: str, key: str =
         return value
     verb = "search" if found["kind"] == "search:" else RUN_KEYS.get(key, "")
     if not (previous := _find_previous(queue, user, run, verb)):
-        raise Refused(f"{key}: {value} means an earlier run of {user}, but there is none; give a run's name")
+        raise Refused(
+            f"{key}: {value} refers to an earlier run of {user}, but there is none; give a run's name instead of "
+            f"`{LAST}`"
+        )
     return f"{found['kind'] or ''}{previous}{found['top'] or ''}"
 
 

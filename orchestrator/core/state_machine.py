@@ -31,7 +31,10 @@ from ripieno.orchestrator.core.work_placement import Attempt
 from ripieno.orchestrator.core.worker_membership import check_missing_workers, join, leave
 from ripieno.orchestrator.core.worker_result_handling import fail_unplaceable, handle_result
 
-STALLED = "the run is stalled: it is unfinished, but no work is running and its algorithm requests no more"
+STALLED = (
+    "the run is stalled: it has not finished, but all workers are idle and the run's algorithm has no more work for "
+    "them"
+)
 DIGITS = 16  # hex digits of the decision hash
 # more requests per event batch mean a bug: the strategy keeps requesting work that cannot be placed
 MAX_ASKS_PER_BATCH = 1000

@@ -34,8 +34,8 @@ def read_secrets(names: Sequence[str], spec: str | bytes, values: Mapping[str, s
         if any(value in text for text in _list_values(json.loads(spec))):
             raise SecretInvalid(
                 name,
-                "has a value that the spec contains too. Specs are stored in plain text, so remove the secret value "
-                "from the spec.",
+                "has a value that also appears in the spec. Specs are stored in plain text, so remove the secret "
+                "value from the spec.",
             )
     return {name: values[name] for name in names}
 

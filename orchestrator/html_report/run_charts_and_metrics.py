@@ -120,7 +120,8 @@ def chart_entropy(history: History) -> Iterator[Chart]:
         for place, (name, curve) in enumerate(curves.items())
     ]:
         caption = (
-            "entropy of the search policy for each hyperparameter; 0 means that the policy always picks the same value"
+            "entropy of the distribution from which the search samples each hyperparameter; 0 means that the search "
+            "always picks the same value"
         )
         yield Chart("policy entropy", caption, data, TIME, "nats", y_range=(0, None))
 
@@ -147,7 +148,7 @@ def chart_workers(history: History) -> Iterator[Chart]:
     cells = ceil((history.elapsed_s - started_s) / timeline.cell_s)
     x = [round(started_s + (cell + 0.5) * timeline.cell_s, 3) for cell in range(cells)]
     z = [_compute_states(history, name, started_s, cells) for name in names]
-    caption = "what each worker spent most of its time on, from the first round on"
+    caption = "each worker's main activity in each time interval, starting with the first round"
     if len(names) < len(history.connected):
         caption += f"; showing the {len(names)} of {len(history.connected)} workers that were late most often"
     heatmap = Heatmap(x, names, z, list(STATES.values()), (0, len(STATES) - 1), list(STATES))

@@ -69,8 +69,8 @@ def load_final_checkpoint(run: str, state: Path) -> FinalCheckpoint:
     if strategy_state["inner"]:
         raise SourceMissing(
             run,
-            "used local steps, so it has no single optimizer state to continue from. Use train.start to load only "
-            "its weights",
+            "used local steps (each worker had its own optimizer), so it has no single optimizer state to continue "
+            "from. Use train.start to load only its weights",
         )
     values = PersistedValues(Storage(locate_part("values", spec["storage"], files)))
     values.register_checksums(point.checksums)

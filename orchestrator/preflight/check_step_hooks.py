@@ -47,8 +47,9 @@ def _warn_of_stragglers(stage: Spec, method: str) -> None:
     if train.quorum.results == train.max_results or (path := choose_exchange(stage).path) == "central":
         return
     logging.getLogger("ripieno").warning(
-        "warning: %severy worker runs %s, so each step waits for the current micro-batch of late workers, despite "
-        "train.quorum: %s. Set train.exchange: central to avoid the wait, or train.micro_batch_size to shorten it.",
+        "warning: %severy worker runs %s, so train.quorum: %s cannot skip slow workers. Each step waits until they "
+        "finish their current micro-batch. Set train.exchange: central to avoid the wait, or a small "
+        "train.micro_batch_size to shorten the wait.",
         "once a worker is on another host, " if path == "auto" else "in the collective exchange ",
         method,
         train.quorum.name,

@@ -173,7 +173,10 @@ def _should_report(place: _Stage, context: Context, finding: Finding, plan: DryR
     if finding.optimizer and find_optimizer_error(plan.optimizers[finding.optimizer]):
         return False
     if finding.raised and place.spec.resources.per_worker.gpu and context.device.type == "cpu":
-        message = "warning: on the CPU, %s. The dry run had no GPU, so this does not stop the run."
+        message = (
+            "warning: on the CPU, %s. The dry run (a short test before training) had no GPU and the error may not "
+            "occur on one, so the run starts anyway."
+        )
         logging.getLogger("ripieno").warning(message, finding.problem)
         return False
     return True

@@ -109,7 +109,11 @@ def check_on_worker(
         with launch_single_worker(spec, cluster) as worker:
             report, cluster.gpu = worker.call(_report_from_worker, source.data), worker.gpu
     except NoPlace as error:
-        logging.getLogger("ripieno").warning("warning: the dry run uses this machine's CPU, not a worker: %s", error)
+        logging.getLogger("ripieno").warning(
+            "warning: the dry run (a short test before training) uses this machine's CPU, because no worker could be "
+            "started for it: %s",
+            error,
+        )
         return check_here(spec)
     except WorkFailed as error:
         return [Violation((("task",),), f"task: the dry run of {spec.task} failed: {error.failure.message}.")]

@@ -64,6 +64,6 @@ class AdaSync:
         k = n if target >= n else max(ceil(target - 1e-9), 1)
         why = (
             f"waiting for {k} of {n} workers, a number that grows as the loss falls: k0·√(first loss/current loss) = "
-            f"{self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
+            f"{self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}, where k0 is the initial number"
         )
         return Decision(k, why, memory=memory)

@@ -186,18 +186,18 @@ def _explain_choice(choice: Choice, progress: Progress, times: RoundTimes) -> st
     n, k = times.n, choice.k
     seconds = f"{times.at(k):.3g} s per step vs {times.at(n):.3g} s with all workers"
     noise = (
-        f"gradient noise keeps the loss at least {progress.noise_floor(k):.3g} above its lower bound (currently "
-        f"{progress.gap:.3g} above)"
+        f"the loss is {progress.gap:.3g} above its lower bound, and gradient noise keeps it from getting closer than "
+        f"{progress.noise_floor(k):.3g}"
     )
     if choice.no_progress:
         return (
-            f"waiting for {k} of {n} workers: this gives the most gradients per second, and no number of workers is "
-            f"expected to lower the loss; {seconds}; {noise}"
+            f"waiting for {k} of {n} workers: the loss is not expected to fall however many are waited for, and {k} "
+            f"gives the most gradients per second; {seconds}; {noise}"
         )
     if k > maximize_progress_rate(progress, times).k:
         return (
-            f"waiting for {k} of {n} workers: with fewer, an epoch would be no faster than with all workers; "
-            f"{seconds}; {noise}"
+            f"waiting for {k} of {n} workers: waiting for fewer would lower the loss faster, but would process too "
+            f"few samples per second to shorten an epoch; {seconds}; {noise}"
         )
     if k == choice.limit < n:
         return (
@@ -236,8 +236,8 @@ class _Memory:
         deadline_s = now_s + max(now_s - evidence.opened_s, 0.0)
         minimum = min(max(-(-n // 2), 2), n)
         why = (
-            f"waiting for all {n} workers: no statistics yet; once the step has taken twice as long as its first "
-            f"gradient, {minimum} gradients are enough"
+            f"waiting for all {n} workers: no statistics yet. If some workers take over twice as long as the fastest, "
+            f"the step goes ahead with at least {minimum} gradients"
         )
         return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=minimum)
 
