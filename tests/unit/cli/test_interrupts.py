@@ -15,6 +15,8 @@ import pytest
 
 from ripieno.orchestrator.cli.interrupt_handling import Interrupts
 
+pytestmark = pytest.mark.slow
+
 RUN = """
 import os, sys, time
 from pathlib import Path

@@ -121,6 +121,7 @@ def test_an_invalid_submission_is_rejected_and_not_queued(
     assert not client.runs()
 
 
+@pytest.mark.slow
 def test_doctor_reports_who_can_access_a_controller(controlled: Controlled, monkeypatch: pytest.MonkeyPatch) -> None:
     file = controlled.queue.folder / FILE
     monkeypatch.setenv(VARIABLE, str(file))

@@ -38,6 +38,8 @@ from tests.support.user_projects import commit_all, write_files
 from tests.unit.cli.test_run_listing import append
 from tests.unit.controller.test_code_package import needs_git
 
+pytestmark = pytest.mark.slow
+
 SPEC = {"task": "task:T", "train": {"workers": 1}}
 WEIGHTS = bytes(range(256)) * 5000  # more than one chunk
 

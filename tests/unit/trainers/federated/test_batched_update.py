@@ -22,6 +22,8 @@ from ripieno.trainers.tensors.deterministic_sums import add_to, weighted_sum
 from ripieno.trainers.training.vmap_forward_backward import check_vmap
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
+pytestmark = pytest.mark.slow
+
 CLIENTS, FIRST_ID = [4, 0, 3, 1], 20
 DIRICHLET = {"kind": "dirichlet", "clients": 6, "seed": 1, "alpha": 0.3, "minimum": 10}
 SGD, ADAM = {"name": "sgd", "lr": 0.1, "momentum": 0.9}, {"name": "adamw", "lr": 0.01, "weight_decay": 0.1}
