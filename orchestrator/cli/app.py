@@ -292,28 +292,23 @@ def predict(
     quiet: Quiet = False,
 ) -> None:
     """Predict a split or new files with a run's model, and write one Parquet row per sample."""
+    from ripieno.orchestrator.cli import predict_command
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.cli.predict_command import (
-        build_predict_spec,
-        copy_table,
-        read_trained_run,
-        require_new_file,
-    )
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
     from ripieno.orchestrator.user_code.working_folder import use_original_directory
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     log_to_stderr("warning")
-    trained, to = read_trained_run(run, state), to and require_new_file(to)
+    trained, to = predict_command.read_trained_run(run, state), to and predict_command.require_new_file(to)
     paths = [str(file.absolute()) for file in files or ()]
-    spec = build_predict_spec(trained, {"workers": workers, "split": split, "files": paths})
+    spec = predict_command.build_predict_spec(trained, {"workers": workers, "split": split, "files": paths})
     add_import_paths(*trained.started.paths, Path.cwd())
     with use_original_directory(trained.started), Prestart(_get_ray_address()) as prestart:
         checked_spec = check(spec, overrides or (), make_capacity_check(prestart), prestart.begin, prestart)
         outcome = _start_or_resume(checked_spec, prestart, name, _select_output_mode(json, quiet), resume=False)
     if to is not None and outcome.outcome == "done":
-        copy_table(outcome.folder, to)
+        predict_command.copy_table(outcome.folder, to)
     _exit(outcome)
 
 
