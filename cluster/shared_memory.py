@@ -47,7 +47,10 @@ class ValueConflict(Exception):
         self.path = path
 
     def __str__(self) -> str:
-        return f"{self.path} already exists with different content; files in shared memory can be written only once"
+        return (
+            f"{self.path} already exists with different content; files in shared memory can be written only once; "
+            "this is an internal error, please report it"
+        )
 
 
 class SharedMemoryFull(Exception):
@@ -116,7 +119,11 @@ class SharedFolder:
         if create and scratch:
             (path / SCRATCH).touch()
         if path.stat().st_uid != os.geteuid():
-            raise PermissionError(errno.EPERM, "the shared-memory folder belongs to another user", str(path))
+            raise PermissionError(
+                errno.EPERM,
+                "the shared-memory folder belongs to another user; remove it, or run as that user",
+                str(path),
+            )
         self._to_read, self._to_write = MmapCache(writable=False), MmapCache(writable=True)
 
     def write(self, name: str, parts: Sequence[Bytes]) -> None:
@@ -424,7 +431,9 @@ def _create(path: Path, inherit: bool) -> int:
         shutil.rmtree(building)
         os.close(owner)
         raise FileExistsError(
-            errno.EEXIST, "the shared-memory folder is in use by another process", str(path)
+            errno.EEXIST,
+            "the shared-memory folder is in use by another process; stop that process or wait for it to end",
+            str(path),
         ) from None
     return owner
 

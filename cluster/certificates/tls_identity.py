@@ -77,7 +77,8 @@ def load_server(folder: Path, host: str) -> Identity:
     if host not in ("", "0.0.0.0", "::") and make_general_name(host) not in names:
         raise CertificateInvalid(
             str(folder / CERTIFICATE_FILE),
-            f"was issued for {format_hosts(names)}, not for {host}, so sites would reject the server at that address",
+            f"was issued for {format_hosts(names)}, not for {host}, so sites would reject the server at that address; "
+            "use a listed host, or reissue the certificate with `ripieno certs init`",
         )
     return Identity(format_hosts(names[:1]), folder, pair.certificate.not_valid_after_utc)
 
@@ -138,7 +139,9 @@ def _load_verified(folder: Path) -> KeyPair:
         pair.certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):
         raise CertificateInvalid(
-            str(folder / CERTIFICATE_FILE), f"was not signed by the CA in {AUTHORITY_FILE} in the same folder"
+            str(folder / CERTIFICATE_FILE),
+            f"was not signed by the CA in {AUTHORITY_FILE} in the same folder; "
+            "copy the whole folder again from the one that `ripieno certs init` created",
         ) from None
     return pair
 

@@ -28,7 +28,10 @@ class CodeUnavailable(Exception):
         self.folder, self.problem = folder, problem
 
     def __str__(self) -> str:
-        return f"code folder {self.folder} is missing on this node and could not be sent to it: {self.problem}"
+        return (
+            f"code folder {self.folder} is missing on this node and could not be sent to it: {self.problem}. "
+            "Put the folder at the same path on every node."
+        )
 
 
 @contextmanager

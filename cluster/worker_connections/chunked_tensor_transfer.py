@@ -145,12 +145,14 @@ class ChunkAssembler:
                 raise TransferFailed(
                     chunk.name,
                     f"a transfer's declared size changed from {announced} to {chunk.size_bytes} bytes while it was "
-                    "being received",
+                    "being received; this is an internal error, please report it",
                 )
         data: bytes | memoryview = chunk.data
         if crc32(data) != chunk.crc32:
             raise TransferFailed(
-                chunk.name, f"checksum mismatch in the chunk at offset {chunk.offset} of a data transfer"
+                chunk.name,
+                f"checksum mismatch in the chunk at offset {chunk.offset} of a data transfer; "
+                "if this recurs, check the network and the memory of both machines",
             )
         if chunk.HasField("copy"):
             data = self._segments.get(chunk.copy.segment, b"")[chunk.copy.offset :][: chunk.copy.size_bytes]
@@ -158,10 +160,12 @@ class ChunkAssembler:
                 raise TransferFailed(
                     chunk.name,
                     f"the chunk at offset {chunk.offset} of a data transfer refers to earlier data that the receiver "
-                    "does not have",
+                    "does not have; this is an internal error, please report it",
                 )
         if chunk.offset + len(data) > chunk.size_bytes:
             raise TransferFailed(
-                chunk.name, f"a transfer contains more data than its declared size of {chunk.size_bytes} bytes"
+                chunk.name,
+                f"a transfer contains more data than its declared size of {chunk.size_bytes} bytes; "
+                "this is an internal error, please report it",
             )
         return data

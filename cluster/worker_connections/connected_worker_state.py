@@ -94,7 +94,7 @@ class Stream:
         """Count an unexpected message. A slow network causes a few."""
         self.unexpected += 1
         if self.unexpected > MAX_UNEXPECTED:
-            self.end(f"the worker sent more than {MAX_UNEXPECTED} unexpected messages")
+            self.end(f"the worker sent more than {MAX_UNEXPECTED} unexpected messages; report this as a bug")
 
     def end(self, reason: str) -> None:
         """Close the stream immediately, dropping unsent messages."""

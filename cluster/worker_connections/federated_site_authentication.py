@@ -43,13 +43,22 @@ class Sites:
     def explain_rejection(self, site: str, hello: pb.Hello) -> str:
         """Return why the certified site's Hello is rejected, or ""."""
         if hello.worker != site:
-            return f"the certificate is for site {site!r}, but the worker is named {hello.worker!r}"
+            return (
+                f"the certificate is for site {site!r}, but the worker is named {hello.worker!r}; "
+                "use this site's own certificate folder"
+            )
         if site not in self.names:
-            return f"site {site!r} is not in this run's list of sites (serve.sites in the spec)"
+            return (
+                f"site {site!r} is not in this run's list of sites (serve.sites in the spec); "
+                "ask the run's owner to add it"
+            )
         if hello.role != self.role:
             return f"a site must have role {self.role!r}, got {hello.role!r}"
         if hello.slots != 1:
-            return f"a site must offer to run exactly 1 work item at a time, got {hello.slots}"
+            return (
+                f"a site must offer to run exactly 1 work item at a time, got {hello.slots}; "
+                "connect with `ripieno site join`"
+            )
         return ""
 
 

@@ -284,9 +284,15 @@ class SessionServer:
             if reason := self._sites.explain_rejection(site, hello):
                 return reason
         elif hello.run != self._endpoint.run:
-            return f"the worker belongs to run {hello.run!r}, but this is run {self._endpoint.run!r}"
+            return (
+                f"the worker belongs to run {hello.run!r}, but this is run {self._endpoint.run!r}; "
+                "stop the worker if it is left over from an earlier run"
+            )
         elif not hmac.compare_digest(hello.secret.encode(), self._secret.encode()):
-            return "the worker's secret (its authentication token) is not the one that this run issued"
+            return (
+                "the worker's secret (its authentication token) is not the one that this run issued; "
+                "stop the worker if it is left over from an earlier run"
+            )
         if hello.slots < 1:
             return "the worker offers 0 slots"
         known = self._peers.get(hello.worker)

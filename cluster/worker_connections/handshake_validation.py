@@ -19,19 +19,28 @@ MAX_HELD = 1 << 16
 def check_hello(hello: pb.Hello) -> str:
     """Return why a Hello is malformed, or "" if it is well-formed."""
     if not hello.worker:
-        return "the connecting worker sent no Hello message, which must open a connection"
+        return (
+            "the connecting worker sent no Hello message, which must open a connection; "
+            "check that the client is a Ripieno worker"
+        )
     if not (is_valid_name(hello.worker) and hello.worker.isprintable()):
         return "the worker name must be 1 to 255 printable bytes, without '/' or a leading '.'"
     if not (len(hello.role) <= ROLE_CHARACTERS and hello.role.isprintable()):
         return f"the worker's role name must be at most {ROLE_CHARACTERS} printable characters"
     if len(hello.process) > PROCESS_BYTES:
-        return f"the connecting worker's process id exceeds {PROCESS_BYTES} bytes"
+        return (
+            f"the connecting worker's process id exceeds {PROCESS_BYTES} bytes; "
+            "this is an internal error, please report it"
+        )
     if hello.slots > MAX_SLOTS:
-        return f"the worker offers to run {hello.slots} work items at once, but the maximum is {MAX_SLOTS}"
+        return (
+            f"the worker offers to run {hello.slots} work items at once, but the maximum is {MAX_SLOTS}; "
+            "this is an internal error, please report it"
+        )
     if max(len(hello.held), len(hello.values), len(hello.awaited)) > MAX_HELD:
         return (
             f"the connecting worker reports more than the maximum of {MAX_HELD:,} unfinished work items or stored "
-            "results"
+            "results; this is an internal error, please report it"
         )
     if sum(len(key) + len(value) for key, value in hello.labels.items()) > LABELS_BYTES:
         return f"the labels exceed {LABELS_BYTES} bytes"

@@ -35,7 +35,10 @@ class UploadQuota:
         """Count an upload and return "", or return why it is rejected. A repeated name counts once."""
         work = self._find_work_id(name)
         if work is None:
-            return "the upload was rejected because it is not an output of any work item assigned to this worker"
+            return (
+                "the upload was rejected because it is not an output of any work item assigned to this worker; "
+                "if this recurs, report it as an internal error"
+            )
         sent = self._sent[work] | {name: size_bytes}
         if self._limited and sum(sent.values()) > self._limit_bytes[work]:
             limit_mb = self._limit_bytes[work] / 1e6

@@ -57,7 +57,7 @@ class EngineGone(Exception):
     def __str__(self) -> str:
         return (
             f"worker {self.worker} could not reach the engine (the run's main process) for {self.tried_s:g} s and is "
-            f"exiting: {self.last}"
+            f"exiting: {self.last}. Check that the run is still running and reachable from this machine."
         )
 
 

@@ -154,7 +154,10 @@ def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) 
             print(f"{run} is {known.status}, so there is nothing to resume")
         return is_remote(state)
     if resources:
-        raise typer.BadParameter(f"--set cannot change the resources of {run} while the controller manages it.")
+        raise typer.BadParameter(
+            f"--set cannot change the resources of {run} while the controller manages it. "
+            "Resume it without --set, or submit a new run."
+        )
     from ripieno.orchestrator.client.controller_client import Client
 
     Client(state).resume(run)

@@ -52,7 +52,10 @@ class Limits:
     def explain_unschedulable(self, request: RunResources, account: str, available: float | None) -> str:
         """Return why an account's run cannot start, or "". `available` is the largest matching pool's size, if any."""
         if available is None:
-            return f"the run needs {describe_pool(request.kind)}, but the cluster has none"
+            return (
+                f"the run needs {describe_pool(request.kind)}, but the cluster has none; "
+                "request a resource that the cluster has"
+            )
         quota = self.get(account).get_quota(get_resource_kind(request.kind))
         return "" if quota is None else explain_excess(request, quota, f"the quota of {account} is {quota}")
 

@@ -77,7 +77,8 @@ class AdmissionRules:
                 on_one = needed.each / needed.hosts
                 if not why and on_one > (get_largest_pool_size(needed.kind, self.largest_node) or largest):
                     why = (
-                        f"the run needs {on_one:g} {describe_pool(needed.kind)} on one node, but no node has that many"
+                        f"the run needs {on_one:g} {describe_pool(needed.kind)} on one node, but no node has that "
+                        "many; request fewer per worker or node"
                     )
         if why := why or self._explain_memory_excess(resources):
             raise Refused(why)
@@ -95,7 +96,7 @@ class AdmissionRules:
         if schedule.max_run_h and allowed.max_run_h and schedule.max_run_h > allowed.max_run_h:
             raise Refused(
                 f"schedule.max_run_h is {schedule.max_run_h:g}, but the limit of {account} is {allowed.max_run_h:g} "
-                "hours per run"
+                "hours per run; lower it, or ask an operator to raise the limit"
             )
         if unknown := [name for name in schedule.notify if name not in webhooks]:
             raise Refused(

@@ -135,7 +135,10 @@ class _Service(AdminService, CommandService):
     @require_role(Role.SUBMIT)
     def Submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.RunInfo:
         if len(request.spec) > SPEC_BYTES:
-            raise Refused(f"the spec has {len(request.spec):,} bytes; the limit is {SPEC_BYTES:,}")
+            raise Refused(
+                f"the spec has {len(request.spec):,} bytes; the limit is {SPEC_BYTES:,}; "
+                "move large values into files that the task reads"
+            )
         is_remote = bool(request.package) or not caller.local
         try:
             data = {"behavior": BEHAVIOR, **json.loads(request.spec), "state": str(self._queue.state)}

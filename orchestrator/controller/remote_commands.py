@@ -154,7 +154,9 @@ class CommandService(GuardedService):
         """Return the full name of a run that has started. `last` is the caller's latest submission."""
         entry = self._queue.find_latest(caller.user) if name == LAST else self._queue.find(name)
         if entry is None and name == LAST:
-            raise NotSubmitted(f"{caller.user} has submitted no run to this controller")
+            raise NotSubmitted(
+                f"{caller.user} has submitted no run to this controller; give a run's name instead of `{LAST}`"
+            )
         if entry is None:
             try:
                 return find_run(self._queue.state, name).name

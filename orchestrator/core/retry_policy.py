@@ -85,7 +85,11 @@ class FailureTracker(Struct, rename={"fingerprints": "likenesses", "quorum_met":
     def describe_stall(self) -> str:
         """Describe the failures that left no usable worker, or return ""."""
         failed = ", ".join(f"{worker} ({cause})" for worker, (cause, _) in self.latest.items())
-        return f"no usable worker is left; the last attempt failed on {failed}" if failed else ""
+        return (
+            f"no usable worker is left; the last attempt failed on {failed}. Fix that cause, then run again"
+            if failed
+            else ""
+        )
 
     def failed(self, attempt: Attempt, failure: Failure, peers: Collection[str]) -> str:
         """Record a failure and return the reason to end the run, or "". `peers` are workers that could take over."""

@@ -33,7 +33,7 @@ from ripieno.orchestrator.core.worker_result_handling import fail_unplaceable, h
 
 STALLED = (
     "the run is stalled: it has not finished, but all workers are idle and the run's algorithm has no more work for "
-    "them"
+    "them. This is an internal error (or a plug-in's); please report it"
 )
 DIGITS = 16  # hex digits of the decision hash
 # more requests per event batch mean a bug: the strategy keeps requesting work that cannot be placed
@@ -118,7 +118,10 @@ class Core:
             if not state.due:
                 break
         else:
-            raise state.failed("the run cannot continue: its algorithm keeps requesting work that no worker can take")
+            raise state.failed(
+                "the run cannot continue: its algorithm keeps requesting work that no worker can take. "
+                "This is an internal error (or a plug-in's); please report it"
+            )
         for round_ in list(state.rounds.values()):
             if not round_.required and (round_.met or not (round_.pending or round_.counted)):
                 close(state, round_)

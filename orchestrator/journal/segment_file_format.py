@@ -78,7 +78,8 @@ def decode_header(file: Path, data: bytes) -> tuple[Header, int, int]:
         raise JournalDamaged(
             str(file),
             len(_MAGIC),
-            f"the journal file has format version {version}, but this version of Ripieno reads format {_FORMAT}",
+            f"the journal file has format version {version}, but this version of Ripieno reads format {_FORMAT}. "
+            "Install the version that wrote the run",
         )
     end = head.size + run_bytes
     seal = crc32(data[:end])

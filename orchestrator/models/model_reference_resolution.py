@@ -151,7 +151,11 @@ def _read_start(source: str, files: RunFolder) -> str:
     """Return the `start` reference in a run's spec."""
     start = getattr(read_stored(files.spec).section, "start", None)
     if not isinstance(start, str):
-        raise SourceMissing(source, "refers to a run that started from random weights")
+        raise SourceMissing(
+            source,
+            "refers to a run that started from random weights, "
+            "so there is no starting model to load; name a saved model instead",
+        )
     return start
 
 
@@ -192,7 +196,9 @@ def _read_metadata(name: str, path: Path, run: str, with_base: bool = True) -> F
     except SourceInvalid as error:
         raise SourceMissing(name, f"cannot be used: {error.problem}") from error
     except (SafetensorError, msgspec.MsgspecError) as error:
-        raise SourceMissing(name, f"cannot be used: its metadata is corrupt ({error})") from error
+        raise SourceMissing(
+            name, f"cannot be used: its metadata is corrupt ({error}); save or download the model again"
+        ) from error
     path = _add_base(name, path) if with_base and BASE in metadata else path
     return FoundModel(name, path, arguments, metadata.get(TASK, ""), run)
 

@@ -47,7 +47,9 @@ def map_previous_files(spec: Spec) -> Mapping[str, Tensors]:
         if read_stored(files.spec).predict is None:
             return {MODEL: map_file(model.path), **load_stored_previous(files, TABLE)}
     except (OSError, ValueMissing, JournalDamaged) as error:
-        raise SourceMissing(spec.previous, f"has a table of predictions that cannot be read: {error}") from error
+        raise SourceMissing(
+            spec.previous, f"has a table of predictions that cannot be read: {error}; repeat that run, or name another"
+        ) from error
     verify_model_file(files, files.predictions)
     return {MODEL: map_file(model.path), TABLE: map_file(files.predictions)}
 

@@ -22,5 +22,7 @@ def run_guarded(
         message = " ".join(str(error).split())[:MAX_ERROR_LENGTH].rstrip(".")
         description = f"{type(error).__name__}{': ' if message else ''}{message}"
         yield Violation(
-            (keys,), f"{format_keys(keys)}: could not be checked ({description}), so the run was not started."
+            (keys,),
+            f"{format_keys(keys)}: could not be checked ({description}), so the run was not started. "
+            "Check that setting; if it is valid, report this as an internal error.",
         )
