@@ -161,8 +161,10 @@ def _load(core: Core, point: RestorePoint, state: Json) -> None:
         raise DecisionMismatch(point.batches, str(point.code), str(get_code_version())) from error
 
 
+MISMATCH_FIX = "Use the Ripieno version that wrote the run. If this is that version, report this as an internal error"
 DECISIONS_DIFFER = (
-    "replaying the run's journal gave different decisions (such as which worker computes what) than the run recorded"
+    "replaying the run's journal gave different decisions (such as which worker computes what) than the run "
+    f"recorded. {MISMATCH_FIX}"
 )
 
 
@@ -203,7 +205,7 @@ class ReplayCheck:
             if isinstance(record, Snapshot) and not 0 <= self.core.state.batches_handled - record.batches <= record.lag:
                 self.differing.append(
                     f"snapshot {record.file} was taken at journal entry {record.batches}, but the replay found it at "
-                    f"entry {self.core.state.batches_handled}"
+                    f"entry {self.core.state.batches_handled}. {MISMATCH_FIX}"
                 )
             elif isinstance(record, Ended | Resumed):
                 self.ended = record if isinstance(record, Ended) else None
@@ -223,7 +225,7 @@ class ReplayCheck:
         except Exception as error:  # the strategy got a result for work that this code would not have requested
             self.differing.append(
                 f"journal entry {self.core.state.batches_handled}: "
-                f"this Ripieno version cannot process the entry ({error!r})"
+                f"this Ripieno version cannot process the entry ({error!r}). {MISMATCH_FIX}"
             )
             return
         self.batches += 1

@@ -30,7 +30,10 @@ class NotTracked(BadInput):
         self.run = run
 
     def __str__(self) -> str:
-        return f"run {self.run} is not tracked (tracking.enabled is false in its spec)"
+        return (
+            f"run {self.run} is not tracked (tracking.enabled is false in its spec), so nothing is sent to MLflow. "
+            "To use MLflow, start a new run with tracking.enabled: true"
+        )
 
 
 @private_files()

@@ -70,7 +70,7 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
     is_pretrained = callable(getattr(model, "save_pretrained", None))
     if not is_pretrained and checkpoint is None:
         file = RunFolder(find_run_anywhere(run, state)).model
-        raise NotExported(run, f"the model has no save_pretrained() method. Its weights are in {file}")
+        raise NotExported(run, f"the model has no save_pretrained() method. Use its weights file instead: {file}")
     temporary = folder.with_name(f".{folder.name}.tmp")
     rmtree(temporary, ignore_errors=True)
     try:

@@ -56,7 +56,9 @@ def read_run(folder: Path) -> RecordedRun:
     journal = JournalReader(files.journal, files.run)
     started = journal.started() if files.journal.is_dir() else None
     if started is None:
-        raise JournalDamaged(str(files.journal), 0, "the run was killed before it wrote its first record")
+        raise JournalDamaged(
+            str(files.journal), 0, "the run was killed before it wrote its first record, so it must be started again"
+        )
     try:
         spec = parse_stored(started.spec)
         _ = spec.verb  # raises if the spec has no verb

@@ -95,7 +95,7 @@ def _plan_run(run: RecordedRun) -> Spec:
     _log.warning(
         "restarted_as_new_run",
         run=run.files.run,
-        because="the run has no snapshot that holds the weights of a single model",
+        because="the run has no snapshot that holds the weights of a single model, so it starts from the beginning",
     )
     return spec
 

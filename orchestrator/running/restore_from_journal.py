@@ -91,7 +91,10 @@ def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Coll
     try:
         recomputation.run(executor.values, executor.execute, keep, 2 * executor.spec.section.max_worker_count)
     except WorkFailed as error:
-        reason = f"the weights or other tensors that were lost with {lost_with} cannot be recomputed: {error}"
+        reason = (
+            f"the run cannot continue, because the weights or other tensors that were lost with {lost_with} "
+            f"cannot be recomputed: {error}"
+        )
         raise RunFailed(reason, traceback=error.failure.traceback) from error
 
 
@@ -106,7 +109,7 @@ def recover_optimizer_state(run: OpenRun, executor: DirectExecutor, lost: Collec
             problem = problem or str(error)
     raise RunFailed(
         "the optimizer state was lost when the process that applies the updates (the aggregator) died, and cannot be "
-        f"recomputed: {problem}"
+        f"recomputed: {problem.rstrip('.')}. Try `ripieno resume`; if that fails too, start a new run"
     )
 
 

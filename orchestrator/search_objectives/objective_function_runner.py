@@ -99,7 +99,9 @@ def _load_function(source: FunctionSource) -> Callable[[dict[str, Any]], Any]:
     try:
         inspect.signature(function).bind({})
     except TypeError as error:
-        raise ObjectiveInvalid(f"the objective must take one argument, the configuration ({error})") from None
+        raise ObjectiveInvalid(
+            f"the objective must take one argument, the configuration ({error}). Write def objective(config)"
+        ) from None
     except ValueError:  # native functions may have no signature
         pass
     return function
@@ -113,7 +115,8 @@ def _import_function(path: str) -> Any:
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise  # a dependency of the user's module is missing
         raise ObjectiveInvalid(
-            f"there is no module {error.name!r} in the project or among the installed packages"
+            f"there is no module {error.name!r} in the project or among the installed packages. "
+            "Correct search.objective, or install the module"
         ) from None
     if not hasattr(module, name):
         raise ObjectiveInvalid(f"{module_name} has no {name!r}{did_you_mean(name, vars(module))}".rstrip("."))

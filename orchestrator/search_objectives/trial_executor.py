@@ -100,7 +100,9 @@ class ObjectiveExecutor:
                 return {}, {}
             self._running[number] = _Running(number, self._start(work))
         if (trial := self._running.get(number)) is None:
-            raise WorkFailed(Failure(Cause.PREEMPTED, "the trial was lost when its worker restarted"))
+            raise WorkFailed(
+                Failure(Cause.PREEMPTED, "the trial was lost when its worker restarted; Ripieno runs it again")
+            )
         failure, ended = self._advance(
             trial, params["until"] or inf, params["wait_s"] or inf, params["timeout_s"] or inf
         )

@@ -52,7 +52,7 @@ def read_space(declaration: Mapping[str, object]) -> tuple[Space, tuple[SpacePro
         )
     space = Space(_parse_parameters(declaration, (), faults))
     if (count := sum(1 for _ in walk_parameters(space))) > MAX_PARAMETERS:
-        why = f"has {count:,} parameters, including conditional ones; the maximum is {MAX_PARAMETERS:,}."
+        why = f"has {count:,} parameters, including conditional ones; the maximum is {MAX_PARAMETERS:,}. Remove some."
         return Space(()), (SpaceProblem((), why),)
     faults.extend(_find_name_conflicts(space))
     return space, tuple(faults)

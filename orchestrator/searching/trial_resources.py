@@ -66,5 +66,8 @@ def _evaluate(name: str, amount: float | str, config: Config, available: float) 
     if not isinstance(value, int | float) or not value >= 0:
         raise ValueError(f"{key} is {value!r}, but must be a number that is not negative")
     if value > available:
-        raise ValueError(f"{key} is {value:g}, but resources.per_worker.{name} is only {available:g}")
+        raise ValueError(
+            f"{key} is {value:g}, but resources.per_worker.{name} is only {available:g}. "
+            "Lower the first or raise the second"
+        )
     return float(value)

@@ -88,7 +88,9 @@ def read_trace(file: Path) -> Sequence[Arrival]:
         if gpus[row]  # many traces contain CPU-only jobs, which delay nothing
     ]
     if not jobs:
-        raise TraceInvalid(str(file), 0, "the file contains no jobs that use GPUs")
+        raise TraceInvalid(
+            str(file), 0, "the file contains no jobs that use GPUs. Use a trace with at least one GPU job"
+        )
     return [job._replace(arrived_s=job.arrived_s - jobs[0].arrived_s) for job in jobs]
 
 

@@ -91,7 +91,8 @@ def _require_supported(spec: Spec, assumptions: Assumptions, workers: int) -> No
         )
     if parse_slow(assumptions.slow)[0] > workers:
         raise CannotSimulate(
-            f"--slow {assumptions.slow} asks for more slow workers than the {workers} workers being simulated."
+            f"--slow {assumptions.slow} asks for more slow workers than the {workers} workers being simulated. "
+            "Lower the count in --slow or raise --workers."
         )
     if (spec.train.min_workers or 1) > workers:
         raise CannotSimulate(

@@ -77,7 +77,7 @@ def _check_scalar(value: object) -> str:
         )
         return "" if invalid is None else f"contains the invalid character U+{ord(invalid):04X}."
     if isinstance(value, int) and not isinstance(value, bool) and not -(2**63) <= value < 2**63:
-        return "is an integer that does not fit in 64 bits."
+        return "is an integer that does not fit in 64 bits. Use a value closer to 0."
     if isinstance(value, float) and isfinite(value) and abs(value) > LARGEST:
         return f"is {value:g}; the maximum magnitude is {LARGEST:g}."
     if isinstance(value, float) and 0 < abs(value) < SMALLEST:
