@@ -53,7 +53,10 @@ def fetch_search(uri: str, run_id: str, target: str) -> None:
             try:
                 download_artifacts(run_id=run_id, artifact_path=file, dst_path=str(place), tracking_uri=uri)
             except (MlflowException, OSError) as error:
-                raise LookupError(f"the MLflow run has no {file}, so it is not a completed search ({error})") from error
+                raise LookupError(
+                    f"the MLflow run has no {file}, so it is not a completed search ({error}); "
+                    "use a search that has finished"
+                ) from error
         run.rename(target)
 
 

@@ -63,7 +63,9 @@ class UserRecords:
     def describe_rejected(self) -> str:
         """Return a warning about `rejected`, or ""."""
         names = [*self.rejected][:MAX_NAMES_SHOWN] + ["…"] * (len(self.rejected) > MAX_NAMES_SHOWN)
-        return f"MLflow did not accept these logged items: {', '.join(names)}." if names else ""
+        return (
+            f"MLflow did not accept these logged items: {', '.join(names)}. Training is not affected." if names else ""
+        )
 
     def _send_params(self, pairs: Sequence[tuple[str, str]]) -> None:
         known = self._run.client.get_run(self._run.run_id).data.params if pairs else {}

@@ -27,14 +27,14 @@ def load_callback(path: str) -> Callback:
         except ImportPathError as error:
             raise CallbackInvalid(str(error)) from None
         if not (isinstance(found, type) and issubclass(found, Callback)):
-            raise CallbackInvalid("it is not a subclass of ripieno.Callback")
+            raise CallbackInvalid("it is not a subclass of ripieno.Callback; derive the class from ripieno.Callback")
         return require_callback(found())
 
 
 def require_callback(callback: object) -> Callback:
     """Return the object if it is a callback without misspelled hooks. Raises CallbackInvalid."""
     if not isinstance(callback, Callback):
-        raise CallbackInvalid(f"{callback!r} is not an instance of ripieno.Callback")
+        raise CallbackInvalid(f"{callback!r} is not an instance of ripieno.Callback; pass an instance of a subclass")
     for name in dir(callback):
         if name.startswith("on_") and name not in HOOKS and callable(getattr(callback, name)):
             suggestion = did_you_mean(name, HOOKS)

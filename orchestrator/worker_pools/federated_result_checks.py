@@ -50,5 +50,8 @@ def check_site_result(
 def _check_metrics(result: Result) -> str:
     """Describe invalid metric names or non-finite values, or return "" if there are none."""
     if any(len(name) > MAX_METRIC_NAME_CHARACTERS or not name.isprintable() for name in result.metrics):
-        return f"a metric name is longer than {MAX_METRIC_NAME_CHARACTERS} characters or has unprintable characters"
+        return (
+            f"a metric name is longer than {MAX_METRIC_NAME_CHARACTERS} characters or has unprintable characters. "
+            "Rename the metric"
+        )
     return ", ".join(f"metric {name} is {value}" for name, value in result.metrics.items() if not isfinite(value))

@@ -48,7 +48,8 @@ class Verdict(NamedTuple):
             log.info("audit_passed", step=self.step, workers=self.majority)
         elif not self.majority:
             reason = (
-                "these workers computed different gradients for the same batch, and no majority shows which is right"
+                "these workers computed different gradients for the same batch, and no majority shows which is right. "
+                "The run continues with all of them; check their hardware"
             )
             log.error("audit_failed", step=self.step, workers=self.others, reason=reason)
             return {}

@@ -85,5 +85,7 @@ def _failure_from_proto(message: pb.Failure) -> Failure:
         return Failure(Cause(message.cause), message.message, message.traceback)
     except ValueError:
         return Failure(
-            Cause.BAD_REPLY, f"the worker reported the unknown failure cause {message.cause!r}: {message.message}"
+            Cause.BAD_REPLY,
+            f"the worker reported the unknown failure cause {message.cause!r} "
+            f"(check that it runs the same Ripieno version): {message.message}",
         )

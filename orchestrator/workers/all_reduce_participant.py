@@ -290,7 +290,9 @@ class Member:
         ends_s = perf_counter() + timeout_s
         while not ended and self._queue.empty() and self._wake.wait(ends_s - perf_counter()):
             self._wake.clear()
-        late = ExchangeAborted(f"the other workers did not respond within {timeout_s:g} s")
+        late = ExchangeAborted(
+            f"the other workers did not respond within {timeout_s:g} s; Ripieno retries unless this keeps happening"
+        )
         result, error = ended[0] if ended else (None, late if self._queue.empty() else WorkFailed(ABORTED))
         if error is not None:
             self._leave_group()
@@ -318,12 +320,17 @@ class Member:
             raise WorkFailed(
                 Failure(
                     Cause.CANCELLED,
-                    "the gradient is no longer needed, because the weights were updated after it was requested",
+                    "the gradient is no longer needed, because the weights were updated after it was requested; "
+                    "no action is needed",
                 )
             )
         if version > self._version:
             raise WorkFailed(
-                Failure(Cause.BAD_REPLY, f"{self._session.worker} has no copy of the weights of step {version}")
+                Failure(
+                    Cause.BAD_REPLY,
+                    f"{self._session.worker} has no copy of the weights of step {version}; "
+                    "the worker rejoins automatically unless this keeps happening",
+                )
             )
 
     def _require_replica(self, version: int) -> Replica:
@@ -409,7 +416,8 @@ class Member:
             raise WorkFailed(
                 Failure(
                     Cause.BAD_REPLY,
-                    f"{self._session.worker} no longer has the gradient that it must contribute to this all-reduce",
+                    f"{self._session.worker} no longer has the gradient that it must contribute to this all-reduce; "
+                    "the worker rejoins automatically unless this keeps happening",
                 )
             )
         gradients = {position: self._gradients[work_id] for position, work_id in params["own"]}
@@ -435,7 +443,8 @@ class Member:
             raise WorkFailed(
                 Failure(
                     Cause.BAD_REPLY,
-                    f"{self._session.worker} does not have the averaged gradient that the optimizer step needs",
+                    f"{self._session.worker} does not have the averaged gradient that the optimizer step needs; "
+                    "the worker rejoins automatically unless this keeps happening",
                 )
             )
         self._replace_replica(replica, self._version + 1)

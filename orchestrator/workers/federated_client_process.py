@@ -188,7 +188,10 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
     from ripieno.trainers.hooks.task_hooks import has_hook
 
     if site.task and site.task != training.task:
-        raise CannotJoin(f"the run trains {training.task}, but this site accepts only --task {site.task}")
+        raise CannotJoin(
+            f"the run trains {training.task}, but this site accepts only --task {site.task}. "
+            "Check the server address, or change --task"
+        )
     if site.processes > 1 and training.compute.precision == "float16":
         raise CannotJoin(
             "the run trains in float16, but a site with several processes has no loss scaling. Join with --processes "
@@ -200,7 +203,10 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
         add_import_paths(*site.folders)
         task = load_task(training.task, compute=training.compute)
     except Exception as error:  # the user's module may raise anything
-        raise CannotJoin(f"this site cannot load the run's task: {type(error).__name__}: {error}") from error
+        raise CannotJoin(
+            f"this site cannot load the run's task: {type(error).__name__}: {error}. "
+            "Check that the task's code and packages are installed on this site"
+        ) from error
     if site.processes > 1 and (training.compute.hooks.sparse or has_hook(task, "after_step")):
         raise CannotJoin(
             "the run uses `sparse` or Task.after_step, which a site with several processes cannot run. Join with "

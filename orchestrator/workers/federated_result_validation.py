@@ -69,7 +69,8 @@ def _check_fields(work: Work, result: Result) -> str:
     if unexpected:
         return (
             f"the site's result has {len(unexpected)} unexpected outputs or metrics, "
-            f"such as {min(unexpected)[:SHOWN_CHARACTERS]!r}"
+            f"such as {min(unexpected)[:SHOWN_CHARACTERS]!r}. "
+            "Check the site's Ripieno version"
         )
     for name, value in result.metrics.items():
         minimum = METRIC_MINIMUMS.get(name, -MAX_METRIC)
@@ -81,12 +82,18 @@ def _check_fields(work: Work, result: Result) -> str:
 def _check_evaluation(result: Result) -> str:
     """Check a site's evaluation, whose metrics have the names that its task gives them."""
     if result.outputs or SAMPLES not in result.metrics or len(result.metrics) > 1 + 2 * MAX_METRICS:
-        return f"a site's evaluation result must have a sample count, at most {MAX_METRICS} metrics and no outputs"
+        return (
+            f"a site's evaluation result must have a sample count, at most {MAX_METRICS} metrics and no outputs. "
+            "Check the site's Task.metrics"
+        )
     for key, value in result.metrics.items():
         name = key.partition(".")[2]
         is_named = key.startswith((METRIC, WEIGHT)) and name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH
         if key != SAMPLES and not is_named:
-            return f"the site's evaluation has the unexpected metric {key[:SHOWN_CHARACTERS]!r}"
+            return (
+                f"the site's evaluation has the unexpected metric {key[:SHOWN_CHARACTERS]!r}. "
+                "Use short, printable metric names"
+            )
         minimum = METRIC_MINIMUMS.get(key, 0.0 if key.startswith(WEIGHT) else -MAX_METRIC)
         if not minimum <= value <= MAX_METRIC:  # also catches NaN
             return f"metric {key[:SHOWN_CHARACTERS]!r} is {value:g}"

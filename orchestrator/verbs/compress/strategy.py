@@ -189,7 +189,10 @@ class Compression:
         if number == SOURCE:
             state.samples = read_split_sizes(completed)
             if not state.samples["validation"]:
-                raise RunFailed("compress needs validation data to compare the candidates, but Task.data returned none")
+                raise RunFailed(
+                    "compress needs validation data to compare the candidates, but Task.data returned none. "
+                    "Return a validation split from Task.data"
+                )
         else:
             entry.size_bytes = int(result.metrics["size_bytes"])
             self.source.size_bytes = int(result.metrics["source_bytes"])
@@ -240,7 +243,8 @@ class Compression:
             found = ", ".join(f"{name} {value:.4g}" for name, value in self.source.metrics.items())
             raise RunFailed(
                 f"compress.metric is {self.settings.metric!r}, but the task reports no finite value for that metric; "
-                f"it reports: {found}"
+                f"it reports: {found}. "
+                "Set compress.metric to a metric with a finite value"
             )
         if self.source.is_done:
             for other in range(1, len(state.entries)) if number == SOURCE else (number,):

@@ -203,11 +203,17 @@ def _check_client_ids(train: Dataset[Any], clients: int) -> Iterator[Violation]:
         found = int(read_client_ids(train).max()) + 1
     except ClientIdsMissing as error:
         yield reject(
-            keys, f"is natural, but the dataset does not assign samples to clients: {error.problem}.", ("task",)
+            keys,
+            f"is natural, but the dataset does not assign samples to clients: {error.problem}. "
+            "Fix the dataset, or change federate.partition.",
+            ("task",),
         )
     except Exception as error:  # the user's dataset may raise anything
         yield reject(
-            keys, f"needs each sample's client, but reading the clients raises {describe_user_error(error)}.", ("task",)
+            keys,
+            f"needs each sample's client, but reading the clients raises {describe_user_error(error)}. "
+            "Fix the dataset, or change federate.partition.",
+            ("task",),
         )
     else:
         if found != clients:

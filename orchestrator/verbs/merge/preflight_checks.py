@@ -46,7 +46,9 @@ def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
             f"is {needing_data[0]}, which needs the training data of each model to merge, but the dataset does not say "
             "which samples belong to which model"
         )
-        yield reject(("merge", "method"), f"{why}: {error.problem}.", ("task",))
+        yield reject(
+            ("merge", "method"), f"{why}: {error.problem}. Fix the dataset, or change merge.method.", ("task",)
+        )
     except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
         return
 

@@ -69,7 +69,10 @@ def warn_of_unknown_choices(space: Space) -> None:
         choices.setdefault(parameter.name, []).extend(option.value for option in options)
     for name, value in (pair for text in space.constraints for pair in find_compared_strings(text)):
         if name in choices and value not in choices[name]:
-            message = "warning: search.constraints compares %s with %r, which is not among its choices %s."
+            message = (
+                "warning: search.constraints compares %s with %r, which is not among its choices %s. "
+                "Check the spelling."
+            )
             logging.getLogger("ripieno").warning(message, name, value, choices[name])
 
 

@@ -139,7 +139,9 @@ def _validate_trial_resources(spec: Spec, search: Search, space: Space) -> Itera
             )
             yield reject(keys, why, ("resources", "per_worker", key))
         elif key == "gpu" and amount > 1 and amount % 1:
-            yield reject(keys, f"is {amount:g}, but values above 1 must be integers.")
+            yield reject(
+                keys, f"is {amount:g}, but values above 1 must be integers. Use {int(amount)} or {int(amount) + 1}."
+            )
 
 
 def check_objective_search(spec: Spec) -> Iterator[Violation]:

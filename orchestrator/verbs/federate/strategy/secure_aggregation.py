@@ -257,7 +257,8 @@ class SecureFederation(FederatedStrategy):
         if state.attempt >= ATTEMPTS:
             round_ = state.versions.number + 1
             raise RunFailed(
-                f"too few sites completed the secure aggregation of round {round_} in {ATTEMPTS} attempts; {why}"
+                f"too few sites completed the secure aggregation of round {round_} in {ATTEMPTS} attempts "
+                f"(check the sites with `ripieno site status`); {why}"
             )
         self._clear()
 

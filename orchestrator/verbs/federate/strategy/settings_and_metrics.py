@@ -204,7 +204,9 @@ def require_usable_client(left_out: ExcludedClients, unusable: int, settings: Fe
     """Raise RunFailed if every simulated client is unusable."""
     if unusable >= settings.population:
         client, reason = next(iter(left_out.reasons.items()))
-        raise RunFailed(f"none of the {settings.population:,} clients can take part; client {client}: {reason}")
+        raise RunFailed(
+            f"none of the {settings.population:,} clients can take part, so check their data; client {client}: {reason}"
+        )
 
 
 def _decay_optimizer(settings: FederationSettings, version: int) -> Mapping[str, Any]:

@@ -148,7 +148,10 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
             reason = f"{', '.join(diverged)} diverged in training, so there is nothing to merge"
             raise RunFailed(f"{reason}: {self._why}")
         if not self.samples["validation"]:
-            raise RunFailed("a merge needs validation data to compare the merged models, but Task.data returned none")
+            raise RunFailed(
+                "a merge needs validation data to compare the merged models, but Task.data returned none. "
+                "Return a validation split from Task.data"
+            )
 
 
 def _request_training(name: str, number: int, weights: Ref, settings: MergeSettings, epochs: float) -> MergeRequest:

@@ -328,7 +328,10 @@ class Autohas(PolicySearch):
         state = self._state
         state.samples = read_split_sizes(completed)
         if not state.samples["validation"]:
-            raise RunFailed("the search needs validation samples for its rewards, but Task.data returned none")
+            raise RunFailed(
+                "the search needs validation samples for its rewards, but Task.data returned none. "
+                "Return a validation split from Task.data"
+            )
         self._next_round()
 
     def _next_round(self) -> None:

@@ -81,7 +81,8 @@ class TrialPlan:
             return ""
         known = sorted(name.removeprefix(VALIDATION) for name in metrics if name.startswith(VALIDATION))
         reason = f"search.{key} names a metric that the task does not report: there is no {missing_name}"
-        return f"{reason}; available: {', '.join(known) or 'none, because there is no validation data'}"
+        available = ", ".join(known) or "none, because there is no validation data"
+        return f"{reason}; available: {available}. Change search.{key} or the task"
 
     def check_metric_finite(self, metrics: Mapping[str, float]) -> str:
         """Return an error message if the validation metric is NaN or Inf, else ""."""

@@ -375,7 +375,9 @@ class ObjectiveTrials:
         known = {SECONDS: trial.seconds, **trial.others}
         if failure is None and (missing := [name for name in settings.objectives if name not in known]):
             failure = Failure(
-                Cause.UNFIT, f"the objective did not report {missing[0]}, which is listed in search.objectives"
+                Cause.UNFIT,
+                f"the objective did not report {missing[0]}, which is listed in search.objectives. "
+                "Report it, or remove it from that list",
             )
         state.ended += 1
         if failure is not None:
@@ -420,7 +422,10 @@ class ObjectiveTrials:
         state.unusable += failure.cause is Cause.UNFIT
         state.traceback = failure.traceback or state.traceback
         if state.failed > may_fail:
-            reason = f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}"
+            reason = (
+                f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}; "
+                "fix the error or raise this limit"
+            )
             raise RunFailed(f"{reason}; trial {number}: {failure.message}", traceback=failure.traceback)
         if state.best < 0 and state.unusable >= MAX_UNUSABLE_TRIALS:
             self._fail_unusable()

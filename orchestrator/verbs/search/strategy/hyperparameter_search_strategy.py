@@ -347,7 +347,10 @@ class TrialSearch:
         state.failed += 1
         state.traceback = (failure.traceback if failure else "") or state.traceback
         if state.failed > may_fail:
-            reason = f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}"
+            reason = (
+                f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}; "
+                "fix the error or raise this limit"
+            )
             raise RunFailed(f"{reason}; trial {trial}: {self.table.trials[trial].cause}", traceback=state.traceback)
 
     def _advance_phase(self) -> Sequence[Row]:

@@ -234,7 +234,10 @@ class SupernetSearch(PolicySearch):
         settings, state, training = self.settings, self._state, self._training.state
         final, plan = settings.final, settings.final.plan
         if not training.samples["validation"]:
-            raise RunFailed("the search needs validation samples for its rewards, but Task.data returned none")
+            raise RunFailed(
+                "the search needs validation samples for its rewards, but Task.data returned none. "
+                "Return a validation split from Task.data"
+            )
         validations = ceil(final.epochs / plan.every) * (plan.validation or training.samples["validation"])
         whole = training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
         timed = settings.gpu_s and state.timed and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)

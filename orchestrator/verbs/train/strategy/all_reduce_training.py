@@ -353,7 +353,8 @@ class CollectiveTraining(ReplicaGradients):
             if earlier != step.checksum and self.collective.exact:
                 self._membership.warn(
                     "repeating earlier training steps gave different weights than the first time, so training is not "
-                    "deterministic"
+                    "deterministic. "
+                    "The run continues with the new weights"
                 )
             state.weights_changed = True
             return ()

@@ -120,7 +120,10 @@ class Evaluations:
         """Return the metric, or NaN if this evaluation lacks it. Raise RunFailed if no evaluation has reported it."""
         if f"validation_{metric}" not in metrics and not self._state.best.weights:
             known = ", ".join(sorted(name.removeprefix("validation_") for name in metrics)) or "none"
-            raise RunFailed(f"the best weights are to be chosen by {metric!r}, but the task's metrics are {known}")
+            raise RunFailed(
+                f"the best weights are to be chosen by {metric!r}, but the task's metrics are {known}. "
+                f"Use one of them in the spec, or return {metric!r} from Task.metrics"
+            )
         return metrics.get(f"validation_{metric}", nan)
 
     def _end(self) -> Sequence[Row]:
