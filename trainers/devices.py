@@ -25,7 +25,7 @@ def limit_memory(device: torch.device, fraction: float) -> None:
     if (set_fraction := getattr(torch.get_device_module(device), "set_per_process_memory_fraction", None)) is None:
         logging.getLogger("ripieno").warning(
             "torch cannot limit the memory of a shared %s device, so one worker may use up the memory that the other "
-            "workers on that device need.",
+            "workers on that device need. If memory runs out, use fewer workers per device.",
             device.type,
         )
     else:

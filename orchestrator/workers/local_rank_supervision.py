@@ -159,4 +159,7 @@ class LocalRanks:
         processes = [RankProcess(child.pid, file) for child, file in zip(self._children, self._stacks, strict=True)]
         if found := find_hung_rank(processes):
             number, location = found
-            raise GangEnded(f"this worker's {self._names[number]} hung while the other ranks waited for it: {location}")
+            raise GangEnded(
+                f"this worker's {self._names[number]} hung while the other ranks waited for it: {location}"
+                ". Check why that rank hangs"
+            )

@@ -98,7 +98,8 @@ class Gang:
             return connect_to_peer(address, self._secret)
         except (OSError, EOFError, AuthenticationError) as error:
             raise GangEnded(
-                f"another host of this multi-host worker, at {address}, is unreachable: {error!r}"
+                f"another host of this multi-host worker, at {address}, is unreachable: {error!r}. "
+                "Check that host and the network"
             ) from error
 
 

@@ -62,7 +62,7 @@ def _send(record: Mapping[str, Any], file: IO[bytes] | None) -> None:
         if not (sent and connection.send(RECORD, json.dumps(record).encode())):
             _print_once(
                 "Some logged metrics or files are lost, because this worker could not reach the process that records "
-                "the run."
+                "the run. Your code continues to run."
             )
 
 

@@ -219,7 +219,10 @@ def read_client_ids(dataset: Dataset[Any]) -> Tensor:
     elif hasattr(dataset, "client_of"):
         names = np.asarray([dataset.client_of(index) for index in range(count)])
     else:
-        raise ClientIdsMissing("the dataset has neither an attribute `clients` nor a method `client_of`")
+        raise ClientIdsMissing(
+            "the dataset has neither an attribute `clients` nor a method `client_of`; "
+            "add one that gives each sample's client ID"
+        )
     if names.shape != (count,):
         raise ClientIdsMissing(
             f"the dataset's `clients` has shape {list(names.shape)} for {count:,} samples, but must hold one client "

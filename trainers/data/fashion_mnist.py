@@ -72,7 +72,9 @@ def read_idx(path: Path, dimensions: int) -> Tensor:
             if magic != bytes([0, 0, _UNSIGNED_BYTE, dimensions]):
                 expected = f"0000 08{dimensions:02x}"
                 raise DataInvalid(
-                    str(path), f"is not the expected IDX file: it begins with {magic.hex(' ', 2)} instead of {expected}"
+                    str(path),
+                    f"is not the expected IDX file: it begins with {magic.hex(' ', 2)} instead of {expected}"
+                    "; download it again",
                 )
             header = file.read(4 * dimensions)
             shape = struct.unpack(f">{dimensions}I", header) if len(header) == 4 * dimensions else (0,)

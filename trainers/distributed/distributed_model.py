@@ -153,7 +153,9 @@ class Gang:
             if isinstance(built, str):
                 if ranks.rank == 0:
                     logging.getLogger("ripieno").warning(
-                        "Each process builds the whole model in host memory before sharding it, because %s.", built
+                        "Each process builds the whole model in host memory before sharding it, because %s. "
+                        "The run continues, but needs more host memory.",
+                        built,
                     )
                 built = build_whole(task)
             on_meta = any(parameter.is_meta for parameter in built.parameters())

@@ -219,7 +219,7 @@ class ShardedReplica:
         if group is None:
             raise ExchangeAborted(
                 "this worker cannot join the all-reduce, because its processes started after the process group was "
-                "formed"
+                "formed; Ripieno retries a few times before giving up"
             )
 
         def run() -> None:
@@ -240,7 +240,11 @@ class ShardedReplica:
             if state[1]:
                 group.close()
                 raise ExchangeAborted(
-                    str(error or "the collective operation timed out, was interrupted, or failed in another rank")
+                    str(
+                        error
+                        or "the collective operation timed out, was interrupted, or failed in another rank; "
+                        "Ripieno retries a few times before giving up"
+                    )
                 )
             if not state[0]:
                 return ended[0]

@@ -109,7 +109,10 @@ class _DryRun:
 
     def _check_training(self, pair: ModelPair, split: Split, count: int) -> None:
         if not count:
-            problem = f"{type(self.context.task).__name__}.data({split}) has no samples to train on"
+            problem = (
+                f"{type(self.context.task).__name__}.data({split}) has no samples to train on; "
+                "return a non-empty dataset"
+            )
             self.findings.append(Finding(FindingTopic.TASK, problem))
             return
         whole = self.plan.batch_size

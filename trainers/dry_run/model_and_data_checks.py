@@ -197,7 +197,8 @@ def require_classes(context: Context, model: FlatModel, split: Split, indices: T
         first = int(wrong[0])
         raise CheckFailed(
             f"{type(context.task).__name__}.data({split}) has the label {int(labels[first])} in sample {first:,}, "
-            f"but the model outputs {classes} classes, 0 to {classes - 1}"
+            f"but the model outputs {classes} classes, 0 to {classes - 1}. "
+            "Renumber the labels, or give the model more outputs"
         )
 
 

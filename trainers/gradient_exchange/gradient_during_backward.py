@@ -97,7 +97,9 @@ class LocalGradient:
 
         with self._changed:
             if not self._changed.wait_for(ready, self.timeout_s):
-                raise BackwardTimeout(f"the backward pass made no progress for {self.timeout_s:g} s")
+                raise BackwardTimeout(
+                    f"the backward pass made no progress for {self.timeout_s:g} s; check the model for hangs"
+                )
             if self._error is not None:
                 raise self._error
         for event in [self._end] if missing is None else {self._events.get(n, self._end) for n in missing}:

@@ -52,7 +52,10 @@ class Mailbox:
         with self._changed:
             self._changed.wait_for(lambda: self.has(generation, name) or generation < self._oldest)
             if not self.has(generation, name):
-                raise ExchangeAborted("the workers' rendezvous for forming a process group was aborted")
+                raise ExchangeAborted(
+                    "the workers' rendezvous for forming a process group was aborted; "
+                    "Ripieno retries a few times before giving up"
+                )
             return self._values[generation, name]
 
 

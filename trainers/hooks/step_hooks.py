@@ -124,7 +124,11 @@ class _Hooks:
         def state(parameter: nn.Parameter) -> Mapping[str, Tensor]:
             number = next((number for number, own in self._model.trained.items() if own is parameter), None)
             if number is None:
-                raise HookInvalid("Task.after_step", "passed step.state a tensor that is not a trainable parameter")
+                raise HookInvalid(
+                    "Task.after_step",
+                    "passed step.state a tensor that is not a trainable parameter. "
+                    "Pass the parameter itself, not a copy or its .data",
+                )
             return MappingProxyType({key: one if one.dim() else one.clone() for key, one in get_state(number).items()})
 
         memory, device = self._memory, self._context.device

@@ -105,7 +105,8 @@ class CompressibleModel:
         """
         if not self._context.samples(Split.TRAIN):
             raise CompressionInvalid(
-                "the compression method calibrates on training data, but Task.data returned no training samples"
+                "the compression method calibrates on training data, but Task.data returned no training samples; "
+                "return some, or use a method without calibration"
             )
         return (batch for _, batch in self._context.batches(Split.TRAIN, self._context.order(0)[: self._samples]))
 

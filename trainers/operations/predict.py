@@ -72,7 +72,10 @@ def compute_predictions(
             if targets.is_floating_point():
                 outputs, targets = (numbers.reshape(len(targets), -1) for numbers in (outputs, targets))
             elif outputs.dim() != 2 or len(outputs) != len(targets):
-                raise PredictionsInvalid(f"the model's outputs have shape {list(outputs.shape)}, not [batch, classes]")
+                raise PredictionsInvalid(
+                    f"the model's outputs have shape {list(outputs.shape)}, not [batch, classes]"
+                    "; return one row of class scores per sample"
+                )
             predicted.append((outputs if targets.is_floating_point() else outputs.softmax(dim=1)).cpu())
             labels.append(targets.cpu())
     kind = "values" if labels[0].is_floating_point() else "probabilities"

@@ -100,7 +100,9 @@ class Stepper:
 
     def __init__(self, layout: Layout, settings: Mapping[str, Any], *, on_cpu: bool = True) -> None:
         if not layout.pieces:
-            raise OptimizerInvalid(settings["name"], "the model has no parameter that requires a gradient")
+            raise OptimizerInvalid(
+                settings["name"], "the model has no parameter that requires a gradient; unfreeze at least one"
+            )
         self.has_had_state = False  # set by the caller
         self._layout, self._settings, self._on_cpu = layout, settings, on_cpu
         self._shares: list[tuple[optim.Optimizer, Share]] = []

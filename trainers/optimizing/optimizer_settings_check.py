@@ -149,7 +149,7 @@ def _check_resume(settings: Mapping[str, Any], group: Mapping[str, Any]) -> None
     if not _same_bits(_take_steps(settings, own, PROBE_STEPS)[0], expected):
         reason = (
             "the optimizer draws random numbers, so different workers, or a replay of the run, would take different "
-            "steps"
+            "steps. Use another optimizer"
         )
         raise OptimizerInvalid(settings[NAME], f"is not supported: {reason}")
     lost = [
@@ -202,7 +202,7 @@ def _take_steps(
         if "does not require grad" in str(error):
             reason = (
                 "the optimizer's step() needs second derivatives, but Ripieno passes gradients without their "
-                "autograd graph"
+                "autograd graph. Use another optimizer"
             )
             raise OptimizerInvalid(settings[NAME], f"is not supported: {reason}") from error
         raise OptimizerInvalid(settings[NAME], f"{action} failed with these options: {error}") from error

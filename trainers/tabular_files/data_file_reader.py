@@ -110,7 +110,9 @@ def translate_arrow_errors(file: Path) -> Iterator[None]:
         elif isinstance(error, pa.ArrowNotImplementedError):
             problem = f"uses a feature that pyarrow cannot read ({error})"
         elif get_suffix(file) in FORMATS:
-            problem = f"is damaged, truncated or not in {FORMATS[get_suffix(file)]} format ({error})"
+            problem = (
+                f"is damaged, truncated or not in {FORMATS[get_suffix(file)]} format ({error}); export or copy it again"
+            )
         else:
             problem = f"is neither Arrow nor Parquet. If it is text, give it one of the suffixes {', '.join(FORMATS)}"
         raise DataInvalid(str(file), problem) from error

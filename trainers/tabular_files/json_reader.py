@@ -115,7 +115,11 @@ def _decode_values(text: str, file: Path, first_line: int) -> Iterator[Any]:
         near = text[max(0, error.pos - 20) : error.pos + 20].strip()
         raise DataInvalid(str(file), f"line {line} is not valid JSON near {near!r}: {error.msg}") from None
     except (RecursionError, ValueError) as error:  # nesting or an integer beyond Python's limits
-        raise DataInvalid(str(file), f"the JSON at or after line {first_line} cannot be read ({error})") from None
+        raise DataInvalid(
+            str(file),
+            f"the JSON at or after line {first_line} cannot be read ({error}); "
+            "check for very deep nesting or very long integers",
+        ) from None
 
 
 def _unwrap_document(document: dict[str, Any]) -> Sequence[Any]:

@@ -51,7 +51,7 @@ def resolve_data_files(path: Paths) -> list[DataFile]:
     """
     if not isinstance(path, str | os.PathLike):
         if not path:
-            raise DataInvalid("[]", "the list of data files is empty")
+            raise DataInvalid("[]", "the list of data files is empty; give at least one path")
         return [file for one in path for file in resolve_data_files(one)]
     root = Path(path).expanduser()
     if has_magic(str(root)) and not root.exists():

@@ -457,7 +457,10 @@ class HuggingFaceTask(Task):
         completion = [*self.tokenizer(text, add_special_tokens=False)["input_ids"], self.tokenizer.eos_token_id]
         limit = self.tokenizer.model_max_length
         if len(prompt) + len(completion) > limit:
-            self._warn_once(f"some prompts and completions together exceed max_length ({limit}), and are truncated.")
+            self._warn_once(
+                f"some prompts and completions together exceed max_length ({limit}), and are truncated. "
+                "To keep them whole, raise max_length in the task."
+            )
         length = max(limit - len(completion), limit // 2)
         prompt = prompt[-length:] if self.tokenizer.truncation_side == "left" else prompt[:length]
         return prompt, completion[: limit - len(prompt)]
@@ -471,7 +474,9 @@ class HuggingFaceTask(Task):
         if labels is None and self._objective == "causal":  # from a custom `collate`
             labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, IGNORE_INDEX)
         if labels is None:
-            raise ValueError(f"{self.head} needs labels, but the batch has only {list(batch)}")
+            raise ValueError(
+                f"{self.head} needs labels, but the batch has only {list(batch)}; return `labels` from `collate`"
+            )
         if self._objective in ("classification", "tagging") and not labels.is_floating_point():
             config = _get_config(model)
             if config.num_labels > 1 and getattr(config, "problem_type", None) != "regression":

@@ -165,7 +165,10 @@ class MetricState:
         before = self.totals.get(name)
         if before is not None and before.shape != tensor.shape:
             shapes = f"{list(before.shape)} and {list(tensor.shape)}"
-            raise MetricsInvalid(METRICS, f"{name!r} as totals of shapes {shapes}, which cannot be added up")
+            raise MetricsInvalid(
+                METRICS,
+                f"{name!r} as totals of shapes {shapes}, which cannot be added up; use one shape in all batches",
+            )
         self.totals[name] = tensor if before is None else before + tensor
 
 
@@ -217,7 +220,7 @@ def _concatenate_rows(name: str, parts: Sequence[Tensor]) -> Tensor:
         raise MetricsInvalid(
             METRICS,
             f"Each(…) values for {name!r} whose shapes or dtypes differ between batches, so they cannot be "
-            "concatenated",
+            "concatenated; only the first dimension may vary",
         )
     return torch.cat(list(parts))
 

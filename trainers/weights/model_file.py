@@ -95,7 +95,8 @@ def require_loadable(layout: Layout, weights: Tensors, fresh: nn.Module) -> None
     except Exception as error:  # from the user's code, or from torch about the keys
         description = " ".join(str(error).split())
         raise ModelUnsupported(
-            f"load_state_dict() failed on a new model with the saved weights ({type(error).__name__}: {description})"
+            f"load_state_dict() failed on a new model with the saved weights ({type(error).__name__}: {description}); "
+            "make the model accept its own state_dict()"
         ) from error
     if name := find_first_mismatch(fresh, state):
         raise ModelUnsupported(

@@ -121,7 +121,9 @@ def require_storable(name: str, tensor: Tensor, *, allow_meta: bool = False) -> 
             "or make it a buffer with persistent=False"
         )
     if not is_storable(tensor.dtype):
-        raise ModelUnsupported(f"{name} is {tensor.dtype}, which cannot be saved in a model file")
+        raise ModelUnsupported(
+            f"{name} is {tensor.dtype}, which cannot be saved in a model file; convert it to another dtype"
+        )
 
 
 def require_no_overlap(tensors: Mapping[str, Tensor], moving: Collection[str]) -> None:

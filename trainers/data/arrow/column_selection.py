@@ -115,7 +115,10 @@ class Selection:
         try:
             return pa.array([numbers[value] for value in labels.to_pylist()], pa.int64())
         except KeyError as error:
-            problem = f"column {self.label!r} has the value {error}, which is not in classes: {list(self.classes)}"
+            problem = (
+                f"column {self.label!r} has the value {error}, which is not in classes: {list(self.classes)}. "
+                "Add the value to `classes`"
+            )
             raise DataInvalid(str(file), problem) from None
         except TypeError:
             raise DataInvalid(

@@ -41,7 +41,7 @@ def require_calibration_samples(samples: int, levels: Sequence[float]) -> None:
         kept = ceil(max(level, 1 - level) / min(level, 1 - level) - ROUNDING)
         if samples < (minimum := ceil(kept * 2 * FOLDS / (FOLDS - 1))):
             problem = f"calibrating the quantile {level:g} needs at least {minimum} validation samples"
-            raise PredictionsInvalid(f"{problem}, but there are {samples}")
+            raise PredictionsInvalid(f"{problem}, but there are {samples}; use a larger validation set")
 
 
 def minimize_pinball_loss(predicted: MemberPredictions) -> Tensor:

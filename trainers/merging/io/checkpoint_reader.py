@@ -343,7 +343,9 @@ def _require_complete(name: str, folder: Path, places: Mapping[str, Path], shard
     """Raise SourceInvalid unless the index matches the shards' contents and covers every numbered shard."""
     for tensor, file in places.items():
         if tensor not in shards[file].headers:
-            raise SourceInvalid(name, f"{INDEX} lists tensor {tensor!r} in {file.name}, which does not contain it")
+            raise SourceInvalid(
+                name, f"{INDEX} lists tensor {tensor!r} in {file.name}, which does not contain it; {DOWNLOAD_HINT}"
+            )
     for file, shard in shards.items():
         for tensor in shard.headers:
             if places.get(tensor) != file:

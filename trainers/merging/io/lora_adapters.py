@@ -142,7 +142,11 @@ class AdapterSource:
         if found not in headers or headers[found].shape != shape:
             problem = f"has shape {list(headers[found].shape)}" if found in headers else "is missing"
             problem = f"tensor {name!r} of shape {list(shape)} {problem} in {self.base.name!r}"
-            raise SourceInvalid(self.name, f"the adapter does not match its base: {problem}")
+            raise SourceInvalid(
+                self.name,
+                f"the adapter does not match its base: {problem}; "
+                "set `base` to the model that the adapter was trained on",
+            )
         return found
 
     def _refuse(self, problem: str) -> SourceInvalid:

@@ -117,7 +117,10 @@ def _merge(
         ties = _find_ties(model)
         adapted = peft.PeftModel.from_pretrained(model, adapter, torch_device="cpu")
         if not hasattr(adapted.base_model, "merge_and_unload"):
-            raise ValueError("this type of adapter does not change the model's weights, so it cannot be merged")
+            raise ValueError(
+                "this type of adapter does not change the model's weights, so it cannot be merged; "
+                "remove it from the sources"
+            )
         loaded = adapted.load_adapter(str(adapter), "default", torch_device="cpu")
         if mismatched := [*loaded.missing_keys, *loaded.unexpected_keys]:
             raise ValueError(

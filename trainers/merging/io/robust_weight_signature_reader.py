@@ -32,7 +32,7 @@ class SignatureSource:
                 raise SourceInvalid(
                     signature.name,
                     "the weight signature (a stored difference between two models) is for a different architecture: "
-                    f"{message}",
+                    f"{message}. Set `base` to a model with the signature's architecture",
                 )
 
     @property

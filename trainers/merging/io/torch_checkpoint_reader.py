@@ -36,7 +36,9 @@ class TorchFile:
         tensors = next(filter(_is_state_dict, _iter_candidates(found)), None)
         if tensors is None:
             raise SourceInvalid(
-                name, f"{path} has no state_dict at the top level or under {' or '.join(STATE_DICT_KEYS)}"
+                name,
+                f"{path} has no state_dict at the top level or under {' or '.join(STATE_DICT_KEYS)}; "
+                "save model.state_dict() to the file",
             )
         self._tensors: Mapping[str, Tensor] = tensors
 

@@ -113,7 +113,9 @@ def write_residual(
     changed = [name for name in model.headers if not same_bits(model.tensor(name), base.tensor(name))]
     if not changed:
         raise SourceInvalid(
-            model.name, f"the model is identical to its base {base.name!r}, so there is no difference to store"
+            model.name,
+            f"the model is identical to its base {base.name!r}, so there is no difference to store; "
+            "give a fine-tuned model",
         )
     sizes = {name: form.like().nbytes for name, form in model.headers.items()}
     limit = _Budget(share, sum(sizes.values()), metadata)

@@ -70,7 +70,9 @@ class OutputTokenizer:
         elif self._settings.tokens or self._settings.pad_to_multiple_of:
             raise ValueError("tokenizer.tokens and tokenizer.pad_to_multiple_of need models that have a tokenizer")
         elif self._is_requested and not (self._donor / SETTINGS).is_file():
-            raise ValueError(f"the tokenizer source is {source}, but {self._donor} has no tokenizer")
+            raise ValueError(
+                f"the tokenizer source is {source}, but {self._donor} has no tokenizer; choose a model that has one"
+            )
 
     def _build(self, folders: Mapping[str, Path]) -> None:
         configs = {name: read_model_config(folder) for name, folder in folders.items()}
@@ -79,7 +81,8 @@ class OutputTokenizer:
         }
         if unknown := next((name for name, size in self._sizes.items() if not isinstance(size, int)), None):
             raise ValueError(
-                f"choosing a tokenizer needs the vocab_size of every model, but the config.json of {unknown} has none"
+                f"choosing a tokenizer needs the vocab_size of every model, but the config.json of {unknown} has none; "
+                "add vocab_size to that file"
             )
         fallback = folders[self._base] if _has_vocabulary(folders[self._base]) else self._donor
         loaded = {name: _load(folder if _has_vocabulary(folder) else fallback) for name, folder in folders.items()}

@@ -329,13 +329,19 @@ class LightningTask(Task):
             if isinstance(loader, list | tuple) and len(loader) == 1 and split is not Split.TRAIN:
                 (loader,) = loader
             if defined and not isinstance(loader, DataLoader):
-                raise ValueError(f"{name}() returns a {type(loader).__name__}, but only one DataLoader is supported")
+                raise ValueError(
+                    f"{name}() returns a {type(loader).__name__}, but only one DataLoader is supported; "
+                    "return a single DataLoader"
+                )
             self._loaders[split] = loader
         return self._loaders[split]
 
     def _require_supported(self, module: Any) -> None:
         if not module.automatic_optimization:
-            raise ValueError(f"{type(module).__name__} sets automatic_optimization = False, which is not supported")
+            raise ValueError(
+                f"{type(module).__name__} sets automatic_optimization = False, which is not supported; "
+                "remove that setting and return the loss from training_step"
+            )
         owners = [owner for owner in (type(module), self.data_module) if isinstance(owner, type)]
         found = {
             f"{owner.__name__}.{name}" if name == method else f"{name} in {owner.__name__}.{method}": name
