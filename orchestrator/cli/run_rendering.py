@@ -18,7 +18,7 @@ from ripieno.orchestrator.core.event_and_action_types import Cause
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
-from ripieno.orchestrator.summary.late_result_detection import compute_quantiles
+from ripieno.orchestrator.summary.late_worker_results import compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import (
     EXIT_CODE,
     MAX_WORKERS_SHOWN,

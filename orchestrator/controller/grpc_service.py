@@ -27,11 +27,11 @@ from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredSta
 from ripieno.orchestrator.controller.admin_service import AdminService
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
+from ripieno.orchestrator.controller.cli_commands_for_remote_users import CommandService
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
 from ripieno.orchestrator.controller.operator_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.queue_entries_to_jobs import count_allocated, has_allocation, list_size_options
-from ripieno.orchestrator.controller.remote_commands import CommandService
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_queue import Entry, Queue

@@ -13,7 +13,7 @@ from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.strategies.worker_metric_aggregation import HOOK_PREFIXES
-from ripieno.orchestrator.summary.late_result_detection import ResultClassifier, Verdict
+from ripieno.orchestrator.summary.late_worker_results import ResultClassifier, Verdict
 
 CELLS = 240
 """Maximum number of cells. After a few seconds, more than half of them are in use."""

@@ -15,7 +15,7 @@ from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.result_files.chart_types import PALETTE, TIME, Chart, Heatmap, Series
 from ripieno.orchestrator.result_files.timing_charts import chart_rounds
 from ripieno.orchestrator.strategies.worker_metric_aggregation import HOOK_PREFIXES
-from ripieno.orchestrator.summary.late_result_detection import Verdict
+from ripieno.orchestrator.summary.late_worker_results import Verdict
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
 from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients

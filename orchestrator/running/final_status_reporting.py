@@ -14,7 +14,7 @@ import structlog
 from ripieno.orchestrator.running.run_folder_creation import get_model_files
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.summary.late_result_detection import compute_quantiles
+from ripieno.orchestrator.summary.late_worker_results import compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome
 from ripieno.orchestrator.summary.run_statistics import Summary, select_latest_metrics

@@ -20,7 +20,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
 )
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Snapshot, Started
-from ripieno.orchestrator.summary.late_result_detection import Answer, ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.summary.late_worker_results import Answer, ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import Faults, TimeSaved, WorkerStats
 from ripieno.orchestrator.summary.worker_timings import Timings
 

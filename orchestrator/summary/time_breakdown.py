@@ -17,7 +17,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
 )
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.summary.late_result_detection import Answer, ResultClassifier, Verdict
+from ripieno.orchestrator.summary.late_worker_results import Answer, ResultClassifier, Verdict
 from ripieno.orchestrator.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.text_formatting import format_seconds
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, Counts, EventBatch, Result, Row
-from ripieno.orchestrator.summary.late_result_detection import ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 

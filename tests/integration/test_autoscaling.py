@@ -10,7 +10,7 @@ import pytest
 from ripieno.orchestrator.controller.cluster_capacity import make_autoscaling, watch_cluster_capacity
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import RECONCILE_S
-from ripieno.orchestrator.controller.reconciliation import Controller
+from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.autoscaling_cluster import autoscaling_cluster

@@ -24,7 +24,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.journal.records import Resumed, Snapshot
-from ripieno.orchestrator.summary.late_result_detection import ResultClassifier, Verdict, compute_quantiles
+from ripieno.orchestrator.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_statistics import Failovers, Summary
 from tests.support.tracked_runs import closed_round, started, training
 

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.reconciliation import Controller
+from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_queue import NameTaken, Queue
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.virtual_engines import VirtualEngines

@@ -19,7 +19,7 @@ from ripieno.orchestrator.html_report.run_charts_and_metrics import chart_learni
 from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.summary.late_result_detection import Verdict
+from ripieno.orchestrator.summary.late_worker_results import Verdict
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.support.recorded_events import make_spec, record_event_batches
 

@@ -14,7 +14,7 @@ from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Started
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.summary.late_result_detection import Verdict
+from ripieno.orchestrator.summary.late_worker_results import Verdict
 from tests.support.recorded_events import make_spec, record_event_batches
 
 SPEC = make_spec(epochs=0.1)

@@ -36,7 +36,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.verbs.train.strategy import step_replay_log, work_request_builders
-from ripieno.orchestrator.verbs.train.strategy.all_reduce_gradient_tracking import ReplicaGradients
+from ripieno.orchestrator.verbs.train.strategy.all_reduce_pending_gradients import ReplicaGradients
 from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
     Answer,
     Batch,
