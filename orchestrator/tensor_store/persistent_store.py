@@ -116,9 +116,7 @@ class PersistedValues:
             raise ValueMissing(ref, f"the copy of this data on disk was deleted ({error})") from None
         if _compute_checksum([data]) != self._checksums[ref]:
             self._damaged.add(ref)
-            raise ValueMissing(
-                ref, f"the copy of this data on disk, {_format_name(ref, self._checksums[ref])}, fails its checksum"
-            )
+            raise ValueMissing(ref, f"its file {_format_name(ref, self._checksums[ref])} fails its checksum")
         return data
 
     def require_same(self, ref: Ref, parts: Sequence[Bytes]) -> None:

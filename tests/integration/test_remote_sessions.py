@@ -71,7 +71,7 @@ def answer(session: WorkerSession, given: ReceivedWork, *outputs: str) -> None:
     [
         ({"secret": "guessed"}, "secret"),
         ({"run": "r-other"}, "'r-other'.*'r-test'"),
-        ({"protocol": 99}, f"version 99.* {PROTOCOL}$"),
+        ({"protocol": 99}, rf"version 99.* {PROTOCOL}\b"),
         ({"slots": 0}, "0 slots"),
         ({"worker": ""}, "no Hello"),
         ({"worker": "../../x"}, "name .*255"),

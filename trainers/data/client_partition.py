@@ -145,7 +145,8 @@ def _split_by_client(owners: Tensor, clients: int) -> DisjointClients:
     found = int(owners.max()) + 1
     if found != clients:
         raise ClientIdsMissing(
-            f"the dataset has {found:,} clients, but the spec asks for {clients:,}; set federate.clients to {found}"
+            f"the dataset has {found:,} clients, but the spec asks for {clients:,}; "
+            f"use {found:,} clients in `federate`, or {found:,} sources in `merge`"
         )
     return DisjointClients.from_client_ids(owners, clients)
 

@@ -168,7 +168,7 @@ def test_optimizer_options_may_change_unless_the_state_does_not_fit_them(tmp_pat
         ("RandomSplit", "RandomSplit", 0, None),
         ("Overfitting", "Overfitting", 1, None),
         ("TrainedOnTestData", "Overfitting", 0, "run's test data"),
-        ("Overfitting", "TrainedOnTestData", 0, "trains on test samples"),
+        ("Overfitting", "TrainedOnTestData", 0, "used as test data"),
     ],
 )
 def test_held_out_samples_that_the_other_run_trains_on_give_a_warning(

@@ -185,5 +185,5 @@ def test_per_source_data_need_client_ids() -> None:
     _, children = parents("mlp", 2)
     with pytest.raises(ClientIdsMissing, match=r"`clients`.*`client_of`"):
         run("regmean_plusplus", children)
-    with pytest.raises(ClientIdsMissing, match=r"2 clients.* 3$"):
+    with pytest.raises(ClientIdsMissing, match=r"2 clients.* 3\b"):
         run("fisher", [*children, children[0]], OWNED, data="own")
