@@ -275,6 +275,6 @@ failed            1 lost worker, 2 non-finite; 1 retried
 duplicates        3 results ignored
 workers lost      1; 1 returned or replaced
 worker recovery   4.20 s, until a replacement worker took part in a round
-engine recovery   12.0 s median, 31.0 s max, from the crash to the first new round
+engine recovery   12.0 s median, 31.0 s max, from the crash of the run's main process to the next round
 memory            412 MB peak in the run's main process
 """

@@ -94,7 +94,7 @@ def test_a_residual_finds_its_base_after_both_moved_and_in_a_merge_with_another_
 def test_invalid_residuals_are_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model, base = tuned(tmp_path)
     out = tmp_path / "out"
-    with pytest.raises(OptionInvalid, match=r"residual.share: 0.001 .* at least 0.0\d+"):
+    with pytest.raises(OptionInvalid, match=r"residual.share: .*0.001 .* at least 0.0\d+"):
         write_residual(model, base, tmp_path, 0.001)
     broken = {name: torch.full_like(base.tensor(name), torch.nan) for name in ("a", "b", "bias")}
     with pytest.raises(SourceNonFinite):
