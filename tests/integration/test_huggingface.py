@@ -267,7 +267,7 @@ def test_a_long_prompt_leaves_room_for_its_completion(tasks, caplog, side, compl
     batch = task.collate([{"text": f"good {'film ' * 9} a", "summary": completion}] * 2)
     assert batch["input_ids"][0].tolist() == ids
     assert batch["labels"][0].tolist() == [-100] * prompt_length + ids[prompt_length:]
-    assert caplog.text.count("max_length") == 1
+    assert sum("max_length" in message for message in caplog.messages) == 1
 
 
 @pytest.mark.parametrize("other", ["Café", "café ", "cafe\u0301"])

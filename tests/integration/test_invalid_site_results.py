@@ -115,7 +115,7 @@ def make_result(number: int, **changed: Any) -> pb.Result:
 @pytest.mark.parametrize(
     ("changed", "reason"),
     [
-        ({"failure": pb.Failure(cause="whatever", message="m")}, "'whatever': m"),
+        ({"failure": pb.Failure(cause="whatever", message="m")}, "'whatever'"),
         ({"failure": pb.Failure(cause="preempted", message="m")}, "preempted: m"),
         ({"failure": pb.Failure(cause="cancelled", message="m")}, "cancelled: m"),
         ({"failure": pb.Failure(cause="user error", message="m")}, "user error: m"),
@@ -135,6 +135,8 @@ def test_an_invalid_result_from_a_site_is_a_bad_reply(
     assert result.failure is not None
     assert (result.failure.cause, result.outputs, result.metrics) == (Cause.BAD_REPLY, {}, {})
     assert reason in result.failure.message
+    if "failure" in changed:
+        assert result.failure.message.endswith(changed["failure"].message)
     assert bytes(place.pool.folder.read("0.weights")) == b"weights"
 
 
