@@ -72,6 +72,9 @@ class LossHistory:
 VARIANCES = 5
 REFRESH_ROUNDS = 4
 
+OVERRUN = 1.5
+"""With aim "epochs", T(k) is simulated again after a round that took this many times longer than predicted."""
+
 MARGIN = 1.03
 """With aim "epochs", the predicted speedup that a k < n needs. It covers the error of the estimates."""
 
@@ -85,8 +88,9 @@ class Dynamic:
     "epochs", never so small that an epoch takes longer than with `full`.
 
     T(k) is simulated from each worker's round trips (see `estimate_round_times`), every fourth round and when the
-    number of workers changes. It includes the exchange and optimizer step (see `Tail`). With aim "epochs", the quorum
-    avoids any k that is measured to be slower than waiting for all (see `Contention`).
+    number of workers changes. It includes the exchange and optimizer step (see `Tail`). With aim "epochs", it is also
+    simulated after an unexpectedly slow round, and the quorum avoids any k that is measured to be slower than waiting
+    for all (see `Contention`).
 
     It waits for all workers until it has a gradient variance and timings for half of them. The first round waits at
     most twice the first arrival time, but for at least half of the workers. Steps with missing or non-finite signals
@@ -177,7 +181,9 @@ def _refresh_times(past: _Memory, evidence: Evidence, overdue: float) -> _Memory
     if past.times_age == 0:  # already simulated in this round
         return past if times is None or times.n == n else replace(past, times=times.rescale_to(n))
     if times is not None and times.n == n and past.times_age < REFRESH_ROUNDS:
-        return past
+        last_opened_s = past.contention.opened_s  # None in runs of behavior 1, whose decisions must not change
+        if last_opened_s is None or evidence.opened_s - last_opened_s <= OVERRUN * times.at(past.wait_for):
+            return past
     fresh = estimate_round_times(evidence, current=past.wait_for, overdue=overdue)
     return replace(past, times=fresh, times_age=0)
 

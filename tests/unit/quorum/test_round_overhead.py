@@ -160,3 +160,13 @@ def test_costly_statistics_are_computed_only_as_often_as_the_quorum_needs_them(
     assert [step for step, work in enumerate(aggregates) if "measure_rate" in work.params] == rate_steps
     compared = [step for step, work in enumerate(aggregates) if "previous_mean" in work.inputs]
     assert compared == [step for step in steps if step - 1 in steps]
+
+
+@pytest.mark.parametrize("start_s", [10.0, 11.0, 12.0, 13.0])
+@pytest.mark.parametrize("factor", [3.0, 10.0])
+def test_dynamic_waits_only_once_for_a_new_straggler(start_s: float, factor: float) -> None:
+    changes = [Change(start_s, frozenset({3}), factor)]
+    latency = Latency(Constant(0.6), changes=changes, by_kind={**FREE, "aggregate": Constant(0.4)})
+    rounds = play(make_spec(epochs=1), latency)[:-1]
+    assert rounds[-1].opened_s > start_s + 15
+    assert sum(closed.closed_s - closed.opened_s > 1.5 for closed in rounds) == 1
