@@ -53,6 +53,7 @@ class FlatModel:
         places = {place.name: place for place in iter_slots(self.module)}
         self._trained = [_get_parameter(places[piece.name]) for piece in self.layout.pieces]
         self._storage = TrainedParameters(self._trained, device)
+        self._flat_template = torch.empty(self.layout.size, dtype=self.layout.dtype, device="meta")
         plain = [name for name in self.layout.frozen if name in places]
         frozen = {name: _get_parameter(places[name]).requires_grad_(False) for name in plain}
         self._frozen = FrozenParameters(frozen, self.layout.frozen, device)
@@ -199,9 +200,8 @@ class FlatModel:
 
     def like(self) -> Tensors:
         """Return tensors with the names, shapes and dtypes that `take_gradient` would return now."""
-        unused = self._find_unused()
-        flat = torch.empty(self.layout.size, dtype=self.layout.dtype, device="meta")
-        return {PARAMETERS: flat, **dict(self.buffers()), **({UNUSED: unused} if len(unused) else {})}
+        unused = {UNUSED: self._find_unused()} if any(one.grad is None for one in self._trained) else {}
+        return {PARAMETERS: self._flat_template, **dict(self.buffers()), **unused}
 
     def take_gradient(self, out: Tensors | None = None) -> Tensors:
         """Remove the gradients from the model and return them flat, with the current buffers.
@@ -209,7 +209,7 @@ class FlatModel:
         Parameters without a gradient get zeros and are listed as unused.
 
         Args:
-            out: Output tensors shaped as `template` returns them. By default they are allocated.
+            out: Output tensors shaped as `like` returns them. By default they are allocated.
         Raises:
             ModelUnsupported: A gradient is sparse.
             ModelChanged: See `buffers`.

@@ -52,11 +52,12 @@ def map_ranges(count: int, chunk: int, function: Callable[[int, int], T]) -> lis
 
     There is one range per usable core, each of at least `MIN_ELEMENTS_PER_THREAD` elements. Ranges start at multiples
     of `chunk`, so the chunks do not depend on the number of cores. Errors propagate. `function` should spend time in
-    torch, which releases
-    the GIL.
+    torch, which releases the GIL.
     """
     parts = count_useful_threads(count)
-    bounds = [count * number // parts // chunk * chunk for number in range(parts)] + [count]
+    if parts == 1:
+        return [function(0, count)]
+    bounds = [min(round(count * n / parts / chunk), count // chunk) * chunk for n in range(parts)] + [count]
     return run_concurrently([partial(function, *bound) for bound in pairwise(bounds)])
 
 

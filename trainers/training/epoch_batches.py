@@ -61,4 +61,4 @@ def split_into_batches(indices: Tensor, batch_size: int) -> list[Tensor]:
 
 def split_into_micro_batches(indices: Tensor, micro_batch_size: int | None) -> list[Tensor]:
     """Split a step's indices for gradient accumulation. None keeps them whole."""
-    return split_into_batches(indices, micro_batch_size or len(indices))
+    return split_into_batches(indices, micro_batch_size) if micro_batch_size else [indices]
