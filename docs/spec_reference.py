@@ -10,7 +10,7 @@ from typing import Any
 
 from ripieno.orchestrator.spec import json_schema
 from ripieno.orchestrator.spec.json_schema_lookup import LARGE_BOUND
-from ripieno.orchestrator.spec.top_level import VERBS
+from ripieno.orchestrator.spec.top_level_schema import VERBS
 
 PAGE = Path(__file__).parent / "pages" / "spec.md"
 HEAD = """---

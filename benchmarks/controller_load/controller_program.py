@@ -14,8 +14,8 @@ from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.main_loop import serve
-from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.scheduling import Goodput
 
 PORT = 7300

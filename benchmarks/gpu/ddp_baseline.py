@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ripieno import Split
 from ripieno.cluster.launchers import connect_to_ray
-from ripieno.orchestrator.workers.task_settings import GPU, resolve_device
+from ripieno.orchestrator.workers.worker_process_setup import GPU, resolve_device
 from ripieno.trainers import Context, load_task
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_execution_options import Precision

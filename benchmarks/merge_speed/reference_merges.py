@@ -8,7 +8,7 @@ from math import acos, sin
 import torch
 from torch import Tensor
 
-from ripieno.trainers.tensors.rounding import round_to_dtype
+from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
 
 
 def _linear(base: Tensor, one: Tensor, other: Tensor) -> Tensor:

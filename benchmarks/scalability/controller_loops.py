@@ -6,8 +6,8 @@ from pathlib import Path
 
 from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.scheduling import Goodput
 from tests.support.virtual_engines import VirtualEngines
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import psutil
 
-from ripieno.cluster.gpus_and_address import count_local_gpus
+from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.launchers.errors import CannotFit
 from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
 from ripieno.cluster.launchers.node_labels import format_labels, matches_labels

@@ -21,7 +21,7 @@ from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.launchers.launcher_interface import Member
 from ripieno.cluster.launchers.node_liveness import Node, get_current_node
 from ripieno.cluster.launchers.process_forking import fork_member, fork_peer_host
-from ripieno.cluster.run_environment import RunEnvironment
+from ripieno.cluster.runtime_environment import RunEnvironment
 
 CONNECT_S = 8.0
 """A node that opens no TCP connection within this time cannot reach the engine. It covers three lost packets."""

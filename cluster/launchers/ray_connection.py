@@ -19,7 +19,7 @@ from ray.exceptions import AuthenticationError
 
 from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, NotStarted, TokenRefused
 from ripieno.cluster.launchers.ray_private_api import bind_to_loopback, reload_ray_settings, require_head
-from ripieno.cluster.run_environment import PRIVATE_RAY_ENV, RunEnvironment
+from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
 

@@ -25,8 +25,8 @@ from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
 from ripieno.cluster.launchers.ray_actor import ACTOR, wait_for_checks
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
 from ripieno.cluster.launchers.ray_private_api import list_draining_nodes
-from ripieno.cluster.launchers.ray_process_state import Allocation, Launch, Placement, Reservation, Unreserved
-from ripieno.cluster.run_environment import RunEnvironment
+from ripieno.cluster.launchers.ray_reservations_and_actors import Allocation, Launch, Placement, Reservation, Unreserved
+from ripieno.cluster.runtime_environment import RunEnvironment
 
 READY_S = 60.0
 """Default timeout for the resources of all required members to become free."""

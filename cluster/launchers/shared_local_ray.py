@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
-from ripieno.cluster.run_environment import PRIVATE_RAY_ENV
+from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV
 
 READY_S = 120.0
 """Start-up timeout. Usually 6 s, but a busy machine may need three attempts of 30 s."""

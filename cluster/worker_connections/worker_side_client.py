@@ -23,9 +23,9 @@ from ripieno.cluster.worker_connections.grpc_settings import (
     open_channel,
     read_host_token,
 )
+from ripieno.cluster.worker_connections.in_flight_request_tracking import Ledger, ReceivedWork
 from ripieno.cluster.worker_connections.outgoing_grpc_stream import Uplink
 from ripieno.cluster.worker_connections.tensor_downloads import Downloads, identify_host
-from ripieno.cluster.worker_connections.unfinished_work_tracking import Ledger, ReceivedWork
 from ripieno.cluster.worker_connections.unix_socket_transport import ClientFrames
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.protos.ripieno_pb2_grpc import SessionsStub

@@ -21,6 +21,16 @@ from typer.core import TyperGroup
 from ripieno.orchestrator.cli import admin_commands, queue_commands, run_inspection_commands
 from ripieno.orchestrator.cli.certificate_commands import certs
 from ripieno.orchestrator.cli.controller_commands import service
+from ripieno.orchestrator.cli.external_program_arguments import (
+    Cpus,
+    Gpus,
+    Nodes,
+    Processes,
+    Retries,
+    TrailingCommand,
+    make_command_overrides,
+    make_tracking_overrides,
+)
 from ripieno.orchestrator.cli.federated_site_commands import site
 from ripieno.orchestrator.cli.help_examples import add_examples
 from ripieno.orchestrator.cli.json_output import print_text_or_json
@@ -46,16 +56,6 @@ from ripieno.orchestrator.cli.shared_options import (
     StateOfRun,
 )
 from ripieno.orchestrator.cli.simulate_command import simulate
-from ripieno.orchestrator.cli.user_program_options import (
-    Cpus,
-    Gpus,
-    Nodes,
-    Processes,
-    Retries,
-    TrailingCommand,
-    make_command_overrides,
-    make_tracking_overrides,
-)
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
@@ -296,7 +296,7 @@ def predict(
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.user_code.working_folder import use_original_directory
+    from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     log_to_stderr("warning")

@@ -9,9 +9,16 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from ripieno.orchestrator.cli.external_program_arguments import (
+    Cpus,
+    Gpus,
+    Nodes,
+    Processes,
+    Retries,
+    make_command_overrides,
+)
 from ripieno.orchestrator.cli.remote_commands import may_use_local_runs, should_ask_controller
 from ripieno.orchestrator.cli.shared_options import RUNS, Name, Overrides, SpecOrCommand, State
-from ripieno.orchestrator.cli.user_program_options import Cpus, Gpus, Nodes, Processes, Retries, make_command_overrides
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:

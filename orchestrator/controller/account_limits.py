@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from msgspec import structs
 
 from ripieno.orchestrator.controller.node_pools import describe_pool, get_resource_kind
-from ripieno.orchestrator.controller.operator_settings import AccountPolicy, TeamPolicy
-from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
+from ripieno.orchestrator.controller.team_policy_and_maintenance import AccountPolicy, TeamPolicy
 
 MONTH_S = 30 * 24 * 3600.0
 

@@ -7,8 +7,8 @@ from math import ceil
 
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.orchestrator.controller.node_pools import get_resource_kind, match_pools, parse_pool_labels
-from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
 
 
 def get_max_capacity(available: Mapping[str, int], grows_to: Mapping[str, int]) -> Mapping[str, int]:

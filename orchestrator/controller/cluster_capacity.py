@@ -11,7 +11,7 @@ from typing import NamedTuple
 import psutil
 import structlog
 
-from ripieno.cluster.gpus_and_address import count_local_gpus
+from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.launchers import ClusterError, ResourceRequest, list_nodes, request_capacity
 from ripieno.cluster.launchers.launcher_interface import GB
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable

@@ -18,7 +18,7 @@ import grpc
 import msgspec
 
 from ripieno.cluster.certificates.public_key_pinning import issue_pinned_server
-from ripieno.cluster.gpus_and_address import get_host_address
+from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.credentials_file import Access
 from ripieno.orchestrator.client.errors import Refused
@@ -30,24 +30,24 @@ from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.cli_commands_for_remote_users import CommandService
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
-from ripieno.orchestrator.controller.operator_settings import TeamPolicy, load_setting
-from ripieno.orchestrator.controller.queue_entries_to_jobs import count_allocated, has_allocation, list_size_options
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import Submission, lock_name, submit
+from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated, has_allocation, list_size_options
 from ripieno.orchestrator.controller.submission_checks import (
     require_free_name,
     require_shared_storage,
     resolve_references,
     resolve_tracking_uri,
 )
+from ripieno.orchestrator.controller.team_policy_and_maintenance import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.top_level import BEHAVIOR
+from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from ripieno.orchestrator.storage.uris import redact_spec
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.text_formatting import format_task

@@ -18,9 +18,9 @@ from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.leader_election import acquire_leadership
-from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_deletion import PackageSweep, Retention
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.webhooks import deliver_notifications
 
 RECONCILE_S = 0.5

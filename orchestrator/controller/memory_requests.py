@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
 from ripieno.orchestrator.controller.node_pools import get_cpu_pool
-from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
 from ripieno.orchestrator.scheduling import Job
 
 TOLERANCE_GB = 1e-6

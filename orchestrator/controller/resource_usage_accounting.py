@@ -10,8 +10,8 @@ from sqlalchemy import Column, Double, Insert, Integer, MetaData, Table, case, f
 
 from ripieno.orchestrator.controller.database import SafeString
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
-from ripieno.orchestrator.controller.queue_entries_to_jobs import has_allocation
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
 
 _TABLE = Table(
     "usage",

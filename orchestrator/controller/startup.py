@@ -22,9 +22,9 @@ from ripieno.orchestrator.controller.engine_processes import LocalEngines, start
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import serve
-from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.ray_jobs import RayJobEngines
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.scheduling import POLICIES
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import ANY, CONTROL, OPTIONAL, PREPARE, Cause, Counts, Failure
-from ripieno.orchestrator.core.work_placement import Attempt
+from ripieno.orchestrator.core.worker_slot_assignment import Attempt
 
 
 class RetryRule(NamedTuple):

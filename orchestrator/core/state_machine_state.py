@@ -19,7 +19,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.core.retry_policy import FailureTracker
-from ripieno.orchestrator.core.work_placement import Placement
+from ripieno.orchestrator.core.worker_slot_assignment import Placement
 from ripieno.orchestrator.errors import RunFailed
 
 RECENT_EVENTS = 20  # recent events listed in an error

@@ -8,7 +8,7 @@ from math import inf
 
 from ripieno.orchestrator.core.event_and_action_types import PREPARE, WORKER, Counts, Joined, Json, Left, Place, Work
 from ripieno.orchestrator.core.state_machine_state import ROUND_TRIPS, State
-from ripieno.orchestrator.core.work_placement import Attempt
+from ripieno.orchestrator.core.worker_slot_assignment import Attempt
 
 GRACE_S = 30.0  # how long to wait for all expected workers after the first is ready
 

@@ -15,8 +15,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.core.retry_policy import decide_retry
 from ripieno.orchestrator.core.state_machine_state import PARTIAL_DELAYS, State
-from ripieno.orchestrator.core.work_placement import Attempt
 from ripieno.orchestrator.core.worker_membership import mark_ready
+from ripieno.orchestrator.core.worker_slot_assignment import Attempt
 
 WORKER_GONE = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED)  # a `Left` event follows in the same batch
 

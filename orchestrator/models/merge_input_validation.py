@@ -15,7 +15,7 @@ from ripieno.orchestrator.searching.merge_search_space import build_option_space
 from ripieno.orchestrator.searching.search_space import Choice, Domain
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
 from ripieno.orchestrator.spec.merge_section import ANY_ARCHITECTURE, Merge, SourceFile
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.trainers import Task, build_model
 from ripieno.trainers.merging import (

@@ -17,7 +17,7 @@ from ripieno.orchestrator.searching.space_parsing import read_space, walk_parame
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import Optimizer, Section
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, format_value, reject
 from ripieno.trainers import Task

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from ripieno.orchestrator.errors import BadInput, StorageInvalid
 from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
 from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, extract_stage, preview_stage, resolve_stage
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.storage.run_folder import MAX_SHARED_ROOT_BYTES, SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.storage.uris import redact_credentials
@@ -25,7 +25,7 @@ from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store
 from ripieno.orchestrator.user_code.callback_loading import check_callbacks
 from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.trainers.distributed.settings import build_deepspeed_config, drop_placeholders
+from ripieno.trainers.distributed.backend_config import build_deepspeed_config, drop_placeholders
 
 WORKING_DIR_COPIES = ("runtime_resources", "working_dir_files")
 """Path below Ray's temporary folder of the copies that `--working-dir` makes."""
@@ -67,7 +67,7 @@ def check_environment(
 
 def check_user_code(spec: Spec, *, use_gpu: bool = False) -> Sequence[Violation]:
     """Run the checks that execute the user's code. With `use_gpu`, stages with GPUs are dry-run on this process's."""
-    from ripieno.orchestrator.user_code.isolation import isolate_user_code
+    from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
 
     with isolate_user_code():
         return [*_check_stages(spec, use_gpu=use_gpu)]

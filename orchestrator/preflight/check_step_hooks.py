@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from ripieno.orchestrator.models.merge_input_validation import find_merge_inputs, get_common_arguments
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
-from ripieno.orchestrator.spec.top_level import Spec, Stage
+from ripieno.orchestrator.spec.top_level_schema import Spec, Stage
 from ripieno.orchestrator.spec.validation.performance_options import find_hook_conflict
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.trainers import Context, Task

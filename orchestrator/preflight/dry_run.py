@@ -13,7 +13,7 @@ import torch
 from ripieno.orchestrator.preflight.check_step_hooks import check_hook_support
 from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, fill_stage_inputs, preview_stage
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation.multi_stage_rules import infer_output_model
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.text_formatting import did_you_mean

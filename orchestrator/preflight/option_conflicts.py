@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
-from ripieno.orchestrator.spec.top_level import VERBS, Spec
+from ripieno.orchestrator.spec.top_level_schema import VERBS, Spec
 from ripieno.orchestrator.spec.validation.multi_stage_rules import validate_chain, validate_previous
 from ripieno.orchestrator.spec.validation.performance_options import validate_compute
 from ripieno.orchestrator.spec.validation.shared_section_rules import (

@@ -21,7 +21,7 @@ from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
 from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
 from ripieno.orchestrator.spec.field_error_messages import validate_fields
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.spec.yaml_loading import Source
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed

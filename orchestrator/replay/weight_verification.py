@@ -13,7 +13,7 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ripieno.cluster.gpus_and_address import count_local_gpus
+from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import DEVICE, WORKER, Actions, EventBatch, Joined, Ref, Work
@@ -42,13 +42,13 @@ from ripieno.orchestrator.summary.run_outcome_types import Replayed
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.user_code.working_folder import use_original_directory
-from ripieno.orchestrator.verbs.predict.strategy import Prediction
+from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
+from ripieno.orchestrator.verbs.predict.batch_inference import Prediction
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.python_hash_seed import ensure_hash_seed
-from ripieno.orchestrator.workers.task_settings import GPU
+from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.trainers import find_changed_sources, fingerprint
 from ripieno.trainers.devices import find_accelerator, get_device_name
 from ripieno.trainers.dry_run import describe_user_error

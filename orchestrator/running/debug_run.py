@@ -26,14 +26,14 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
 from ripieno.orchestrator.preflight.validate_spec import SpecInput
 from ripieno.orchestrator.running import run_lifecycle
-from ripieno.orchestrator.running.command_worker_launch import describe_command_members
 from ripieno.orchestrator.running.existing_run_detection import find_existing_run, has_started
+from ripieno.orchestrator.running.external_program_launch import describe_command_members
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.running.start_and_resume import RunWrapper, run_unobserved
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import preview_stage
-from ripieno.orchestrator.spec.top_level import OneVerb
+from ripieno.orchestrator.spec.top_level_schema import OneVerb
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.user_logged_data import UserLog
@@ -44,11 +44,15 @@ from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.command_environment import CommandSettings, build_environments, expand_arguments
+from ripieno.orchestrator.workers.external_program_environment import (
+    CommandSettings,
+    build_environments,
+    expand_arguments,
+)
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
-from ripieno.orchestrator.workers.task_settings import GPU
 from ripieno.orchestrator.workers.work_item_execution import classify_error
+from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.run_logging import log_to
 
 _Stage = TypeVar("_Stage", bound=OneVerb)

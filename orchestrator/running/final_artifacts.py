@@ -18,8 +18,8 @@ from ripieno.orchestrator.running.model_writer import ModelWriter, iter_tensor_p
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.privacy_report import record_privacy
+from ripieno.orchestrator.verbs.predict.batch_inference import Prediction
 from ripieno.orchestrator.verbs.predict.parquet_output import write_predictions
-from ripieno.orchestrator.verbs.predict.strategy import Prediction
 from ripieno.orchestrator.verbs.registry import FinishedRun
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.trainers import fingerprint

@@ -22,7 +22,7 @@ from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, resolve_stage
-from ripieno.orchestrator.spec.top_level import BEHAVIOR
+from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part

@@ -10,7 +10,7 @@ from typing import Any
 
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, PREVIOUS, WORKER, Place, Ref, Work
-from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
+from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.spec.gradient_exchange_selection import has_single_worker
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK

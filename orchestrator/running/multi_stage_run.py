@@ -34,7 +34,7 @@ from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
-from ripieno.orchestrator.user_code.working_folder import use_original_directory
+from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import list_used_splits
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 

@@ -16,14 +16,14 @@ from ripieno.orchestrator.journal.snapshots import RestorePoint
 from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.replay.journal_replay import register_checksums, require_same_decisions, restore
 from ripieno.orchestrator.replay.lost_tensor_recomputation import Recomputation
-from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
+from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.task_settings import GPU
+from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.trainers import find_changed_sources
 
 TRUNCATED_NOTE = "metrics that were discarded from the journal (keep_journal: since_snapshot)"

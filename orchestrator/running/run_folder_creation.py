@@ -28,7 +28,7 @@ from ripieno.orchestrator.tracking.git_commit import get_code_commit
 from ripieno.orchestrator.user_code.import_path import list_user_folders
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.task_settings import GPU
+from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.trainers import hash_sources, machine
 
 

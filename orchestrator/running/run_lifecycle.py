@@ -38,7 +38,7 @@ from ripieno.orchestrator.running.final_status_reporting import RunEnd, report_o
 from ripieno.orchestrator.running.journal_retention import JournalRetention
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
 from ripieno.orchestrator.running.model_writer import ModelWriter
-from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
+from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.restore_from_journal import (
     log_device_change,
     recompute,
@@ -73,7 +73,7 @@ from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.tracking.mlflow_preflight import warn_of_deleted_experiment
 from ripieno.orchestrator.user_code.callback_api import Callback
-from ripieno.orchestrator.user_code.working_folder import use_original_directory
+from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool

@@ -23,7 +23,7 @@ from ripieno.orchestrator.summary.run_outcome_types import Plan
 from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.command_environment import build_search_path
+from ripieno.orchestrator.workers.external_program_environment import build_search_path
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.orchestrator.workers.resource_reservations import list_initial_resources

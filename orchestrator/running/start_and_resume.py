@@ -14,9 +14,9 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check, require_capacity
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.running import run_lifecycle
-from ripieno.orchestrator.running.command_worker_launch import describe_command_members
 from ripieno.orchestrator.running.controller_heartbeat import send_heartbeats
 from ripieno.orchestrator.running.existing_run_detection import has_started
+from ripieno.orchestrator.running.external_program_launch import describe_command_members
 from ripieno.orchestrator.running.legacy_run_resume import name_successor, plan_remainder
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop

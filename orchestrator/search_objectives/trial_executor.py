@@ -20,7 +20,7 @@ from ripieno.orchestrator.search_objectives.trial_processes import (
     LoadFailed,
     build_arguments,
 )
-from ripieno.orchestrator.searching.objective_trial_requests import (
+from ripieno.orchestrator.searching.objective_function_trial_requests import (
     ENDED,
     METRIC,
     POINT,
@@ -74,7 +74,7 @@ class _Running:
 
 
 class ObjectiveExecutor:
-    """Runs the items of `searching.objective_trial_requests`. Different trials may run on different threads.
+    """Runs the items of `searching.objective_function_trial_requests`. Different trials may run on different threads.
 
     Args:
         read_pickle: Returns the pickled function that a work item has as its input.

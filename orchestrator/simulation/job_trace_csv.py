@@ -142,7 +142,7 @@ def _parse_times(times: _Column, durations: _Column) -> list[float]:
         raise times.reject(0, f"which may be a spreadsheet date or seconds. {fix}")
     if unit_s < 1 and durations.unit_s is None:
         fix = "Rename the column to duration_s if it holds seconds, or to duration_ms if it holds milliseconds"
-        raise durations.reject(0, f"whose unit is unclear, because {times.name} is not in seconds. {fix}")
+        raise durations.reject(0, f"which could be seconds or a smaller unit, as in {times.name}. {fix}")
     return [(number - numbers[0]) * unit_s for number in numbers]
 
 

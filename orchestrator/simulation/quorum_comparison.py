@@ -10,7 +10,7 @@ from ripieno.orchestrator.quorum import get_needs
 from ripieno.orchestrator.running.engine_event_loop import freeze_gc
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_slow
 from ripieno.orchestrator.simulation.latency_and_failure_scenario import Scenario, build_scenario
-from ripieno.orchestrator.simulation.results import Simulated, sort_by_target_time, summarize_virtual_run
+from ripieno.orchestrator.simulation.per_quorum_results import Simulated, sort_by_target_time, summarize_virtual_run
 from ripieno.orchestrator.simulation.simulated_training_run import VirtualRun, run_virtually
 from ripieno.orchestrator.spec import Quorum, Spec, Train
 from ripieno.orchestrator.spec.quorum_options import POLICIES

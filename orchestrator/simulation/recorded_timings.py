@@ -15,7 +15,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.latency_models import Latency, Model, Trace
-from ripieno.trainers.training.options import StepOptions, encode_options
+from ripieno.trainers.training.training_loop_options import StepOptions, encode_options
 
 
 class RecordedRun(NamedTuple):

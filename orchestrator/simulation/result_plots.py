@@ -8,7 +8,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from ripieno.orchestrator.result_files.chart_types import GREEN, GREY, SERIES
-from ripieno.orchestrator.simulation.results import Row, Simulated
+from ripieno.orchestrator.simulation.per_quorum_results import Row, Simulated
 from ripieno.orchestrator.spec.quorum_options import POLICIES
 
 QUORUM_COLORS = dict(zip(POLICIES, cycle(SERIES), strict=False))

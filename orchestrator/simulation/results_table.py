@@ -9,7 +9,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from ripieno.orchestrator.simulation.results import Row, Simulated
+from ripieno.orchestrator.simulation.per_quorum_results import Row, Simulated
 from ripieno.orchestrator.text_formatting import format_duration, format_metric
 
 BARS = "▁▂▃▄▅▆▇█"

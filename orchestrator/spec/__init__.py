@@ -22,7 +22,7 @@ from ripieno.orchestrator.spec.shared_sections import (
     VerbSection,
 )
 from ripieno.orchestrator.spec.stored_spec_loading import load
-from ripieno.orchestrator.spec.top_level import SECTIONS, VERBS, Spec, Stage
+from ripieno.orchestrator.spec.top_level_schema import SECTIONS, VERBS, Spec, Stage
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.orchestrator.spec.validation_errors import Problem, SpecInvalid
 

@@ -142,8 +142,8 @@ class AutohasOptions(Section):
         default=None,
         ge=0,
         le=1_000_000_000,
-        description="number of warm-up iterations, which train the shared weights but leave the AutoHAS sampling "
-        "distribution (the policy) unchanged. Default: 0, or a quarter of the `updates` option if `weights` is `kept`",
+        description="number of iterations at the start that only train the shared weights, before AutoHAS begins to "
+        "favor the better configurations. Default: 0. With `weights: kept`, the default is a quarter of `updates`",
     )
     cost: Cost | None = Field(
         default=None,

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
 from ripieno.orchestrator.spec.shared_sections import OneOf, PerWorker, Section
-from ripieno.trainers.distributed.settings import list_offloads
+from ripieno.trainers.distributed.backend_config import list_offloads
 from ripieno.trainers.yaml_reader import UnreadableYaml, load_yaml
 
 
@@ -65,7 +65,7 @@ class Trainer(OneOf):
 
     @property
     def settings(self) -> dict[str, Any]:
-        """Name and options, as `trainers.distributed.settings.Training` takes them."""
+        """Name and options, as `trainers.distributed.backend_config.Training` takes them."""
         return {"engine": self.name, "options": self.options.model_dump()}
 
     @property

@@ -18,7 +18,7 @@ from ripieno.orchestrator.spec.json_schema_lookup import (
     suggest_key,
 )
 from ripieno.orchestrator.spec.size_limits import InvalidValue, SanitizedData
-from ripieno.orchestrator.spec.top_level import BEHAVIOR, VERBS, Spec
+from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR, VERBS, Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, format_keys, format_value
 from ripieno.orchestrator.spec.yaml_loading import Source
 from ripieno.orchestrator.text_formatting import did_you_mean, format_suggestion

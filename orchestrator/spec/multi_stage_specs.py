@@ -11,7 +11,7 @@ from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.predict_section import Predict
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import VerbSection
-from ripieno.orchestrator.spec.top_level import VERBS, Spec
+from ripieno.orchestrator.spec.top_level_schema import VERBS, Spec
 from ripieno.orchestrator.spec.train_section import Train
 
 BEST_TRIALS = 8

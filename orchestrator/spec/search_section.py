@@ -15,7 +15,7 @@ from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
-from ripieno.orchestrator.spec.generated_component_options import LoopSection, add_choices
+from ripieno.orchestrator.spec.options_from_signatures import LoopSection, add_choices
 from ripieno.orchestrator.spec.performance_options import PRECISION
 from ripieno.orchestrator.spec.shared_sections import ByMetric, OneOf, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule

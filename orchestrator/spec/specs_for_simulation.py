@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Checkpoints
 
 

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import Counts, Failure, Json, Place, Ref, Row, WorkResult
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 
 PART_SAMPLES = 1000  # samples
 ATTEMPTS = 3  # failures of one part, each after the core's own retries, that end the run

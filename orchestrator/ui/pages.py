@@ -29,8 +29,8 @@ from ripieno.orchestrator.result_files.chart_types import Chart
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.text_formatting import format_duration
 from ripieno.orchestrator.ui import run_page
-from ripieno.orchestrator.ui.data_source import RunObserver, Source
-from ripieno.orchestrator.ui.overview import build_overview
+from ripieno.orchestrator.ui.run_data_cache import RunObserver, Source
+from ripieno.orchestrator.ui.run_list_page import build_overview
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TRIALS
 
 READ_S = 0.3

@@ -17,16 +17,16 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from ripieno.cluster.gpus_and_address import get_host_address
+from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.worker_connections import Address
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.html_report.html_templates import HERE as REPORT
-from ripieno.orchestrator.ui.data_source import Source
 from ripieno.orchestrator.ui.pages import NoSuchPage, OverviewPage, Page, RunPage
 from ripieno.orchestrator.ui.rendering import render_html, render_message_page, stream_events
+from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.orchestrator.ui.security import Authenticator, SecurityMiddleware, is_local
 
 WILDCARD_HOSTS = ("0.0.0.0", "::")

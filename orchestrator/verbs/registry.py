@@ -12,7 +12,7 @@ from ripieno.orchestrator.verbs.compress.verb_definition import COMPRESS
 from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
 from ripieno.orchestrator.verbs.merge.verb_definition import MERGE
 from ripieno.orchestrator.verbs.predict.verb_definition import PREDICT
-from ripieno.orchestrator.verbs.search.function_search_verb import OBJECTIVE_SEARCH
+from ripieno.orchestrator.verbs.search.objective_function_search_definition import OBJECTIVE_SEARCH
 from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
 from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
 from ripieno.trainers.tasks.dataset_splits import Split

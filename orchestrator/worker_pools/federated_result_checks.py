@@ -11,7 +11,7 @@ import structlog
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Result, Work
-from ripieno.orchestrator.worker_pools.pending_work_timeouts import OutstandingAssignments
+from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 
 log = structlog.get_logger(__name__)
 

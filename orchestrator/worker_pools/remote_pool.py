@@ -48,7 +48,7 @@ from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined,
 from ripieno.orchestrator.worker_pools.faulty_gpu_detection import FaultyGpuDetector, is_assertion
 from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, check_site_result
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
-from ripieno.orchestrator.worker_pools.pending_work_timeouts import OutstandingAssignments
+from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_to_proto
 from ripieno.orchestrator.worker_pools.straggler_detection import StragglerDetector
 from ripieno.orchestrator.worker_pools.unresponsive_worker_detection import SilenceDetector, get_silence_limit_s

@@ -24,7 +24,7 @@ import torch
 
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.worker_connections import Address, SessionCredentials, WorkerSession
-from ripieno.cluster.worker_connections.unfinished_work_tracking import ReceivedWork
+from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     AUDIT,

@@ -16,8 +16,8 @@ from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
-from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker_main_loop import serve_work
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.tasks.task_base_class import Task
 
 CONNECT_TIMEOUT_S = 600.0

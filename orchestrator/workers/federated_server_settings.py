@@ -12,7 +12,7 @@ from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 
 
 def build_site_settings(spec: Spec, run: str) -> Sites | None:

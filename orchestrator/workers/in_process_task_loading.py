@@ -14,12 +14,12 @@ from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, RESIDEN
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.orchestrator.user_code.isolation import isolate_user_code
+from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.model_loading import open_previous
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor, route_to_gang
-from ripieno.orchestrator.workers.task_settings import TaskSettings, resolve_device
 from ripieno.orchestrator.workers.work_item_execution import make_executor
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings, resolve_device
 from ripieno.trainers import Context, Split, Tensors, load_task, make_deterministic
 from ripieno.trainers.weights.model_file import ARGUMENTS, TASK
 

@@ -18,7 +18,7 @@ from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.multi_host_worker_sockets import find_interface
 from ripieno.orchestrator.workers.hang_detection import RankProcess, find_hung_rank
 from ripieno.orchestrator.workers.rank_messages import ENTRY, LOOPBACK, STOP, RankReply, RankSettings, Rendezvous
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 
 POLL_S = 0.05  # interval between checks for an interrupt
 

@@ -21,7 +21,7 @@ from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.workers.local_rank_supervision import MIN_TIMEOUT_S, GangEnded, LocalRanks
 from ripieno.orchestrator.workers.rank_messages import LOOPBACK, HostSettings, RankRequest, Rendezvous, select_reply
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.distributed import RANKS, SHARDED, TRAINER
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 
 ENTRY = "ripieno.orchestrator.workers.rank_process:serve"
 """Fork server entry point. It takes `RankSettings` as JSON, and stdin is the connection to the worker."""

@@ -23,8 +23,8 @@ from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.hang_detection import enable_dumps
 from ripieno.orchestrator.workers.injected_slowdown import Slowdown
 from ripieno.orchestrator.workers.rank_messages import RankReply, RankRequest, RankSettings
-from ripieno.orchestrator.workers.task_settings import init_worker_context, resolve_device
 from ripieno.orchestrator.workers.work_item_execution import make_executor
+from ripieno.orchestrator.workers.worker_process_setup import init_worker_context, resolve_device
 from ripieno.trainers import Context, Tensors, decode
 from ripieno.trainers.distributed import SHARDED
 from ripieno.trainers.distributed.distributed_model import Gang

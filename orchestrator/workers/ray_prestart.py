@@ -16,7 +16,7 @@ from typing import Self
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
-from ripieno.cluster.run_environment import ENVIRONMENT_ENV
+from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED, forget_command, get_hash_seed, is_command

@@ -17,10 +17,10 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.workers.local_rank_supervision import GangEnded, LocalRanks
-from ripieno.orchestrator.workers.nccl_interface import select_nccl_interface
+from ripieno.orchestrator.workers.nccl_network_interface import select_nccl_interface
 from ripieno.orchestrator.workers.rank_messages import HostSettings, RankReply, select_reply
-from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 
 ENTRY = "ripieno.orchestrator.workers.remote_rank_launcher:serve"
 """Entry point for the remote hosts of a `Member`. It takes the same argument as the worker."""

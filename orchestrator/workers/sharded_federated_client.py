@@ -9,8 +9,8 @@ from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
-from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.work_item_execution import RunOperation
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.distributed import RANKS, TRAINER
 from ripieno.trainers.operations.model_update_compression import with_compression

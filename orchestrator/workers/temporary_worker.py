@@ -36,9 +36,9 @@ from ripieno.orchestrator.workers.json_remote_calls import (
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
 from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, get_worker_resources
-from ripieno.orchestrator.workers.task_settings import GPU, TaskSettings
 from ripieno.orchestrator.workers.worker_launch import find_own_host, pack_code
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, describe_device, work_for_engine
+from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 
 T = TypeVar("T")
 

@@ -48,9 +48,9 @@ from ripieno.orchestrator.workers.resource_reservations import (
     get_aggregator_resources,
     get_worker_resources,
 )
-from ripieno.orchestrator.workers.task_settings import GPU, TaskSettings
 from ripieno.orchestrator.workers.worker_main_loop import ENTRY, WorkerSettings
 from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
+from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 
 log = structlog.get_logger(__name__)
 

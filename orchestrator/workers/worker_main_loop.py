@@ -18,7 +18,7 @@ import msgspec
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
-from ripieno.cluster.worker_connections.unfinished_work_tracking import ReceivedWork
+from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.event_and_action_types import (
     DEVICE,
     GPUS,
@@ -42,8 +42,8 @@ from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, E
 from ripieno.orchestrator.worker_pools.latency_models import Pareto, hash_to_uniform
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.injected_slowdown import Slowdown, sleep
-from ripieno.orchestrator.workers.nccl_interface import select_nccl_interface
-from ripieno.orchestrator.workers.task_settings import TaskSettings, init_worker_context
+from ripieno.orchestrator.workers.nccl_network_interface import select_nccl_interface
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings, init_worker_context
 from ripieno.trainers.distributed import TRAINER
 
 ENTRY = "ripieno.orchestrator.workers.worker_main_loop:serve"

@@ -17,7 +17,7 @@ from ripieno.orchestrator.running.run_folder_creation import build_start_record,
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored, read_stored
-from ripieno.orchestrator.spec.top_level import BEHAVIOR
+from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from tests.support.digits_runs import digits_spec
 
 

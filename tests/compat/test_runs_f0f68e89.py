@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine
-from ripieno.orchestrator.spec.top_level import BEHAVIOR
+from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import RELEASES, SECOND, Unpack, describe_cpu, list_interrupted, list_runs, read_json

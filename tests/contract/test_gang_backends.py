@@ -19,7 +19,7 @@ from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
 from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
 from ripieno.orchestrator.workers.ray_prestart import TRAINER_MODULES, WORKER_MODULES
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Tensors, run_kind
 from tests.support.gpt_task import ZeroWeights
 from tests.support.two_host_worker import simulate_peer_host

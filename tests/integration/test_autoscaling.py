@@ -10,8 +10,8 @@ import pytest
 from ripieno.orchestrator.controller.cluster_capacity import make_autoscaling, watch_cluster_capacity
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import RECONCILE_S
-from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.autoscaling_cluster import autoscaling_cluster
 from tests.support.remote_worker import wait_until

@@ -7,13 +7,13 @@ import pytest
 import torch
 
 from ripieno import replay, run
-from ripieno.cluster.gpus_and_address import count_local_gpus
+from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.task_settings import GPU, TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 from ripieno.trainers import Context, run_kind
 from tests.support.gpt_task import HangingRank
 from tests.unit.worker.test_gang import PARAMS, TASK

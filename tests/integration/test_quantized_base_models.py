@@ -14,7 +14,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.model_compression.method_interface import CompressionInvalid
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS

@@ -18,7 +18,7 @@ from ripieno.cluster.worker_connections.grpc_settings import TOKEN_FILE
 from ripieno.orchestrator.core.event_and_action_types import Assignment, Cause, Joined, Left, Place, Result, Work
 from ripieno.orchestrator.errors import ValueStoreFull
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
-from ripieno.orchestrator.worker_pools import pending_work_timeouts
+from ripieno.orchestrator.worker_pools import pending_request_timeouts
 from ripieno.protos import ripieno_pb2 as pb
 from tests.contract.test_pools import History
 from tests.support.fork_server import get_fork_server
@@ -200,7 +200,7 @@ def test_the_launcher_is_notified_of_slow_nodes(
 def test_endless_work_times_out_even_if_assigned_before_any_result(
     place: PoolHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pending_work_timeouts, "MIN_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(pending_request_timeouts, "MIN_TIMEOUT_S", 0.05)
     (tmp_path / "go").touch()
     place.ask(0, "worker-0", "wait", file=str(tmp_path / "never"))
     place.ask(1, "worker-1", "wait", file=str(tmp_path / "go"))

@@ -13,11 +13,11 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from ripieno import Task
 from ripieno.trainers import Context
+from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
 from ripieno.trainers.distributed.parameter_shards import Shards
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import TrainerSettings
 from tests.support import standin
 
 M_MMAP_THRESHOLD = -3

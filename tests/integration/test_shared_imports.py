@@ -31,7 +31,7 @@ import sys
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed, init_command
 init_command()
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.run_environment import RunEnvironment
+from ripieno.cluster.runtime_environment import RunEnvironment
 from ripieno.orchestrator.workers import ray_prestart
 if sys.argv[1:]:  # as for a spec from a pipe, which rules out a restart
     RunEnvironment({"PYTHONHASHSEED": sys.argv[1]}, key="key").activate()

@@ -29,7 +29,7 @@ from ripieno.orchestrator.workers.federated_client_process import (
     join,
 )
 from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tensors.safetensors_encoding import encode
 from tests.contract.test_pools import History

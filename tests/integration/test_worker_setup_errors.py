@@ -8,8 +8,8 @@ import pytest
 
 from ripieno.cluster.launchers import LocalProcesses, Member
 from ripieno.orchestrator.core.event_and_action_types import Cause, Place
-from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker_main_loop import ENTRY, WorkerSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from tests.contract.test_pools import History, work
 from tests.support.fork_server import get_fork_server
 from tests.support.remote_pool import OwnedPool
@@ -19,7 +19,7 @@ from tests.support.remote_pool import OwnedPool
     ("device", "message", "where"),
     [
         ("cpu", "KeyError: 'width'", 'broken_task.py", line 2'),
-        ("cuda", "RuntimeError: this worker reserved a GPU", "task_settings.py"),
+        ("cuda", "RuntimeError: this worker reserved a GPU", "worker_process_setup.py"),
     ],
 )
 def test_a_workers_setup_error_is_the_failure_of_each_work_item(

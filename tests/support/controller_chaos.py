@@ -16,8 +16,8 @@ from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
-from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.virtual_engines import VirtualEngines

@@ -18,7 +18,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
 )
 from ripieno.orchestrator.core.state_machine_state import State
-from ripieno.orchestrator.core.work_placement import PINNED
+from ripieno.orchestrator.core.worker_slot_assignment import PINNED
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 

@@ -19,8 +19,8 @@ from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.workers import remote_rank_launcher
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.tensors.safetensors_encoding import fingerprint
 from tests.support.gpt_task import Tiny

@@ -15,7 +15,7 @@ def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> N
     behind = collect_sources("benchmarks.backup_workers.simulated_training")
     assert {
         "ripieno.orchestrator.core.state_machine",
-        "ripieno.orchestrator.core.work_placement",
+        "ripieno.orchestrator.core.worker_slot_assignment",
         "ripieno.orchestrator.verbs.train.strategy.sync_training",
         "ripieno.orchestrator.worker_pools.simulated_pool",
         "tests.unit.quorum.sgd_simulation",

@@ -18,7 +18,7 @@ from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
-from ripieno.orchestrator.workers.task_settings import TaskSettings
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Split, Tensors, run_kind
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.train_and_eval_steps import seed_rank

@@ -14,13 +14,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from ripieno.trainers.distributed.backend import Backend
+from ripieno.trainers.distributed.backend_config import TrainerSettings
+from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
 from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.loss_forward_wrapper import LossModule
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_control_flow_check import Lockstep, require_shardable
-from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.models.meta_device_model import build_on_meta
 from ripieno.trainers.models.model_construction import build_model

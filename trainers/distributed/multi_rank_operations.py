@@ -18,11 +18,11 @@ import msgspec
 import torch
 
 from ripieno.trainers.data.batch_collation import CPU
+from ripieno.trainers.distributed.backend_config import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
-from ripieno.trainers.distributed.optimizer import GRADIENT
+from ripieno.trainers.distributed.optimizer_and_gradient_recorder import GRADIENT
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_local_parameters import can_shard, list_cuts
-from ripieno.trainers.distributed.settings import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.distributed.train_and_eval_steps import (
     allocate_result,
     collect_across_ranks,
@@ -68,7 +68,7 @@ from ripieno.trainers.training.backward import BackwardOptions, iter_loss_scales
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.flops_and_latency import count_flops, measure_workload
 from ripieno.trainers.training.local_training_epochs import TrainingResult
-from ripieno.trainers.training.options import StepOptions, encode_options
+from ripieno.trainers.training.training_loop_options import StepOptions, encode_options
 from ripieno.trainers.training.worker_context import Context, allocate_private
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_counters, select_mutable
 from ripieno.trainers.weights.worker_local_tensor_placeholder import split_local_inputs

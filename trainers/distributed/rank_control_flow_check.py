@@ -12,8 +12,8 @@ from zlib import crc32
 import torch
 from torch import nn
 
+from ripieno.trainers.distributed.backend_config import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.distributed.loss_forward_wrapper import find_fsdp_blocks
-from ripieno.trainers.distributed.settings import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.errors import ModelUnsupported
 
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.distributed import TRAINER
+from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.errors import Interrupted
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json

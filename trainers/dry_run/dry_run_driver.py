@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.trainers.determinism import Determinism, get_determinism, set_determinism
+from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.rank_control_flow_check import Lockstep
-from ripieno.trainers.distributed.settings import TrainerSettings
 from ripieno.trainers.dry_run import model_and_data_checks
 from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamples
 from ripieno.trainers.dry_run.hook_checks import check_hooks

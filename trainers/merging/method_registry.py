@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from ripieno.plugins import Registry
-from ripieno.trainers.merging.ensembles.weighting import Weighting
+from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import Weighting
 from ripieno.trainers.merging.errors import MethodUnknown
 from ripieno.trainers.merging.method_interface import Option, Recipe, derive_schema
 from ripieno.trainers.merging.methods import BUILT_IN_METHODS

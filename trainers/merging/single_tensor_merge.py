@@ -11,7 +11,7 @@ from torch import Tensor
 from ripieno.trainers.merging.method_interface import MergeMethod, Options
 from ripieno.trainers.merging.nan_checks import is_finite
 from ripieno.trainers.tensors.deterministic_sums import weighted_mean
-from ripieno.trainers.tensors.rounding import round_to_dtype
+from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
 
 STATISTICS = ("running_mean", "running_var")

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
-from ripieno.trainers.tensors.rounding import round_into
+from ripieno.trainers.tensors.float64_downcasting import round_into
 
 CHUNK = 1 << 18  # elements
 MAX_CHUNK_ELEMENTS = 1 << 19  # elements per chunk over all sources: at most 4 MiB

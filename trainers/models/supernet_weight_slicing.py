@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.tensors.rounding import round_to_dtype
+from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
 

@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from ripieno.trainers.errors import KindUnknown
 from ripieno.trainers.operations.all_reduce_replica import do_nothing, export_replica, load_replica, step_replica
 from ripieno.trainers.operations.batch_gradient import compute_gradient
+from ripieno.trainers.operations.batch_inference import load_predictor, predict_rows
 from ripieno.trainers.operations.compress_model import compress_model
 from ripieno.trainers.operations.evaluate import evaluate, summarize_split
-from ripieno.trainers.operations.federate.averaged_client_training import run_mean_update
 from ripieno.trainers.operations.federate.batched_client_training import run_local_updates
 from ripieno.trainers.operations.federate.client_data_partition import describe_partition
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
+from ripieno.trainers.operations.federate.client_update_pre_averaging import run_mean_update
 from ripieno.trainers.operations.federate.grouped_client_updates import with_stacked_updates, with_summed_updates
 from ripieno.trainers.operations.federate.local_client_training import run_local_update
 from ripieno.trainers.operations.federate.personalization import with_personal_parameters
@@ -38,7 +39,6 @@ from ripieno.trainers.operations.model_update_compression import with_compressio
 from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.operations.optimizer_step import aggregate
 from ripieno.trainers.operations.predict import predict
-from ripieno.trainers.operations.predict_rows import load_predictor, predict_rows
 from ripieno.trainers.operations.search.autohas_candidate_evaluation import run_candidate
 from ripieno.trainers.operations.search.cross_validation import run_trial_with_folds
 from ripieno.trainers.operations.search.shared_weight_training import train_shared_weights

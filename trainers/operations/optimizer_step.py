@@ -24,7 +24,7 @@ from ripieno.trainers.tensors.deterministic_sums import (
     weighted_mean,
 )
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.options import StepOptions
+from ripieno.trainers.training.training_loop_options import StepOptions
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.averaging import average_versions
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, UNUSED, select_frozen

@@ -90,7 +90,8 @@ class Party:
             if (self._keys, self._threshold) != (keys, threshold):
                 raise SecureSumRefused(
                     self.name,
-                    "this site has already shared its secret keys with a different set of sites",
+                    "this site has already shared its keys, and the server has since changed the sites or the "
+                    "threshold. Continuing could reveal the site's update; check with the server's operator",
                 )
             return self._sealed
         self._keys, self._threshold, self._own = keys, threshold, token_bytes(SECRET_BYTES)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.tensors.device_transfer import Scalar
-from ripieno.trainers.tensors.rounding import round_into
+from ripieno.trainers.tensors.float64_downcasting import round_into
 from ripieno.trainers.tensors.thread_pools import map_ranges
 
 BLOCK = 16  # gradients per partial sum

@@ -16,7 +16,7 @@ from ripieno.trainers.tasks.losses import run_backward, start_loss
 from ripieno.trainers.tasks.metrics import check_weight
 from ripieno.trainers.tensors.device_transfer import Scalar, read_scalars
 from ripieno.trainers.training.epoch_batches import split_into_micro_batches
-from ripieno.trainers.training.options import TrainOptions
+from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.worker_context import Context
 
 

@@ -14,7 +14,7 @@ from ripieno.trainers.optimizing.optimizer_construction import step_once
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import run_batch_backward
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples
-from ripieno.trainers.training.options import StepOptions
+from ripieno.trainers.training.training_loop_options import StepOptions
 from ripieno.trainers.training.worker_context import Context
 
 

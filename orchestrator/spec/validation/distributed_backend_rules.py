@@ -13,12 +13,12 @@ from ripieno.orchestrator.searching.search_space import Choice
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec.distributed_backend_options import DeepspeedOptions, count_ranks
 from ripieno.orchestrator.spec.search_section import Search
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Train
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
-from ripieno.trainers.distributed.settings import AUTO, OFFLOADS, drop_placeholders, list_offloads
+from ripieno.trainers.distributed.backend_config import AUTO, OFFLOADS, drop_placeholders, list_offloads
 from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE
-from ripieno.trainers.training.options import StepOptions, encode_options
+from ripieno.trainers.training.training_loop_options import StepOptions, encode_options
 
 TRAINER: Keys = ("train", "trainer")
 PRECISION: Keys = ("train", "precision")

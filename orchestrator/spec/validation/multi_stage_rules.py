@@ -9,7 +9,7 @@ from ripieno.orchestrator.searching.space_parsing import read_space, walk_parame
 from ripieno.orchestrator.spec.merge_section import ANY_ARCHITECTURE, Merge
 from ripieno.orchestrator.spec.multi_stage_specs import count_kept_models, extract_stage, fill_stage_inputs
 from ripieno.orchestrator.spec.search_section import Search
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 
 

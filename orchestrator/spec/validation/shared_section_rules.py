@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
-from ripieno.orchestrator.spec.top_level import MULTI_PROCESS_VERBS, OneVerb, Spec
+from ripieno.orchestrator.spec.top_level_schema import MULTI_PROCESS_VERBS, OneVerb, Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, format_value, reject
 
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import reduce
 
 from ripieno.orchestrator.spec import SECTIONS, Spec
-from ripieno.orchestrator.spec.command_section import LAUNCHERS
+from ripieno.orchestrator.spec.external_program_section import LAUNCHERS
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 
 ARGS: Keys = ("command", "args")

@@ -11,13 +11,13 @@ from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.command_section import Command
+from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.summary.run_outcome_types import EXIT_CODE
+from ripieno.orchestrator.verbs.command.gang_launch_and_restart import FINISHED, GangRestarts
 from ripieno.orchestrator.verbs.command.spec_validation import validate_command
-from ripieno.orchestrator.verbs.command.strategy import FINISHED, GangRestarts
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 
 

@@ -16,9 +16,9 @@ from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Results
 from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
+from ripieno.orchestrator.verbs.compress.compressed_model_selection import SOURCE, Compression, Entry
 from ripieno.orchestrator.verbs.compress.preflight_checks import get_section
-from ripieno.orchestrator.verbs.compress.strategy import SOURCE, Compression, Entry
-from ripieno.orchestrator.verbs.merge.strategy.settings import format_method_label
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import format_method_label
 from ripieno.trainers.model_compression.method_interface import PHASES
 from ripieno.trainers.model_compression.method_registry import BUILT_IN
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel

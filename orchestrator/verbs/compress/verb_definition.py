@@ -12,6 +12,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
+from ripieno.orchestrator.verbs.compress.compressed_model_selection import Compression, CompressionSettings
 from ripieno.orchestrator.verbs.compress.preflight_checks import (
     check_compress,
     get_section,
@@ -19,7 +20,6 @@ from ripieno.orchestrator.verbs.compress.preflight_checks import (
     plan_dry_run,
     validate_compress,
 )
-from ripieno.orchestrator.verbs.compress.strategy import Compression, CompressionSettings
 from ripieno.trainers.tasks.dataset_splits import Split
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.spec.federate_section import Federate, GaussianMechanism, SamplePrivacy
 from ripieno.orchestrator.spec.shared_sections import Optimizer
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section

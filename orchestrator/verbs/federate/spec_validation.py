@@ -8,7 +8,7 @@ from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.quorum.quorum_config_requirements import MIN_SITES
 from ripieno.orchestrator.spec.federate_section import Draw, Federate
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.trainers.aggregation import RULES
 from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.spec.merge_section import Merge
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun

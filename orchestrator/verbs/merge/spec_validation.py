@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from ripieno.orchestrator.searching.merge_search_space import is_range
 from ripieno.orchestrator.spec.merge_section import Merge
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 
 SOURCES, BASE, PARENTS, METHOD = (("merge", key) for key in ("sources", "base", "parents", "method"))

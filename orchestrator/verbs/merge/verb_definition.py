@@ -17,15 +17,15 @@ from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.merge.preflight_checks import check_merge, plan_dry_run
 from ripieno.orchestrator.verbs.merge.spec_validation import validate_merge
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
-from ripieno.orchestrator.verbs.merge.strategy.settings import (
+from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import (
     MergeSettings,
     MethodChoice,
     Parents,
     format_method_label,
 )
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.training.options import LoopOptions, encode_options
+from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
 
 def _get_section(spec: Spec) -> Merge:

@@ -15,7 +15,7 @@ from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.initial_weights import resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
-from ripieno.orchestrator.verbs.predict.strategy import PROGRESS, Prediction
+from ripieno.orchestrator.verbs.predict.batch_inference import PROGRESS, Prediction
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.models.model_reference_resolution import FoundModel
@@ -85,7 +85,7 @@ def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
     from ripieno.orchestrator.models.merge_input_validation import describe_model_mismatch
     from ripieno.trainers.dry_run import describe_user_error
     from ripieno.trainers.errors import DataInvalid
-    from ripieno.trainers.operations.predict_rows import try_prediction
+    from ripieno.trainers.operations.batch_inference import try_prediction
     from ripieno.trainers.weights.model_file import restore_labels
 
     predict = _get_section(spec)

@@ -14,7 +14,7 @@ from ripieno.orchestrator.searching.search_space_constraints import (
     find_constraint_names,
 )
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.text_formatting import did_you_mean
 

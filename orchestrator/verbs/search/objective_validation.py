@@ -30,8 +30,8 @@ from ripieno.orchestrator.verbs.search.constraint_validation import (
     warn_of_unknown_choices,
 )
 from ripieno.orchestrator.verbs.search.preflight_checks import check_warm_start
-from ripieno.orchestrator.verbs.search.settings_and_results import get_search_section
 from ripieno.orchestrator.verbs.search.spec_validation import validate_sampling
+from ripieno.orchestrator.verbs.search.trial_settings_and_results import get_search_section
 
 OBJECTIVE: Keys = ("search", "objective")
 COMMAND: Keys = ("search", "command")

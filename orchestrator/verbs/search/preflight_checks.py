@@ -14,7 +14,7 @@ from ripieno.orchestrator.searching.space_discretization import cover_options, d
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.search_section import Search
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
@@ -26,7 +26,7 @@ from ripieno.orchestrator.verbs.train.preflight_checks import check_scheduler
 from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import count_schedule_steps
 from ripieno.trainers.models.reserved_model_arguments import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.training.options import LoopOptions, encode_options
+from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
 if TYPE_CHECKING:
     from ripieno.trainers import Context, Task

@@ -24,11 +24,14 @@ from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
-from ripieno.orchestrator.verbs.search.autohas_verb import AUTOHAS
+from ripieno.orchestrator.verbs.search.autohas_search_definition import AUTOHAS
 from ripieno.orchestrator.verbs.search.constraint_validation import add_constraints
 from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, format_config_value
-from ripieno.orchestrator.verbs.search.settings_and_results import (
+from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
+from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.verbs.search.supernet_search_definition import SUPERNET
+from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
     build_live_tables,
     build_trial_rows,
@@ -38,9 +41,6 @@ from ripieno.orchestrator.verbs.search.settings_and_results import (
     summarize_front,
     write_trials,
 )
-from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
-from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.supernet_verb import SUPERNET
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec.gradient_exchange_selection import find_central_option
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Best, Train
 from ripieno.orchestrator.spec.validation.distributed_backend_rules import validate_trainer
 from ripieno.orchestrator.spec.validation.shared_section_rules import locate_max_workers

@@ -42,7 +42,7 @@ from ripieno.orchestrator.verbs.train.strategy import (
     SyncTrainingSettings,
 )
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.training.options import StepOptions, TrainOptions, encode_options
+from ripieno.trainers.training.training_loop_options import StepOptions, TrainOptions, encode_options
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
@@ -128,7 +128,7 @@ def _build_plateau(train: Train) -> OnPlateau | None:
 
 
 def _encode_trainer(spec: Spec) -> dict[str, Json] | None:
-    """Return the trainer settings, as `trainers.distributed.settings.Training` takes them."""
+    """Return the trainer settings, as `trainers.distributed.backend_config.Training` takes them."""
     train = _get_section(spec)
     if train.trainer is None:
         return None
@@ -226,7 +226,7 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
         return locate_start(spec, train.start)
     from ripieno.orchestrator.models.final_checkpoint import load_final_checkpoint
     from ripieno.orchestrator.verbs.common.data_leakage import warn_about_leakage
-    from ripieno.orchestrator.verbs.train.continued_training_inputs import pack_final_state, warn_about_difference
+    from ripieno.orchestrator.verbs.train.continued_training_checkpoint import pack_final_state, warn_about_difference
 
     checkpoint = load_final_checkpoint(train.continues, Path(spec.state))
     warn_about_leakage(spec, checkpoint.run)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from hypothesis.strategies import DataObject, booleans, data, integers, lists, sampled_from
 
-from ripieno.cluster.worker_connections.unfinished_work_tracking import Ledger, ReceivedWork, get_attempt_key
+from ripieno.cluster.worker_connections.in_flight_request_tracking import Ledger, ReceivedWork, get_attempt_key
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.sessions import assignment
 

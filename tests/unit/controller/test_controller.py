@@ -16,8 +16,8 @@ from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.account_limits import MONTH_S, NO_LIMITS, Limits
 from ripieno.orchestrator.controller.autoscaling import Autoscaling
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue_reconciliation import NO_NODE, Controller
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import NO_NODE, Controller
 from ripieno.orchestrator.scheduling import POLICIES
 from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_engines import VirtualEngines

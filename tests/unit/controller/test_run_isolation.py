@@ -19,8 +19,8 @@ from ripieno.orchestrator.controller.engine_processes import (
     read_last_error,
     summarize_failure,
 )
-from ripieno.orchestrator.controller.queue_reconciliation import UNCHECKED_S
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import UNCHECKED_S
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.cli.test_commands import ripieno

@@ -9,8 +9,8 @@ from msgspec import structs
 
 from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.queue_reconciliation import Controller
 from ripieno.orchestrator.controller.run_queue import NameTaken, Queue
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.virtual_engines import VirtualEngines
 from tests.unit.controller.test_controller import CAPACITY, Cluster, entry

@@ -18,9 +18,9 @@ from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED
-from ripieno.orchestrator.workers.task_settings import TaskSettings
 from ripieno.orchestrator.workers.worker_launch import describe_members
 from ripieno.orchestrator.workers.worker_main_loop import prepare
+from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 TASK = """

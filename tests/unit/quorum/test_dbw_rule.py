@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.quorum.gradient_step_statistics import Step
-from ripieno.orchestrator.quorum.published_dynamic_backup_workers import Landscape, maximize_decrease_rate
+from ripieno.orchestrator.quorum.original_dynamic_backup_workers import Landscape, maximize_decrease_rate
 from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 
 STEP = Step(loss=1.0, k=8, sum_norm2=8.0, norm2=0.5, learning_rate=0.1)

@@ -5,7 +5,7 @@ import typer
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.cli import user_program_options as options
+from ripieno.orchestrator.cli import external_program_arguments as options
 from ripieno.orchestrator.cli.shared_options import Overrides, SpecOrCommand
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.admission_control import AdmissionRules

@@ -15,10 +15,10 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.dry_run import dry_run_stages
 from ripieno.orchestrator.running.model_writer import ModelWriter
-from ripieno.orchestrator.running.recovery_and_export_work import DirectExecutor
+from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.spec.federate_section import Federate
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Problem
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.preflight_checks import check_federate

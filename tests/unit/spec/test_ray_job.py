@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.preflight.check_environment import check_job_state
-from ripieno.orchestrator.spec.top_level import Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from tests.support.message_assertions import Mentions
 
 COPY = "ray/session_1/runtime_resources/working_dir_files/_ray_pkg_4e7d"

@@ -18,7 +18,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.field_error_messages import validate_fields
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
-from ripieno.orchestrator.spec.top_level import MULTI_PROCESS_VERBS, VERBS
+from ripieno.orchestrator.spec.top_level_schema import MULTI_PROCESS_VERBS, VERBS
 from ripieno.orchestrator.spec.yaml_loading import Source
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core

@@ -15,7 +15,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.verbs.command.strategy import MAX_LOSSES
+from ripieno.orchestrator.verbs.command.gang_launch_and_restart import MAX_LOSSES
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 

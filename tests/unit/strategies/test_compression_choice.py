@@ -5,9 +5,9 @@ import torch
 
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.quorum import Full
-from ripieno.orchestrator.strategies.work_request import START
+from ripieno.orchestrator.strategies.worker_operation_request import START
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.compress.strategy import Compression, CompressionSettings
+from ripieno.orchestrator.verbs.compress.compressed_model_selection import Compression, CompressionSettings
 from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 from tests.support.invariant_checking_core import CheckedCore

@@ -22,7 +22,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.model_evaluation import Evaluation
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 
 WEIGHTS = Ref("0.weights")
 

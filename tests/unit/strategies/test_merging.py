@@ -26,10 +26,10 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.searching.merge_search_space import build_option_space
+from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
 from ripieno.orchestrator.verbs.merge.strategy.merge_hyperparameter_search import OptionSearch
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings, MethodChoice
 from ripieno.trainers.merging import RECIPES
 from tests.support.toy_problems.merge import KINDS, strategy
 from tests.support.toy_problems.toy_problem import Kinds

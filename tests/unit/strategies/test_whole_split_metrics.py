@@ -22,8 +22,8 @@ from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings, MethodChoice, Parents
+from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings, MethodChoice, Parents
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.tracking.final_mlflow_data import (
+from ripieno.orchestrator.tracking.end_of_run_record import (
     FILE,
     ChildRun,
     FinalRecord,

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from ripieno.trainers.tensors.deterministic_sums import weighted_mean
-from ripieno.trainers.tensors.rounding import CHUNK, round_to_dtype
+from ripieno.trainers.tensors.float64_downcasting import CHUNK, round_to_dtype
 
 numbers = st.floats(allow_nan=True, allow_infinity=True) | st.floats(-8, 8) | st.floats(-1e-4, 1e-4)
 offsets = st.integers(-3, 3).map(lambda steps: steps * 2.0**-40)

@@ -15,7 +15,7 @@ from torch.optim import SGD
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.trainers.training.options import StepOptions, TrainOptions, encode_options
+from ripieno.trainers.training.training_loop_options import StepOptions, TrainOptions, encode_options
 from tests.support.digits_runs import open_inline_pool
 
 TASK = "tests.support.digits_task:Digits"

@@ -13,9 +13,9 @@ from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.ui import rendering
-from ripieno.orchestrator.ui.data_source import RunCache
 from ripieno.orchestrator.ui.pages import NoSuchPage, PageContent
 from ripieno.orchestrator.ui.rendering import stream_events
+from ripieno.orchestrator.ui.run_data_cache import RunCache
 from tests.unit.cli.test_run_listing import DONE, append, make
 
 

@@ -23,8 +23,8 @@ from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.ui.data_source import Source
 from ripieno.orchestrator.ui.pages import RunPage
+from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.orchestrator.ui.security import Authenticator
 from ripieno.orchestrator.ui.server import create_app
 from tests.support.digits_runs import digits_spec, open_inline_pool

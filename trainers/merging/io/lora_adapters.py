@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.source_model_interface import Header, Source
-from ripieno.trainers.tensors.rounding import round_into
+from ripieno.trainers.tensors.float64_downcasting import round_into
 
 PREFIX = "base_model.model."
 """Prefix that peft adds to module names."""

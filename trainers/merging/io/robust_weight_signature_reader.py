@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.source_model_interface import Header, Source
-from ripieno.trainers.tensors.rounding import round_to_dtype
+from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
 
 SIGNATURE = "signature.safetensors"
 """File written by `write_signature`: deltas keyed by the names of the tensors they are added to."""

@@ -16,7 +16,7 @@ from ripieno.trainers.merging.method_interface import Option, Recipe
 from ripieno.trainers.merging.nan_checks import count_non_finite, is_finite
 from ripieno.trainers.merging.single_tensor_merge import STATISTICS
 from ripieno.trainers.merging.source_model_interface import Source
-from ripieno.trainers.tensors.rounding import round_to_dtype
+from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, encode, same_bits
 
 NUMBER = re.compile(r"\d+")

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.source_model_interface import Header, Source
-from ripieno.trainers.tensors.rounding import round_to_dtype
+from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
 from ripieno.trainers.tensors.safetensors_encoding import view_bytes
 
 SETTINGS, WEIGHTS = "residual.json", "residual.safetensors"

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
+from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import fit_ensemble_weights, is_fitted
 from ripieno.trainers.merging.ensembles.predictions import FOLDS, MemberPredictions
-from ripieno.trainers.merging.ensembles.weighting import fit_ensemble_weights, is_fitted
 from ripieno.trainers.merging.method_registry import ENSEMBLE
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.reserved_model_arguments import MEMBERS, OUTPUTS, VALUES

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import OPTIONAL, Counts, Place, Ref, WorkResult
 from ripieno.orchestrator.strategies.model_evaluation import SAMPLES, WEIGHT
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings
 
 EVALUATE_CLIENT = "evaluate_client"

@@ -27,7 +27,7 @@ from ripieno.orchestrator.strategies.model_evaluation import (
     FinalEvaluation,
     read_split_sizes,
 )
-from ripieno.orchestrator.strategies.work_request import START, WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import START, WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import EVALUATE_CLIENT, ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import SAMPLES
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients

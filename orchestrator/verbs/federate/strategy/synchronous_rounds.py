@@ -23,8 +23,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.work_request import WorkRequest
 from ripieno.orchestrator.strategies.worker_metric_aggregation import Traffic
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
     ClientPopulation,
     sample_next_available,

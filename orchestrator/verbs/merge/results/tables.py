@@ -24,10 +24,10 @@ from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_cosines
+from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy
 from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry
-from ripieno.orchestrator.verbs.merge.strategy.merge_strategy import MergeStrategy
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import NEGATIVE_FLIPS
 from ripieno.orchestrator.verbs.merge.strategy.model_similarity_diagnostics import AFTER, BEFORE, COSINES
-from ripieno.orchestrator.verbs.merge.strategy.settings import NEGATIVE_FLIPS
 from ripieno.trainers import fingerprint
 
 MAX_CANDIDATES_SHOWN = 12

@@ -11,7 +11,7 @@ from msgspec import Struct
 from ripieno.orchestrator.core.event_and_action_types import NONE, Ref, WorkResult
 from ripieno.orchestrator.searching.merge_search_space import resolve_options
 from ripieno.orchestrator.strategies.model_evaluation import Evaluation
-from ripieno.orchestrator.verbs.merge.strategy.settings import NEGATIVE_FLIPS, MergeSettings, format_method_label
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import NEGATIVE_FLIPS, MergeSettings, format_method_label
 
 CROSS_FITTED = "cross_fitted."
 

@@ -12,7 +12,7 @@ from ripieno.orchestrator.core.event_and_action_types import GIVEN, NONE, Ref, W
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.model_evaluation import read_split_sizes
 from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry, make_entry
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import NON_FINITE_DATA_HINT, has_stepped
 
 

@@ -3,7 +3,8 @@
 from ripieno.orchestrator.verbs.train.strategy.all_reduce_training import CollectiveTraining
 from ripieno.orchestrator.verbs.train.strategy.overlapped_local_sgd import OverlappedTraining
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import OnPlateau
-from ripieno.orchestrator.verbs.train.strategy.settings import (
+from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
+from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import (
     Checkpoints,
     Collective,
     EarlyStopping,
@@ -13,7 +14,6 @@ from ripieno.orchestrator.verbs.train.strategy.settings import (
     LocalSteps,
     SyncTrainingSettings,
 )
-from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 
 __all__ = [
     "Checkpoints",

@@ -17,7 +17,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     is_resident,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.work_request import WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 from ripieno.orchestrator.verbs.train.strategy import step_replay_log
 from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
     Contribution,
@@ -27,8 +27,12 @@ from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
     Snapshot,
 )
 from ripieno.orchestrator.verbs.train.strategy.process_group_membership import ABSENT, Membership
-from ripieno.orchestrator.verbs.train.strategy.settings import Collective, GlobalBatch, SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
+from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import (
+    Collective,
+    GlobalBatch,
+    SyncTrainingSettings,
+)
 from ripieno.orchestrator.verbs.train.strategy.training_state import Phase
 
 OVERLAP_BYTES = 1 << 21  # smaller gradients are a single bucket or two

@@ -34,8 +34,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     make_resident_ref,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.work_request import WorkRequest
-from ripieno.orchestrator.verbs.train.strategy import step_replay_log, work_request_builders
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
+from ripieno.orchestrator.verbs.train.strategy import step_replay_log, worker_requests
 from ripieno.orchestrator.verbs.train.strategy.all_reduce_pending_gradients import ReplicaGradients
 from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
     Answer,
@@ -319,7 +319,7 @@ class CollectiveTraining(ReplicaGradients):
             gradient.norm2 = metrics.get(f"norm2.{position}", gradient.norm2)
         state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
         step.params = dict(
-            work_request_builders.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params
+            worker_requests.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params
         )
         step.params["keep"] = settings.lawa.checkpoints - 1 if settings.lawa else 0
         step.params["mean_norm2"] = metrics.get("mean_norm2")

@@ -21,7 +21,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.verbs.train.strategy import work_request_builders
+from ripieno.orchestrator.verbs.train.strategy import worker_requests
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from ripieno.orchestrator.verbs.train.strategy.training_state import NextRound, PendingSend, Phase
 
@@ -65,8 +65,7 @@ class OverlappedTraining(SyncTraining):
         if state.next_round.delivered != state.worker_weights:
             state.next_round.delivered = state.worker_weights
             requests += [
-                self._work(work_request_builders.request_receive(state.worker_weights, worker))
-                for worker in state.requested
+                self._work(worker_requests.request_receive(state.worker_weights, worker)) for worker in state.requested
             ]
         return requests + [self._steps(worker, NONE) for worker in self._iter_unasked(idle)]
 
@@ -76,11 +75,7 @@ class OverlappedTraining(SyncTraining):
         blocks = state.blocks.use({delta.work_id: delta.steps for delta in deltas})
         for delta in deltas:
             requests.append(
-                self._work(
-                    work_request_builders.add_compression(
-                        work_request_builders.request_send(delta), self.settings, state
-                    )
-                )
+                self._work(worker_requests.add_compression(worker_requests.request_send(delta), self.settings, state))
             )
             state.sending[requests[-1].id] = PendingSend(delta, blocks[delta.work_id])
         state.phase = Phase.SENDING if deltas else Phase.GRADIENTS
@@ -92,7 +87,7 @@ class OverlappedTraining(SyncTraining):
         return requests + [self._steps(delta.worker, delta.ref) for delta in deltas if self._claim_worker(delta.worker)]
 
     def _steps(self, worker: str, own_delta: Ref) -> Work:
-        return self._work(work_request_builders.defer_send(self._request_next_blocks(worker), own_delta))._replace(
+        return self._work(worker_requests.defer_send(self._request_next_blocks(worker), own_delta))._replace(
             round=self.state.next_round.round
         )
 

@@ -29,14 +29,14 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.model_evaluation import read_split_sizes
-from ripieno.orchestrator.strategies.work_request import FINAL_CHECKPOINT, START, WorkRequest
 from ripieno.orchestrator.strategies.worker_metric_aggregation import select_hook_metrics
-from ripieno.orchestrator.verbs.train.strategy import work_request_builders
+from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest
+from ripieno.orchestrator.verbs.train.strategy import worker_requests
 from ripieno.orchestrator.verbs.train.strategy.batch_prefetch_reservations import choose_block
 from ripieno.orchestrator.verbs.train.strategy.continued_run_state import restore_state
 from ripieno.orchestrator.verbs.train.strategy.gradient_statistics import are_statistics_due, compute_signals
 from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import compute_lr_exponent, list_range_test_ks
-from ripieno.orchestrator.verbs.train.strategy.settings import GlobalBatch, SyncTrainingSettings
+from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import GlobalBatch, SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.training_state import EvaluatedVersion, Gradient, Phase, State
 from ripieno.orchestrator.verbs.train.strategy.validation_and_test_evaluation import Evaluations
 
@@ -72,9 +72,7 @@ class SyncTraining:
             requests.extend(self._work(request) for request in state.final.take_requests())
         if state.evaluation is not None:
             parts = state.evaluation.take_requests()
-            requests.extend(
-                self._work(work_request_builders.place_evaluation(part, state, self.settings)) for part in parts
-            )
+            requests.extend(self._work(worker_requests.place_evaluation(part, state, self.settings)) for part in parts)
         return requests
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
@@ -168,7 +166,7 @@ class SyncTraining:
     def _work(self, request: WorkRequest) -> Work:
         """Create the next work item. Round 0 initializes the weights, and round n is step n."""
         state, trainer = self.state, self.settings.trainer
-        request = work_request_builders.add_gang_trainer(request, trainer)
+        request = worker_requests.add_gang_trainer(request, trainer)
         round_ = 0 if state.phase in (Phase.INIT, Phase.RANGE) else state.step + 1
         work = request.to_work(state.next_id, round_, self.settings.model)
         state.next_id += 1
@@ -179,11 +177,11 @@ class SyncTraining:
         state, settings = self.state, self.settings
         state.phase_requested = True
         if state.phase is Phase.INIT:
-            return [work_request_builders.request_init(settings)]
+            return [worker_requests.request_init(settings)]
         if state.phase is Phase.RANGE:
-            return work_request_builders.request_range_tests(settings, state)
+            return worker_requests.request_range_tests(settings, state)
         if state.phase is Phase.AGGREGATE:
-            return [work_request_builders.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1))]
+            return [worker_requests.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1))]
         return []
 
     def _request_gradients(self, idle: WorkerAvailability) -> list[Work]:
@@ -230,9 +228,7 @@ class SyncTraining:
         return [self._request_gradient(ANY) for _ in range(shared.round_up(free))]
 
     def _request_gradient(self, worker: str) -> Work:
-        return self._work(
-            work_request_builders.add_compression(self._request_next_blocks(worker), self.settings, self.state)
-        )
+        return self._work(worker_requests.add_compression(self._request_next_blocks(worker), self.settings, self.state))
 
     def _request_next_blocks(self, worker: str) -> WorkRequest:
         """Assign the next blocks to the next work id, and return the gradient request for them."""
@@ -243,7 +239,7 @@ class SyncTraining:
             blocks = state.blocks.take_block(state.next_id, block)
         else:
             blocks = state.blocks.take(state.next_id, settings.local.steps if settings.local else 1, below=end)
-        request = work_request_builders.request_gradient(settings, state, worker, blocks)
+        request = worker_requests.request_gradient(settings, state, worker, blocks)
         if self.extend_gradient is None:
             return request
         return request._replace(params={**request.params, **self.extend_gradient(state.next_id)})

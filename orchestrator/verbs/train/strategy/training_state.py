@@ -15,7 +15,7 @@ from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import Exchange
 from ripieno.orchestrator.verbs.train.strategy.early_stopping import BestVersion
 from ripieno.orchestrator.verbs.train.strategy.elastic_batch_size import BatchProgress
 from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import Plateau
-from ripieno.orchestrator.verbs.train.strategy.settings import Interval
+from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import Interval
 
 INITIAL_SCALE = 2.0**16
 MAX_SCALE = 2.0**24

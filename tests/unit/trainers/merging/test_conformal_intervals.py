@@ -18,8 +18,12 @@ from ripieno.trainers.merging.ensembles.conformal_intervals import (
     require_calibration_samples,
 )
 from ripieno.trainers.merging.ensembles.ensemble import Quantiles
+from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import (
+    WEIGHTINGS,
+    fit_ensemble_weights,
+    make_uniform_weights,
+)
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
-from ripieno.trainers.merging.ensembles.weighting import WEIGHTINGS, fit_ensemble_weights, make_uniform_weights
 from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.tasks.metrics import compute_coverage, compute_pinball_loss
 from tests.unit.trainers.merging.test_ensemble import Constant

@@ -23,7 +23,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.trial_score import Mode
 from ripieno.orchestrator.strategies.model_evaluation import EVALUATIONS, Evaluation, read_split_sizes
-from ripieno.orchestrator.strategies.work_request import START, WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import START, WorkRequest
 
 SOURCE = 0  # index of the uncompressed model among the entries
 TOLERANCE = 1e-9  # a loss of exactly `max_loss` must pass despite rounding

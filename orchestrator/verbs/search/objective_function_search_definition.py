@@ -24,10 +24,16 @@ from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.text_formatting import format_count, format_task
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
-from ripieno.orchestrator.verbs.search.function_search_results import build_objective_tables, write_objective_results
+from ripieno.orchestrator.verbs.search.objective_function_search_results import (
+    build_objective_tables,
+    write_objective_results,
+)
 from ripieno.orchestrator.verbs.search.objective_validation import check_objective_search, validate_objective_search
-from ripieno.orchestrator.verbs.search.settings_and_results import get_search_section
-from ripieno.orchestrator.verbs.search.strategy.function_search_strategy import ObjectiveSearchSettings, ObjectiveTrials
+from ripieno.orchestrator.verbs.search.strategy.objective_function_search import (
+    ObjectiveSearchSettings,
+    ObjectiveTrials,
+)
+from ripieno.orchestrator.verbs.search.trial_settings_and_results import get_search_section
 from ripieno.orchestrator.verbs.search.verb_definition import (
     build_scope,
     build_searcher,

@@ -12,7 +12,7 @@ from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.progress.plain_text_output import STARTING
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.text_formatting import format_duration, format_headline, format_progress, format_task
-from ripieno.orchestrator.ui.data_source import Queue
+from ripieno.orchestrator.ui.run_data_cache import Queue
 
 ACTIVE_STATUSES = (Status.RUNNING, Status.STOPPING)
 

@@ -17,7 +17,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Ref,
 )
 from ripieno.orchestrator.strategies.batch_assignment import Span
-from ripieno.orchestrator.strategies.work_request import FINAL_CHECKPOINT, START, WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest
 from ripieno.orchestrator.verbs.train.strategy.gradient_statistics import are_statistics_due, is_rate_due
 from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import (
     compute_lr_factor,
@@ -27,7 +27,7 @@ from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import (
     resolve_percentages,
     scale_lr_by_gain,
 )
-from ripieno.orchestrator.verbs.train.strategy.settings import SyncTrainingSettings
+from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.training_state import Gradient, Phase, State
 
 RANGE_STEPS = 60

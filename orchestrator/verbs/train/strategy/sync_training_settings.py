@@ -123,7 +123,7 @@ class SyncTrainingSettings:
         optimizer: {"name": …, "lr": …, …}.
         workers: The n of the learning rate rule, >= 1.
         shared: The global batch. None means at most one gradient per worker and step.
-        step: The `StepOptions` of the mean gradient, or of each local step; see `trainers.training.options`.
+        step: The `StepOptions` of the mean gradient, or of each local step.
         model: Arguments of `Task.model`.
         evaluate_every: Interval between validations.
         gradient_statistics: Report gradient norms and the effective learning rate to the quorum.

@@ -27,13 +27,13 @@ from ripieno.orchestrator.strategies.model_evaluation import EVALUATIONS, Evalua
 from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry, build_merge_request, make_candidate
 from ripieno.orchestrator.verbs.merge.strategy.greedy_soup import GreedySoup
 from ripieno.orchestrator.verbs.merge.strategy.merge_hyperparameter_search import OptionSearch
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings
 from ripieno.orchestrator.verbs.merge.strategy.model_similarity_diagnostics import (
     AFTER,
     BEFORE,
     COSINES,
     MergeDiagnostics,
 )
-from ripieno.orchestrator.verbs.merge.strategy.settings import MergeSettings
 from ripieno.orchestrator.verbs.merge.strategy.source_models import Sources
 
 

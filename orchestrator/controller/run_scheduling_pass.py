@@ -28,8 +28,10 @@ from ripieno.orchestrator.controller.node_pools import (
     get_resource_kind,
     match_pools,
 )
-from ripieno.orchestrator.controller.operator_settings import Maintenance, TeamPolicy, load_setting
-from ripieno.orchestrator.controller.queue_entries_to_jobs import (
+from ripieno.orchestrator.controller.resource_usage_accounting import build_usage_record, sum_usage_h
+from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.scheduling_log import DecisionLog
+from ripieno.orchestrator.controller.scheduling_policy_inputs import (
     FreeCapacity,
     JobFactory,
     assign_to_pools,
@@ -39,9 +41,7 @@ from ripieno.orchestrator.controller.queue_entries_to_jobs import (
     limit_job,
     list_size_options,
 )
-from ripieno.orchestrator.controller.resource_usage_accounting import build_usage_record, sum_usage_h
-from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.scheduling_log import DecisionLog
+from ripieno.orchestrator.controller.team_policy_and_maintenance import Maintenance, TeamPolicy, load_setting
 from ripieno.orchestrator.controller.waiting_reasons import explain_wait
 from ripieno.orchestrator.controller.webhooks import build_notifications
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Policy, State, apply_quotas, sort_by_precedence

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ripieno.trainers.model_execution_options import Precision
-from ripieno.trainers.training.options import StepOptions
+from ripieno.trainers.training.training_loop_options import StepOptions
 
 UNSHARDED_HINT = "Use ddp or {deepspeed: {stage: 1}}"
 """Advice for models whose weights or gradients cannot be sharded."""

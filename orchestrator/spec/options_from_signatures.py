@@ -11,7 +11,7 @@ from pydantic import Field, create_model
 from pydantic.fields import FieldInfo
 
 from ripieno.orchestrator.spec.shared_sections import OneOf, Section
-from ripieno.trainers.training.options import LoopOptions, TrainOptions
+from ripieno.trainers.training.training_loop_options import LoopOptions, TrainOptions
 
 T = TypeVar("T", bound=OneOf)
 LIMITS = ("gt", "ge", "lt", "le")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
-from ripieno.orchestrator.searching.objective_trial_requests import SECONDS
+from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
@@ -22,9 +22,13 @@ from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     build_trial_table,
     format_config_value,
 )
-from ripieno.orchestrator.verbs.search.settings_and_results import format_config, get_search_section, summarize_front
-from ripieno.orchestrator.verbs.search.strategy.function_search_strategy import ObjectiveTrials
+from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, count_causes
+from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
+    format_config,
+    get_search_section,
+    summarize_front,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa

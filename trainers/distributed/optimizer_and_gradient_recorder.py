@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor, nn, optim
 
-from ripieno.trainers.distributed.settings import TrainerSettings
+from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.optimizing.dynamo_import_avoidance import EagerOptimizer
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options
 from ripieno.trainers.weights.flat_parameter_layout import Layout

@@ -18,17 +18,17 @@ import msgspec
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.cluster.worker_connections import WorkerSession
-from ripieno.cluster.worker_connections.unfinished_work_tracking import ReceivedWork
+from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.event_and_action_types import ADDRESS, FIND_PORT, GRACE, HOST, Cause, Failure, Result
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
-from ripieno.orchestrator.workers.command_environment import (
+from ripieno.orchestrator.workers.external_program_environment import (
     CommandSettings,
     build_environments,
     expand_arguments,
     prepare_node,
 )
 
-ENTRY = "ripieno.orchestrator.workers.command_worker:serve"
+ENTRY = "ripieno.orchestrator.workers.external_program_worker:serve"
 """Entry point for a launcher's `Member`. It takes `CommandSettings` as JSON."""
 
 POLL_S = 0.05

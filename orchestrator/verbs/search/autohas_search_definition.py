@@ -15,7 +15,10 @@ from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.strategies.run_progress_target import Goal
-from ripieno.orchestrator.verbs.search.settings_and_results import (
+from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
+from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
+from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
+from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
     build_trial_rows,
     build_trial_settings,
@@ -24,9 +27,6 @@ from ripieno.orchestrator.verbs.search.settings_and_results import (
     get_search_section,
     write_trials,
 )
-from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
-from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
-from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

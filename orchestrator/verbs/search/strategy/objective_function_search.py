@@ -24,7 +24,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.objective_trial_requests import (
+from ripieno.orchestrator.searching.objective_function_trial_requests import (
     ENDED,
     METRIC,
     POINT,

@@ -24,7 +24,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.core.retry_policy import FINGERPRINT_TOLERANCE
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.model_evaluation import ATTEMPTS
-from ripieno.orchestrator.strategies.work_request import START, WorkRequest
+from ripieno.orchestrator.strategies.worker_operation_request import START, WorkRequest
 
 PROGRESS = "predicted"
 """The metric with the percentage of samples that are done."""

@@ -17,8 +17,8 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.tracking.run_id_file import load_identity
-from ripieno.orchestrator.workers.command_environment import SQLITE, CommandSettings
-from ripieno.orchestrator.workers.command_worker import ENTRY
+from ripieno.orchestrator.workers.external_program_environment import SQLITE, CommandSettings
+from ripieno.orchestrator.workers.external_program_worker import ENTRY
 from ripieno.orchestrator.workers.resource_reservations import get_worker_resources
 
 MLFLOW_WAIT_S = 45.0

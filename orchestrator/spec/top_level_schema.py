@@ -15,10 +15,10 @@ import msgspec
 from pydantic import BeforeValidator, Field
 from pydantic.json_schema import SkipJsonSchema
 
-from ripieno.orchestrator.spec.command_section import Command
 from ripieno.orchestrator.spec.compress_section import Compress
 from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
 from ripieno.orchestrator.spec.environment_section import Environment
+from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.spec.federate_section import Federate
 from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.merge_section import Merge

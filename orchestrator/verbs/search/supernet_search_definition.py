@@ -10,14 +10,14 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
 from ripieno.orchestrator.strategies.run_progress_target import Goal
-from ripieno.orchestrator.verbs.search import autohas_verb
-from ripieno.orchestrator.verbs.search.settings_and_results import Method, get_search_section
+from ripieno.orchestrator.verbs.search import autohas_search_definition
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
     DEFAULT_STEPS,
     SupernetSearch,
     SupernetSettings,
     split_decisions,
 )
+from ripieno.orchestrator.verbs.search.trial_settings_and_results import Method, get_search_section
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
 from ripieno.trainers.models.reserved_model_arguments import COVERING
@@ -40,13 +40,13 @@ def _make_train_spec(spec: Spec) -> Spec:
     """Return the spec of the shared training. The strategy sets its model, its length and the searched values."""
     search = get_search_section(spec)
     keys = {name: getattr(search, name) for name in SHARED_KEYS}
-    train = Train(**keys, quorum=autohas_verb.get_options(search).quorum, evaluate_every={"rounds": NEVER})  # type: ignore[arg-type]
+    train = Train(**keys, quorum=autohas_search_definition.get_options(search).quorum, evaluate_every={"rounds": NEVER})  # type: ignore[arg-type]
     return spec.model_copy(update={"search": None, "train": train})
 
 
 def _build_strategy(spec: Spec) -> SupernetSearch:
-    search, short = get_search_section(spec), autohas_verb.build_settings(spec)
-    options, training = autohas_verb.get_options(search), TRAIN.strategy(_make_train_spec(spec))
+    search, short = get_search_section(spec), autohas_search_definition.build_settings(spec)
+    options, training = autohas_search_definition.get_options(search), TRAIN.strategy(_make_train_spec(spec))
     assert isinstance(training, SyncTraining)
     architecture, tuning = split_decisions(short.decisions)
     *others, largest = list_covering_architectures(architecture, short.final.plan.training)
@@ -76,7 +76,7 @@ def _build_strategy(spec: Spec) -> SupernetSearch:
 
 def _format_budget(search: Search) -> str:
     limits = {
-        "trainings": autohas_verb.get_options(search).trainings,
+        "trainings": autohas_search_definition.get_options(search).trainings,
         "steps": search.budget_steps,
         "GPU-seconds": search.budget_gpu_s,
     }
@@ -96,13 +96,15 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
 
 def _describe(spec: Spec) -> str:
     search = get_search_section(spec)
-    return f" (one supernet, {_format_budget(search)}, quorum {autohas_verb.get_options(search).quorum})"
+    return f" (one supernet, {_format_budget(search)}, quorum {autohas_search_definition.get_options(search).quorum})"
 
 
 def _write_results(finished: FinishedRun) -> Results:
     search = finished.strategy
     assert isinstance(search, SupernetSearch)
-    return autohas_verb.write_results(finished, search, f" during {search.gradients:,} gradients of the supernet")
+    return autohas_search_definition.write_results(
+        finished, search, f" during {search.gradients:,} gradients of the supernet"
+    )
 
 
 SUPERNET = Method(
