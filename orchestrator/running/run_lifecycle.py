@@ -37,6 +37,7 @@ from ripieno.orchestrator.running.final_artifacts import (
 from ripieno.orchestrator.running.final_status_reporting import RunEnd, report_outcome
 from ripieno.orchestrator.running.journal_retention import JournalRetention
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
+from ripieno.orchestrator.running.model_file_merge_run import merge_files
 from ripieno.orchestrator.running.model_writer import ModelWriter
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.restore_from_journal import (
@@ -57,7 +58,6 @@ from ripieno.orchestrator.running.run_folder_creation import (
 )
 from ripieno.orchestrator.running.run_storage_handles import OpenRun, open_run
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
-from ripieno.orchestrator.running.streaming_merge_run import merge_files
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources

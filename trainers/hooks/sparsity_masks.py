@@ -13,8 +13,8 @@ from ripieno.trainers.hooks.step_hooks import HOOK
 from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.weights.averaging import update_ema
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, Layout
+from ripieno.trainers.weights.moving_averages import update_ema
 
 UNMASKED = HOOK + "unmasked_average."
 """In the optimizer's state: the prefix of the moving average before it is masked."""

@@ -26,8 +26,8 @@ from ripieno.trainers.tensors.deterministic_sums import (
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.training_loop_options import StepOptions
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.averaging import average_versions
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, UNUSED, select_frozen
+from ripieno.trainers.weights.moving_averages import average_versions
 
 
 class AggregateParams(StepOptions, frozen=True, kw_only=True):

@@ -17,8 +17,8 @@ from ripieno.trainers.errors import ScheduleInvalid
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import MAX_CHECKED_STEPS, SCHEDULES, Schedule, check_schedule
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.weights.averaging import average_versions, update_ema
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
+from ripieno.trainers.weights.moving_averages import average_versions, update_ema
 from tests.support.custom_optimizers import halved
 
 Make = Callable[[optim.Optimizer], lr_scheduler.LRScheduler]
