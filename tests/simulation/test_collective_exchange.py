@@ -396,3 +396,24 @@ def test_a_network_that_keeps_failing_ends_the_run():
 
     with pytest.raises(RunFailed, match="connection reset"):
         Simulation(make_spec(), interfere=interfere).run()
+
+
+@pytest.mark.parametrize("slow_round", [7, 8, 9, 10])
+def test_one_slow_exchange_does_not_make_the_quorum_wait_for_a_straggler(slow_round):
+    """A snapshot's upload shares the links with one all-reduce."""
+    counted = {}
+
+    def make_latency(reduce_s):
+        by_kind = {**dict.fromkeys(QUICK, Constant(0.001)), "reduce": Constant(reduce_s)}
+        return Latency(Constant(0.17), factors={3: 3.0}, by_kind=by_kind)
+
+    def interfere(work, metrics):
+        world.pool._latency = make_latency(2.0 if work.round == slow_round else 0.65)
+        if work.kind != "reduce":
+            return metrics
+        counted[work.round] = len(work.params["samples"])
+        return {**metrics, **{f"backward_s.{at}": 0.34 for at, _ in work.params["own"]}}
+
+    world = Simulation(make_spec(quorum="dynamic", batch_size=20, epochs=1), interfere=interfere)
+    world.run().require_sound()
+    assert {counted[number] for number in range(slow_round - 1, slow_round + 5)} == {3}

@@ -127,6 +127,7 @@ class Exchange(Struct, rename={"requested": "asked"}):
     quorum_met_s: float = 0.0
     round_s: float = 0.0
     exchange_s: float = 0.0  # from the quorum to the new weights, when no backward pass holds it up
+    overlaps: list[tuple[float, float]] = []  # exchange_s and the ratio of backward to forward time, of recent steps
     backward_s: list[float] = []  # backward time of this step's counted workers after they reported
     warnings: list[str] = []
 

@@ -58,6 +58,9 @@ STEP_ERRORS = 3
 FAILURES = 6
 """Failed batches without a step between them, after which the run ends."""
 
+TIMED_STEPS = 5
+"""The quorum gets the median times of this many steps, because a snapshot's upload can slow one down."""
+
 FIRST_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
 
 
@@ -375,6 +378,8 @@ class CollectiveTraining(ReplicaGradients):
         if exchange.backward_s:
             forward_s = sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions)
             ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)
+            exchange.overlaps = [*exchange.overlaps, (exchange.exchange_s, ratio)][-TIMED_STEPS:]
+            exchange.exchange_s, ratio = map(median_low, zip(*exchange.overlaps, strict=True))
             self.state.signals |= {"remaining_ratio": ratio, "exchange_s": exchange.exchange_s}
 
     # -- values for the engine --------------------------------------------------------------------------------------
