@@ -22,11 +22,20 @@ Metrics: TypeAlias = dict[str, float | str]
 
 
 class Lengths(NamedTuple):
-    """Steps before the first window (`warm_up`), in each `window`, and after each change (`adaptation`)."""
+    """Numbers of steps.
+
+    Attributes:
+        warm_up: Before the first window.
+        window: Timed with equal workers.
+        adaptation: Between the start of a slowdown and its window.
+        straggler_window: Timed with a straggler. That figure is a mean and includes pauses, so a window much shorter
+            than the 30 s between snapshots either misses their cost or multiplies it.
+    """
 
     warm_up: int
     window: int
-    adaptation: int
+    adaptation: int = 0
+    straggler_window: int = 0
 
 
 def run_trial(
@@ -72,7 +81,7 @@ def _measure_straggler(training: Training, lengths: Lengths) -> Metrics:
     victim = training.choose_victim()
     slow_down(victim, SLOWDOWN)
     training.record_steps(lengths.adaptation)
-    steps = training.record_steps(lengths.window)
+    steps = training.record_steps(lengths.straggler_window)
     slow_down(victim, 1.0)
     return {SLOW_SAMPLES: step_metrics.compute_samples_per_s(steps)}
 

@@ -86,7 +86,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
         raise SystemExit(f"multi_node has no part {unknown[0]!r}. Its parts: {', '.join(PARTS)}.")
     if missing := find_missing_requirement():
         raise SystemExit(missing)
-    job, repetitions, lengths = Job(), 1 if quick else 3, Lengths(2, 5, 4) if quick else Lengths(2, 10, 6)
+    job, repetitions, lengths = Job(), 1 if quick else 3, Lengths(2, 5, 4, 5) if quick else Lengths(2, 10, 4, 32)
     settings = {"quick": quick, "parts": parts, "repetitions": repetitions, "steps": lengths._asdict()}
     settings |= {"hosts": job.hosts, "parameters": job.parameters, "compute_s": job.compute_s, "slowdown": SLOWDOWN}
     settings |= {"bits_per_s": BITS_PER_S, "torchft_timeout_s": baselines.TORCHFT_TIMEOUT_S}
@@ -139,7 +139,7 @@ def _compare(
                 continue
             peer = overrides is None
             start = partial(cluster.run_peer, job, name) if peer else partial(cluster.run_ripieno, job, overrides or ())
-            found = run_trial(start, job, set(own_phases) & set(phases), Lengths(1, 4, 0) if once else lengths)
+            found = run_trial(start, job, set(own_phases) & set(phases), Lengths(1, 4) if once else lengths)
             print(f"{name}: {found}", file=sys.stderr)
             trials[name].append(found)
     return {name: _summarize(name, found, phases) for name, found in trials.items()}
@@ -186,7 +186,7 @@ def _measure_layouts(report: Report, cluster: Cluster, job: Job) -> None:
     for hosts, workers_per_host in LAYOUTS:
         laid_out = replace(job, hosts=hosts, workers_per_host=workers_per_host)
         starts = partial(cluster.run_ripieno, laid_out, FULL), partial(cluster.run_peer, laid_out, DDP)
-        trials = [run_trial(start, laid_out, ["step"], Lengths(1, 3, 0)) for start in starts]
+        trials = [run_trial(start, laid_out, ["step"], Lengths(1, 3)) for start in starts]
         print(f"{hosts} hosts of {workers_per_host}: {trials}", file=sys.stderr)
         ours, ddp = (_number(trial, LINK) for trial in trials)
         layout = {"hosts": hosts, "workers a host": workers_per_host, "parameters": job.parameters}
