@@ -73,8 +73,9 @@ def delete(
     if is_remote(state) and not (state / FOLDER).exists():  # `show` would have shown the local run
         for name in sorted({folder.name for folder in list_run_folders(state)}.intersection(names)):
             raise typer.BadParameter(
-                f"{name} is a run in {state} on this machine, so nothing was deleted. To delete the local run, unset "
-                "RIPIENO_ACCESS. To delete the controller's run of that name, use this command in another folder."
+                f"nothing was deleted, because {name} could mean the local run in {state} or a run on the controller. "
+                "To delete the local run, unset RIPIENO_ACCESS. To delete the controller's, run this command in a "
+                "folder without a local run of that name."
             )
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
         kept = _connect(state).delete(*names, check_registry=not without_mlflow)

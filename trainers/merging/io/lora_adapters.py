@@ -89,7 +89,7 @@ class AdapterSource:
             if found := LORA_A.fullmatch(name):
                 module, b = found["module"].removeprefix(PREFIX), re.sub(r"lora_(embedding_)?A", r"lora_\1B", name)
                 if b not in adapter.headers or len(header.shape) != 2 or len(adapter.headers[b].shape) != 2:
-                    raise self._refuse(f"the adapter's LoRA factors for {module!r} are not two matrices")
+                    raise self._refuse(f"lora_A or lora_B of {module!r} is missing or not two-dimensional")
                 is_conv1d = settings.get("fan_in_fan_out")
                 if model_type in CONV1D_MODELS:
                     is_conv1d = module.rpartition(".")[2] in CONV1D_MODULES
