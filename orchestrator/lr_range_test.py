@@ -27,7 +27,7 @@ from ripieno.orchestrator.spec.train_section import Schedule, Train
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start
 from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
-from ripieno.trainers.training.lr_range_curve import Point, RangeCurve
+from ripieno.trainers.training.lr_range_test_curve import Point, RangeCurve
 
 LOW, HIGH, STEPS = 1e-6, 10.0, 100
 FACTOR = (HIGH / LOW) ** (1 / (STEPS - 1))

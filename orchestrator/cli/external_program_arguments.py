@@ -91,7 +91,10 @@ def make_command_overrides(
         )
     node_gpus = None if gpus is None else gpus / (nodes or 1)
     if node_gpus is not None and node_gpus % 1 and (gpus or 0) >= 1:
-        raise typer.BadParameter(f"--gpus {gpus:g} cannot be split into whole GPUs for --nodes {nodes or 1}.")
+        raise typer.BadParameter(
+            f"--gpus {gpus:g} is the total over all nodes, and cannot be split into whole GPUs. "
+            f"Use a multiple of the number of nodes, {nodes or 1}."
+        )
     default_cpus = processes or max(1, int(node_gpus or 0)) if spec is None else None
     values = {
         "command.args": words,

@@ -74,8 +74,8 @@ class FedLaw(Rule, frozen=True):
     guard: Annotated[
         bool,
         Meta(
-            description="if true, the server fine-tunes the averaged model instead when FedLAW's scale factor gamma "
-            "lowers accuracy on the server's samples (federate.proxy). If false, FedLAW runs as published"
+            description="check whether FedLAW's scale factor gamma lowers accuracy on the server's samples "
+            "(federate.proxy), and if so, fine-tune the averaged model instead. If false, FedLAW runs as published"
         ),
     ] = True
     fine_tune: Annotated[

@@ -16,7 +16,7 @@ from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.optimizing.optimizer_construction import set_options
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.backward import BackwardOptions, accumulate_gradient, iter_loss_scales
-from ripieno.trainers.training.lr_range_curve import RangeCurve
+from ripieno.trainers.training.lr_range_test_curve import RangeCurve
 from ripieno.trainers.training.worker_context import Context
 
 

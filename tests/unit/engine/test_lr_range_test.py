@@ -16,7 +16,7 @@ from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.running.stop_signal import NeverStop
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.trainers.training.lr_range_curve import RangeCurve
+from ripieno.trainers.training.lr_range_test_curve import RangeCurve
 from tests.support.digits_runs import digits_spec, open_inline_pool
 
 
