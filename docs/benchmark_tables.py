@@ -174,7 +174,6 @@ def format_headlines() -> str:
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
 
 
-MULTI_NODE = "multi_node --quick --part step,straggler,faults,bytes,peers,simulate"
 REGRET = with_error("regret, points", "± regret")
 MERGED = ("tasks", with_error("normalized accuracy", "deviation", 2))
 STAGES = (
@@ -200,50 +199,50 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "ratio",
     ),
     "hosts_step": Table(
-        MULTI_NODE, "multi_node",
+        "multi_node", "multi_node",
         {"System": "system", "Step, s": "step, s", "Range": "step, range", "Busiest link, MB": "busiest link, MB",
          "Engine link, kB": "engine link, kB", "Worker memory, MB": "worker peak, MB"},
         "system",
     ),
     "hosts_faults": Table(
-        MULTI_NODE, "multi_node",
+        "multi_node", "multi_node",
         {"System": "system", "Samples/s": "samples/s", "With a straggler": "samples/s, straggler",
          "After SIGSTOP, s": "after SIGSTOP, s", "After SIGKILL, s": "after SIGKILL, s"},
         "system", lambda row: row["samples/s, straggler"] is not None,
     ),
     "hosts_traffic": Table(
-        MULTI_NODE, "multi_node",
+        "multi_node", "multi_node",
         {"Hosts": "hosts", "Workers per host": "workers a host", "Busiest link, MB": "Ripieno's busiest link, MB",
          "DDP, MB": "DDP's busiest link, MB", "Ratio": "Ripieno / DDP"},
         "Ripieno / DDP",
     ),
     "hosts_memory": Table(
-        "multi_node --quick --part memory", "multi_node_memory",
+        "multi_node", "multi_node",
         {"Parameters": "parameters", "Peak in training, MB": "engine peak until the last step, MB",
          "Overall peak, MB": "engine peak, MB", "Host's shared memory, MB": "/dev/shm of its host, MB"},
         "engine peak, MB",
     ),
     "hosts_agreement": Table(
-        MULTI_NODE, "multi_node",
+        "multi_node", "multi_node",
         {"Case": "case", "Measured samples/s": "measured samples/s", "Simulated": "simulated samples/s",
          "Relative error": "relative error"},
         "case",
     ),
     "hosts_projection": Table(
-        MULTI_NODE, "multi_node",
+        "multi_node", "multi_node",
         {"Parameters": "parameters", "Nodes": "nodes", "Gradient, s": "mean gradient, s",
          "Collective step, s": "collective step, s", "Central step, s": "central step, s"},
         "collective step, s",
     ),
     "step_overhead": Table(
-        "step_overhead --quick", "step_overhead",
+        "step_overhead", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Compute, ms": "compute, ms", "Ripieno, ms": "ours, ms",
          "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range",
          "Ratio, collective": lambda row: row.get("collective / DDP")},
         "ours / DDP",
     ),
     "step_stages": Table(
-        "step_overhead --quick", "step_overhead",
+        "step_overhead", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", **{stage: stage for stage in STAGES}}, "aggregate",
     ),
     "start_up": Table(
