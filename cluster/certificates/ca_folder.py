@@ -54,7 +54,7 @@ def init_certificates(folder: Path, hosts: Sequence[str], sites: Sequence[str], 
     Args:
         folder: The CA folder.
         hosts: Host names or addresses of the server. May be empty if the server's folder exists.
-        sites: Site names, matching `names.NAME`.
+        sites: Site names, matching `name_validation.NAME`.
         days: Validity of new certificates.
 
     Raises:

@@ -40,8 +40,8 @@ from ripieno.protos import ripieno_pb2 as pb
 from ripieno.protos.ripieno_pb2_grpc import SessionsServicer, add_SessionsServicer_to_server
 
 GRACE_S = 5.0
-"""Time that a launched worker gets to reconnect over TCP; for sites see `sites.GRACE_S`. A Unix socket breaks only when
-its process exits, so it gets none.
+"""Time that a launched worker gets to reconnect over TCP; for sites see `federated_site_authentication.GRACE_S`.
+A Unix socket breaks only when its process exits, so it gets none.
 """
 
 MAX_MISSED_HEARTBEATS = 5

@@ -315,7 +315,7 @@ class Evidence(NamedTuple):
         signals: Statistics of the last step, where available: `loss` (mean over the k results), `k`, `sum_norm2`
             (Σ‖gᵢ‖²), `norm2` (‖ḡ‖²), `change_norm2` (‖ḡ - previous ḡ‖²), `step_dot_gradient` (ḡ·Δ, with Δ the previous
             step), `step_norm2` (‖Δ‖²), `learning_rate`, `momentum` and `learning_rate_exponent` (p in η ∝ k^p). If the
-            exchange overlaps with backward, also `remaining_ratio` and `exchange_s` (see `quorum.tail.Tail`).
+            exchange overlaps with backward, also `remaining_ratio` and `exchange_s` (see `round_time_estimates.Tail`).
         memory: The previous `Decision.memory`; None at the first call.
         seed: The run's seed.
         tails_s: For the last 9 rounds, the time from the quorum until the next round opened (exchange and optimizer

@@ -131,7 +131,7 @@ class FileJournal:
         Raises:
             JournalLost: Another engine has taken over.
             OSError: The disk is full or failing.
-            TypeError, OverflowError, UnicodeEncodeError: The record cannot be serialized; see `codec.encode`.
+            TypeError, OverflowError, UnicodeEncodeError: The record cannot be serialized; see `encode`.
 
         Cost: 5 µs for a batch of 8 results, plus three syncs per `segment_bytes`.
         """

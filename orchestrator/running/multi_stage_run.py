@@ -55,7 +55,7 @@ def run_chain(
 
     Args:
         name: Run ID of the chain; generated if None. Stages are named `<name>.1-search`, `<name>.2-merge` and so on.
-        fork_server: See `lifecycle.start`.
+        fork_server: See `run_lifecycle.start`.
 
     Raises:
         RunExists: A run of that name exists.

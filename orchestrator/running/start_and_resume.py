@@ -53,7 +53,7 @@ def launch_run(
     watch: RunWrapper = run_unobserved,
     callbacks: Sequence[Callback] = (),
 ) -> Outcome:
-    """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `lifecycle.start`."""
+    """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `run_lifecycle.start`."""
     prestart.begin(spec)
     require_experiment(spec)
     engine = _Launcher(prestart, watch, callbacks)
@@ -69,7 +69,7 @@ def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_
     `ensure_hash_seed`.
 
     Raises:
-        NoPlace: The cluster cannot hold the run. See also `lifecycle.resume`.
+        NoPlace: The cluster cannot hold the run. See also `run_lifecycle.resume`.
     """
     if run.journal.is_first_release():
         return _continue_first_release(run, prestart, watch)

@@ -14,7 +14,7 @@ ENTRY = "ripieno.orchestrator.workers.aggregator_process:serve"
 
 
 def serve(argument: str) -> None:
-    """Connect, and work until the engine disconnects. Raises as `worker.serve`."""
+    """Connect, and work until the engine disconnects. Raises as `worker_main_loop.serve`."""
     from ripieno.trainers import keep_freed_memory
 
     settings = WorkerSettings.from_json(argument)

@@ -92,7 +92,7 @@ class Stepper:
     on the number of parameters. Built-in optimizers are divided among the cores; a custom one sees all parameters.
 
     Raises:
-        OptimizerInvalid: See `probe.check_optimizer`; or the class rejects these parameters.
+        OptimizerInvalid: See `check_optimizer`; or the class rejects these parameters.
 
     Exact: Bit-identical to the torch optimizer over the same parameters. A parameter without a gradient keeps its value
         and state.

@@ -117,7 +117,7 @@ def set_options(optimizer: optim.Optimizer, options: Mapping[str, Any]) -> None:
 def make_optimizer(
     settings: Mapping[str, Any], parameters: Sequence[nn.Parameter], own: Sequence[Mapping[str, Any]] = ()
 ) -> optim.Optimizer:
-    """Create a torch optimizer. See `probe.check_optimizer` for the settings and errors.
+    """Create a torch optimizer. See `check_optimizer` for the settings and errors.
 
     Args:
         own: Per-parameter options from `resolve_group_options`. Empty ignores groups.

@@ -96,7 +96,7 @@ def _is_exact_mean(total: Tensor, flats: Sequence[Tensor], factors: Sequence[flo
 def _average_into(total: Any, flats: Sequence[Any], factor: float, first: int, last: int) -> None:
     """Sum first and scale once, which rounds alike for a power of two. Numpy converts and adds in one pass.
 
-    With chunks smaller than CHUNK, the threads of `map_ranges` would spend a quarter of their time waiting for the GIL.
+    It uses CHUNK, because the threads of `map_ranges` contend for the GIL between smaller chunks.
     """
     scratch = np.empty(min(CHUNK, last - first))
     with np.errstate(all="ignore"):
