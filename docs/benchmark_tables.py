@@ -72,17 +72,25 @@ def format_table(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
     return "\n".join([lines[0], "|---" + "|--:" * (len(head) - 1) + "|", *lines[1:]])
 
 
+def format_hardware(reports: Sequence[Row]) -> str:
+    """Describe the machines of these results, as in "2 CPU cores (AMD EPYC)"."""
+    cores = " or ".join(map(str, sorted({report["machine"]["cores"] for report in reports})))
+    cpus = ", ".join(sorted({re.sub(r"\(R\)| Processor.*", "", report["machine"]["cpu"]) for report in reports}))
+    return f"{cores} CPU {'core' if cores == '1' else 'cores'} ({cpus})"
+
+
 @dataclass(frozen=True)
 class Table:
     """A table with one line per result row, or a pivot table.
 
     Args:
-        command: Arguments of `python -m benchmarks` that produce the results.
+        command: Arguments of `python -m benchmarks` that reproduce the results.
         results: Glob patterns of result files, without the suffix.
         columns: Headings and cells. In a pivot table, these identify the line.
         having: A field that selects one kind of row from the files.
         where: A further filter.
         pivot: The heading and the cell that each row adds to its line.
+        note: A sentence that explains the command's arguments.
     """
 
     command: str
@@ -91,6 +99,7 @@ class Table:
     having: str = ""
     where: Callable[[Row], bool] = field(default=lambda row: True)
     pivot: tuple[Cell, Cell] | None = None
+    note: str = ""
 
     def __call__(self) -> str:
         files = [file for pattern in self.results.split() for file in sorted(RESULTS.glob(f"{pattern}.json"))]
@@ -101,10 +110,8 @@ class Table:
         rows = [row for row in rows if (not self.having or self.having in row) and self.where(row)]
         if not rows:
             raise ValueError(f"no rows in {RESULTS}/{self.results}.json match the table")
-        commits = ", ".join(dict.fromkeys(f"`{report['commit']}`" for report in reports))
-        machines = " and ".join(dict.fromkeys("{cores}-core {cpu}".format(**report["machine"]) for report in reports))
-        at = f"commits {commits}" if "," in commits else f"commit {commits}"
-        return f"{self._format(rows)}\n\nMeasured with `python -m benchmarks {self.command}` at {at}, on {machines}."
+        reproduce = f"To reproduce, run `python -m benchmarks {self.command}`. {self.note}".rstrip()
+        return f"{self._format(rows)}\n\nMeasured on {format_hardware(reports)}. {reproduce}"
 
     def _format(self, rows: Sequence[Row]) -> str:
         lines = [tuple(format_cell(cell, row) for cell in self.columns.values()) for row in rows]
@@ -141,7 +148,7 @@ def compare_rules(epochs: int) -> Table:
 
     parts = [f"fedlaw_{alpha}-{clients}-{epochs}" for clients in (5, 20) for alpha in (0.1, 1, 10)]
     return Table(
-        f"fedlaw --part <Dirichlet α>-<clients per round>-{epochs}",
+        "fedlaw",
         " ".join([*parts, "fedlaw_scaffold_momentum", "fedlaw_equal_shares"]),
         {"Rule": "rule"},
         where=lambda row: row["local epochs"] == epochs,
@@ -176,6 +183,7 @@ def format_headlines() -> str:
 
 REGRET = with_error("regret, points", "± regret")
 MERGED = ("tasks", with_error("normalized accuracy", "deviation", 2))
+POLLUX_FOLDER = "`FOLDER` is `simulator/` in [Pollux's code](https://github.com/petuum/adaptdl/tree/osdi21-artifact)."
 STAGES = (
     "assignment out", "weights in", "forward/backward", "gradient out", "result in", "engine + journal", "aggregate",
 )  # fmt: skip
@@ -188,7 +196,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Delays": "processes", "`dynamic`, s": "dynamic, s", "`full`, s": "full, s", "k = 3, s": "k=3, s"},
     ),
     "quorum_synthetic": Table(
-        "backup_workers --part SETTING", "backup_workers_[A-F] backup_workers_CNN backup_workers_noise",
+        "backup_workers --part virtual", "backup_workers_[A-F] backup_workers_CNN backup_workers_noise",
         {"Setting": "setting"}, "ratio",
         pivot=(lambda row: DELAYS[row["round trips"]], lambda row: f"{row['ratio']:.2f}"),
     ),
@@ -196,7 +204,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "backup_workers --traces FOLDER", "backup_workers_traces",
         {"Trace": "round trips", "Spread": lambda row: f"{row['spread']:.2f}", "Best k": "best k",
          **{f"`{name}`": ratio(name, "best static") for name in ("dynamic", "adasync", "rate", "dbw", "full")}},
-        "ratio",
+        "ratio", note="`FOLDER` holds the `mini-batch-time` files of Alibaba's trace.",
     ),
     "hosts_step": Table(
         "multi_node", "multi_node",
@@ -246,7 +254,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Parameters": "parameters", "Workers": "processes", **{stage: stage for stage in STAGES}}, "aggregate",
     ),
     "start_up": Table(
-        "start_up [--part cluster]", "start_up start_up_cluster",
+        "start_up", "start_up start_up_cluster",
         {"System": "system", "MLflow": "MLflow", "First round, s": with_range("first round, s"),
          "Exit, s": with_range("whole, s")},
     ),
@@ -315,7 +323,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "codec",
     ),
     "federated_simulation": Table(
-        "federated_simulation --part MODEL", "federated_simulation*", {"System": "system"},
+        "federated_simulation", "federated_simulation*", {"System": "system"},
         pivot=("model", lambda row: f"{format_value(row['clients/s'])} ({row['whole, s']:.0f})"),
     ),
     "rules_one_epoch": compare_rules(1),
@@ -336,6 +344,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "search_curves": Table(
         "search_tables --part curves --traces FOLDER", "search_tables", {"Method": "method"},
         pivot=(lambda row: f"Budget {row['budget, trainings']}", REGRET),
+        note="`FOLDER` is a clone of [yahpo_data](https://github.com/slds-lmu/yahpo_data).",
     ),
     "search_finished": Table(
         "search_tables --part tables", "search_tables_policy search_tables_finished",
@@ -347,15 +356,17 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Method": "search", "Seeds in the top 3": "in top 3", "Cost": "cost", "Regret": "regret, points"},
     ),
     "search_quality": Table(
-        "search_quality --part SETTING", "search_quality_*_long search_quality_*_short", {"Method": "method"},
+        "search_quality", "search_quality_*_long search_quality_*_short", {"Method": "method"},
         pivot=("setting", with_error("accuracy %", "±")),
     ),
     "search_macro": Table(
         "search_quality --part none --traces FOLDER", "search_quality_macro", {"Method": "method"}, having="table",
         pivot=(lambda row: f"{row['queries']} queries", lambda row: "{accuracy %:.2f}±{±:.2f}".format(**row)),
+        note="`FOLDER` holds [NAS-Bench-Macro](https://github.com/xiusu/NAS-Bench-Macro)'s table, renamed to "
+        "`cifar10.json`. `--part none` skips the other experiments.",
     ),
     "search_throughput": Table(
-        "search_throughput --part METHOD", "search_throughput_random search_throughput_asha", {"Method": "method"},
+        "search_throughput", "search_throughput_random search_throughput_asha", {"Method": "method"},
         where=lambda row: row["trials"] == 10_000, pivot=(lambda row: f"`prefetch: {row['slots']}`", "trials/s"),
     ),
     "function_throughput": Table(
@@ -384,24 +395,27 @@ TABLES: Mapping[str, Callable[[], str]] = {
         for model in ("mlp", "minilm")
     },
     "merge_speed": Table(
-        "merge_speed [--part 4]", "merge_speed merge_speed_4",
+        "merge_speed", "merge_speed merge_speed_4",
         {"Method": "method", "Model, GB": "model, GB", "Ripieno, s": "ours, s", "mergekit, s": "mergekit, s",
          "Ripieno, MB": "private, MB", "mergekit, MB": "mergekit private, MB"},
-        "method",
+        "method", note="Add `--part 4` for the 4 GB models.",
     ),
     "pollux": Table(
         "scheduler --part workloads --traces FOLDER", "scheduler_workloads", {"Policy": "policy"},
         pivot=(lambda row: f"Load {row['load']}", lambda row: format(row["of Pollux's"], ".2f")),
+        note=POLLUX_FOLDER,
     ),
     "scheduler_drawn": Table(
         "scheduler --part drawn --traces FOLDER", "scheduler_drawn", {"Policy": "policy"},
         pivot=(lambda row: f"Load {row['load of sampled workloads']}", lambda row: format(row["of las'"], ".2f")),
+        note=POLLUX_FOLDER,
     ),
     "philly": Table(
         "scheduler --part philly --traces FOLDER", "scheduler_philly_*",
         {"Load": lambda row: str(row["load"]), "Policy": "policy", "Mean wait, min": scaled("mean wait, s", 60),
          "p99 wait, min": scaled("p99 wait, s", 60), "Mean completion, h": scaled("mean completion, s", 3600),
          "Fairness": "fairness", "Preemptions": "stopped"},
+        note=POLLUX_FOLDER,
     ),
     "scheduler_idle": Table(
         "scheduler --part idle", "scheduler_idle",
