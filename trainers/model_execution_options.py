@@ -25,7 +25,11 @@ class LoaderOptions(Struct, frozen=True, kw_only=True):
     ] = 0
     prefetch_factor: Annotated[int, Meta(ge=1, le=64, description="batches loaded ahead per loader process")] = 2
     pin_memory: Annotated[
-        bool, Meta(description="on a GPU, copy the loader processes' batches to pinned memory in the background")
+        bool,
+        Meta(
+            description="on a GPU, copy loaded batches to pinned memory in the background, like a DataLoader's "
+            "pin_memory. Applies only if num_workers is above 0"
+        ),
     ] = True
 
     @property
@@ -86,8 +90,9 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
     distribution: Annotated[
         Literal["erk", "uniform"],
         Meta(
-            description="how the active weights are first divided among the layers. `erk` (Erdős-Rényi kernel) makes "
-            "small layers denser than large ones. `uniform` gives all layers the same density"
+            description="how the active (unmasked) weights are divided among the layers at the start. `erk` "
+            "(Erdős-Rényi kernel) makes small layers denser than large ones. `uniform` gives all layers the same "
+            "density"
         ),
     ] = "erk"
     every: (
@@ -136,9 +141,9 @@ class WatchOptions(Struct, frozen=True, kw_only=True):
             Meta(
                 ge=1,
                 le=1_000_000_000,
-                description="optimizer steps between measurements of the layers. In `federate`, or if "
-                "train.local_steps is above 1, the unit is rounds of weight averaging instead. Default: "
-                "2% of the training",
+                description="optimizer steps between measurements of each layer's weight and update norms. In "
+                "`federate`, or if train.local_steps is above 1, the unit is rounds of weight averaging instead. "
+                "Default: 2% of the training",
             ),
         ]
         | None

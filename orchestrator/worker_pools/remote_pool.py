@@ -380,7 +380,7 @@ class RemotePool:
                 others.append(event)
         for verdict in verdicts:
             for worker, reason in verdict.report().items():
-                cause = f"its gradient of step {verdict.step} differed from other workers'; check the hardware"
+                cause = f"this worker computed a wrong gradient in step {verdict.step}; check its hardware"
                 if worker in self._peers and self._retire(self._peers[worker], cause):
                     others += self._take_audits(self._end_worker(worker, reason))
         return others

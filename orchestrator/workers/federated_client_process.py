@@ -172,8 +172,8 @@ def _serve_session(site: SiteConfig, name: str, session: WorkerSession, notify: 
         if result.failure is not None and result.failure.cause is Cause.DEVICE_ERROR:
             session.close("the site's device failed")
             raise CannotJoin(
-                f"this process cannot use --device {site.device} any more after {result.failure.message}. "
-                "Start `ripieno site join` again"
+                f"--device {site.device} failed, and this process can no longer use it ({result.failure.message}). "
+                "Run `ripieno site join` again"
             )
 
 
@@ -209,8 +209,8 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
         ) from error
     if site.processes > 1 and (training.compute.hooks.sparse or has_hook(task, "after_step")):
         raise CannotJoin(
-            "the run uses `sparse` or Task.after_step, which a site with several processes cannot run. Join with "
-            "--processes 1"
+            "the run uses `sparse` or Task.after_step, and neither is supported on a site with several processes. "
+            "Join with --processes 1"
         )
     set_data_folder(task, training.task, site.data)
     context = Context(task, training.seed, torch.device(site.device), interrupted=session.interrupted)

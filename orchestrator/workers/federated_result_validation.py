@@ -83,8 +83,8 @@ def _check_evaluation(result: Result) -> str:
     """Check a site's evaluation, whose metrics have the names that its task gives them."""
     if result.outputs or SAMPLES not in result.metrics or len(result.metrics) > 1 + 2 * MAX_METRICS:
         return (
-            f"a site's evaluation result must have a sample count, at most {MAX_METRICS} metrics and no outputs. "
-            "Check the site's Task.metrics"
+            f"a site's evaluation result must have a sample count, at most {MAX_METRICS} metrics and no tensors. "
+            "Check the site's Task.metrics and Ripieno version"
         )
     for key, value in result.metrics.items():
         name = key.partition(".")[2]

@@ -94,8 +94,9 @@ class Krum(Rule, frozen=True):
             )
         if self.keep > clients - self.byzantine and self.byzantine:
             return (
-                f"krum keeps {self.keep} of {clients} clients, so it may keep a faulty client (`byzantine` is "
-                f"{self.byzantine}); lower its `keep` option"
+                f"krum averages {self.keep} of {clients} clients, but up to {self.byzantine} may be faulty "
+                "(`byzantine`), so the average could include a faulty client. Set `keep` to at most "
+                f"{clients - self.byzantine}"
             )
         return ""
 

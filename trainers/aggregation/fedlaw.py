@@ -74,8 +74,8 @@ class FedLaw(Rule, frozen=True):
     guard: Annotated[
         bool,
         Meta(
-            description="if a round lowers the accuracy on the server's samples (federate.proxy), discard FedLAW's "
-            "scale factor gamma and fine-tune the averaged model. If false, FedLAW runs as published"
+            description="if true, a round that lowers the accuracy on the server's samples (federate.proxy) discards "
+            "FedLAW's scale factor gamma and fine-tunes the averaged model instead. If false, FedLAW runs as published"
         ),
     ] = True
     fine_tune: Annotated[

@@ -92,6 +92,6 @@ def read_idx(path: Path, dimensions: int) -> Tensor:
     if size == 0 or len(data) != size:
         found = "more" if len(data) > size else f"{len(data):,}"
         raise DataInvalid(
-            str(path), f"declares {size:,} bytes of shape {list(shape)} but holds {found}; download it again"
+            str(path), f"should hold {size:,} bytes (shape {list(shape)}), but holds {found}; download it again"
         )
     return torch.frombuffer(data, dtype=torch.uint8).view(shape)

@@ -41,8 +41,8 @@ class Subspace(Codec, frozen=True):
         Meta(
             gt=0,
             le=1,
-            description="size of the compressed update, as a fraction of the original number of elements. Each element "
-            "sent takes two bytes",
+            description="number of elements in the low-rank factors that are sent (in bfloat16), as a fraction of the "
+            "elements in the uncompressed update",
         ),
     ] = 0.04
     shapes: Shapes = ()

@@ -25,5 +25,9 @@ def select_parameters(layout: Layout, patterns: Sequence[str], key: str) -> dict
     if patterns:
         return {number: name for number, name in names.items() if any(fnmatchcase(name, one) for one in patterns)}
     if not (matrices := {number: name for number, name in names.items() if len(layout.pieces[number].shape) > 1}):
-        raise HookInvalid(key, f"finds no trainable parameter with 2 or more dimensions. Set {key}.parameters")
+        raise HookInvalid(
+            key,
+            "applies by default to trainable parameters with 2 or more dimensions, but the model has none. List "
+            f"parameter names in {key}.parameters",
+        )
     return matrices

@@ -126,8 +126,8 @@ class _Hooks:
             if number is None:
                 raise HookInvalid(
                     "Task.after_step",
-                    "passed step.state a tensor that is not a trainable parameter. "
-                    "Pass the parameter itself, not a copy or its .data",
+                    "called step.state() with a tensor that is not a trainable parameter. Pass the parameter itself, "
+                    "not a copy or its .data",
                 )
             return MappingProxyType({key: one if one.dim() else one.clone() for key, one in get_state(number).items()})
 

@@ -124,7 +124,7 @@ def _save_residual(model: Source, base: Source, out: Path, options: Options) -> 
     quality = (
         "lossless"
         if packed.exact
-        else f"keeping {packed.kept:.1%} of the difference from the base model (by squared norm)"
+        else f"lossy: {packed.kept:.1%} of the squared norm of the difference from the base model is kept"
     )
     print(f"{describe_bytes(packed.bytes)} for a model of {describe_bytes(packed.model_bytes)}, {quality}")
     print(f"{out} can be loaded in place of the model, as long as the base model {base.name} still exists")
@@ -134,8 +134,8 @@ def _save_signature(model: Source, base: Source, out: Path, options: Options) ->
     written = write_signature(model, base, out, options["layers"])
     print(f"{describe_bytes(sum(tensor.nbytes for tensor in written.values()))} for {', '.join(written)}")
     print(
-        f"to apply this weight signature to a model, run a task_arithmetic merge of {out} with that model as --base. "
-        "The result is the model plus alpha times the signature"
+        f"{out} holds weight differences (a weight signature). To add them to a model, scaled by alpha, run a "
+        f"task_arithmetic merge of {out} with that model as --base"
     )
 
 

@@ -55,12 +55,12 @@ def build_pipeline(methods: Mapping[str, Mapping[str, Any]]) -> Pipeline:
         if len(names[phase]) > 1:
             both = " and ".join(names[phase])
             raise CompressionInvalid(
-                f"{both} each {phase} the weights, so they cannot be combined; put them in separate entries of "
-                "compress.method"
+                f"{both} cannot be combined, because only one method can {phase} the weights; put them in separate "
+                "entries of compress.method"
             )
     if names["refine"] and not names["quantize"]:
         raise CompressionInvalid(
-            f"{names['refine'][0]} refines quantized weights; add the method quantize or round to the same entry of "
+            f"{names['refine'][0]} refines quantized weights; add `quantize` or `round` to the same entry of "
             "compress.method"
         )
     return [(method, method.options(options)) for method, options in found]
@@ -70,7 +70,7 @@ def require_packages(pipeline: Pipeline) -> None:
     """Raise CompressionInvalid if a method's package is not installed."""
     for method, _ in pipeline:
         if method.requires and find_spec(method.requires) is None:
-            fix = "pip install 'ripieno[quantization]', or use the method round" if method is quantize else "install it"
+            fix = "pip install 'ripieno[quantization]', or use `round` instead" if method is quantize else "install it"
             raise CompressionInvalid(f"{method.name} needs the package {method.requires}: {fix}")
 
 

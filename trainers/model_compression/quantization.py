@@ -73,8 +73,8 @@ def convert_to_half(model: CompressibleModel, *, dtype: Literal["float16", "bflo
         values = factor.values.to(getattr(torch, dtype))
         if not values.isfinite().all():
             raise CompressionInvalid(
-                f"the method half cannot compress {name}: its values overflow {dtype}. Use bfloat16, or add {name} to "
-                "compress.skip"
+                f"the method `half` cannot compress {name}: its values overflow {dtype}. Use bfloat16, or add {name} "
+                "to compress.skip"
             )
         return replace(factor, values=values)
 

@@ -57,7 +57,7 @@ def build_on_meta(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Mod
             reset_task()
             model = _MetaBuild(reseed=seed + 1).run(task, arguments, seed)
             if not _are_equal(constants, [*_iter_constants(model, task)]):
-                problem = "the model has random values that are not in its state_dict"
+                problem = "the model has randomly initialized values outside its state_dict"
     except Exception as error:
         if build.rng_state is None:
             raise
@@ -113,7 +113,7 @@ class _MetaBuild:
             return any(self._replacements.values()) or any(one is not None and id(one) not in own for one in created)
 
         if has_strays() and (gc.collect(), has_strays())[1]:
-            return "Task.model keeps parameters outside the model"
+            return "Task.model creates parameters that are not part of the model that it returns"
         self._created.clear()
         for name, parameter in model.named_parameters():
             if is_quantized(parameter):

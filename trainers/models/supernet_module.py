@@ -87,9 +87,10 @@ class Supernet(nn.Module):
             kernel = is_kernel(use.name, use.owner)
             return whole if whole.shape == shape else whole[find_region(shape, whole.shape, kernel)]
         warnings.warn(
-            f"the supernet has no weights for {use.name} of shape {list(shape)}, which arises only from a combination "
-            "of options. It stays untrained during the search, which lowers that combination's rewards. Give each "
-            "option's layers their own names, or set search.method.autohas.weights to kept",
+            f"the search's shared weights (supernet) do not include {use.name} of shape {list(shape)}, which only "
+            "some combinations of options in search.space create. That parameter stays untrained, so those "
+            "architectures score too low. Give each option's layers their own names, or set "
+            "search.method.autohas.weights to `kept`",
             stacklevel=1,
         )
         return use.parameter.detach().to(next(self.parameters()).device)

@@ -64,7 +64,10 @@ def compute_predictions(
         for _, batch in context.batches(split, samples):
             targets = _get_targets(batch)
             if classes and targets.is_floating_point():
-                raise PredictionsInvalid("the task is not a classification task, because its targets are floats")
+                raise PredictionsInvalid(
+                    "class predictions are needed, but the task's targets are floats. For classification, use integer "
+                    "class indices as targets"
+                )
             call = record_prediction_call(context.task, model.module, batch)
             outputs = model.module(*call.args, **call.kwargs)
             if not isinstance(outputs, Tensor):

@@ -58,7 +58,8 @@ def check_optimizer(settings: Mapping[str, Any]) -> None:
         else:
             raise OptimizerInvalid(
                 group[NAME],
-                "a parameter group that names its own optimizer inherits no options, so set lr in that group",
+                "the parameter group that uses this optimizer has no lr. Set lr in that group, because a group with "
+                "its own optimizer inherits no options",
             )
     if PATH_SEPARATOR not in main[NAME]:
         for options in (*overrides, {}):

@@ -83,8 +83,8 @@ class Party:
         if self.name not in keys or keys[self.name] != self.keys or not len(keys) < 2 * threshold <= 2 * len(keys):
             raise SecureSumRefused(
                 self.name,
-                f"the secure aggregation threshold is {threshold}, but must be a majority of the {len(keys)} sites. "
-                "The list of sites must also contain this site's public keys",
+                f"the server's request is invalid: its threshold ({threshold}) must be a majority of its {len(keys)} "
+                "sites, and its list of sites must have this site's public keys. Check with the server's operator",
             )
         if self._sealed:
             if (self._keys, self._threshold) != (keys, threshold):
@@ -122,7 +122,8 @@ class Party:
         if self._masked not in (None, fingerprint):
             raise SecureSumRefused(
                 self.name,
-                "this site's random masks were already used for a different update and must not be reused",
+                "this site's random masks were already used for a different update or set of sites, and reusing them "
+                "could reveal the update. Check with the server's operator",
             )
         for site, ciphertext in sealed.items():
             try:
@@ -148,14 +149,15 @@ class Party:
         if present & dropped or len(present) < self._threshold or not (present | dropped) <= self._shares.keys():
             raise SecureSumRefused(
                 self.name,
-                f"computing the sum in secure aggregation needs at least {self._threshold} known sites that have not "
-                f"dropped out; got {len(present)}",
+                f"the server asked to unmask the sum of {len(present)} sites, but that needs at least "
+                f"{self._threshold} sites that have shared their keys and have not dropped out. Check with the "
+                "server's operator",
             )
         if self._opened not in (None, (present, dropped)):
             raise SecureSumRefused(
                 self.name,
                 "the sum of the updates was already revealed for a different set of sites, and a second sum could "
-                "expose one site's update",
+                "expose one site's update. Check with the server's operator",
             )
         self._opened = present, dropped
         return {

@@ -41,7 +41,8 @@ class Targets(NamedTuple):
         if not isinstance(batch, tuple | list):
             raise MetricsInvalid(
                 "Task.collate or the dataset's transform",
-                f"a {type(batch).__name__}, but files without labels need (inputs, targets). Define Task.load_files",
+                f"a {type(batch).__name__}, but must return (inputs, targets) so that Ripieno can leave out the "
+                "targets for files without labels. Return that pair, or define Task.load_files",
             )
         return (*batch[:-1], None)
 

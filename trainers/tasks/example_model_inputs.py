@@ -70,7 +70,10 @@ def record_call(task: ModelCaller, model: nn.Module, batch: Any) -> Call:
     first = batch[0] if isinstance(batch, tuple | list) and batch else batch
     if isinstance(first, Tensor) and not problem:
         return Call((first,), {})
-    raise CallUnknown(f"Task.loss does not call the model directly{problem}")
+    raise CallUnknown(
+        f"Task.loss does not call the model directly{problem}, so the model's inputs are unknown. Call the model in "
+        "Task.loss"
+    )
 
 
 def record_prediction_call(task: ModelCaller, model: nn.Module, batch: Sequence[Any]) -> Call:

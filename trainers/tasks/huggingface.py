@@ -349,7 +349,10 @@ class HuggingFaceTask(Task):
             fix = 'head = "AutoModelForMaskedLM" in the task, or is_decoder: true under `model` in the spec'
         else:
             return
-        raise ValueError(f"{self.checkpoint} is not a causal model, and would learn to copy its input; set {fix}")
+        raise ValueError(
+            f"{self.checkpoint} is not a causal language model, so next-token training would only teach it to copy "
+            f"its input; set {fix}"
+        )
 
     def _check_classes(self, id2label: Mapping[int, str], num_labels: int | None) -> None:
         names, given = list(self._class_ids), [name for _, name in sorted(id2label.items())]
@@ -359,7 +362,7 @@ class HuggingFaceTask(Task):
             raise ValueError(f"num_labels is {num_labels}, but there are {len(given)} classes; remove num_labels")
         if given != names and (type(self).loss, type(self).metrics) != (HuggingFaceTask.loss, HuggingFaceTask.metrics):
             raise ValueError(
-                f"the batches assign class indices in the order {names}, which differs from the model's id2label; set "
+                f"the task numbers the classes in the order {names}, which differs from the model's id2label; set "
                 f"classes = {given} in the task"
             )
 
@@ -423,7 +426,10 @@ class HuggingFaceTask(Task):
             return inputs
         if self._objective == "answering":
             if not all(name in inputs for name in SPAN):
-                raise ValueError(f"{self.head} needs the answer's token indices in the columns {' and '.join(SPAN)}")
+                raise ValueError(
+                    f"{self.head} needs the indices of the answer's first and last token; add the columns "
+                    f"{' and '.join(SPAN)}"
+                )
             return inputs
         label = self._make_token_labels(inputs, to_python(label))
         return inputs if label is None else {**inputs, LABELS: label}

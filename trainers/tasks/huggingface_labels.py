@@ -67,8 +67,8 @@ def get_class_id(label: Any, class_ids: Mapping[str, int], *, numbers_are_names:
         return int(label) if isinstance(label, bool) else label
     if (name := label if isinstance(label, str) else str(int(label))) not in class_ids:
         hint = (
-            ". Integer labels are read as class names, because all class names are numbers. If the labels are "
-            "indices into `classes`, give the classes non-numeric names"
+            ". All class names are numbers, so an integer label is read as a name, not as an index into `classes`. To "
+            "use indices, give the classes non-numeric names"
         )
         fix = "" if isinstance(label, str) else hint
         raise ValueError(

@@ -79,6 +79,7 @@ class Previous:
         is_number = pa.types.is_integer(values.type) or pa.types.is_floating(values.type) or values.type == pa.bool_()
         if not is_number or values.null_count:
             raise ValueError(
-                f"the column {name!r} does not hold numbers of one shape; read Task.previous.table instead"
+                f"the column {name!r} cannot become a tensor, because it has non-numeric values, nulls or lists of "
+                "different lengths; read Task.previous.table instead"
             )
         return torch.tensor(values.to_numpy(zero_copy_only=False)).reshape(shape)

@@ -237,8 +237,8 @@ class Layout:
         if FROZEN in value and not (self.frozen and same_bits(value[FROZEN], self.frozen_hash[FROZEN])):
             raise WeightsMismatch(
                 description,
-                "different frozen parameters from Task.model on this machine",
-                "the hash of one set of frozen parameters",
+                "no frozen parameters with that checksum on this machine",
+                "a checksum of the frozen parameters",
             )
         for name, tensor in value.items():
             _, separator, owner = name.partition(f"{FROZEN}.")

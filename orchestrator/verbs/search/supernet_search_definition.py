@@ -88,8 +88,8 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     budget = f"at most {_format_budget(search)}, including rewards and retraining"
     if not search.has_autohas_budget:
         budget = (
-            f"one training (at least {DEFAULT_STEPS:,} steps) for the search, and {prod(search.retraining)} more for "
-            "retraining"
+            f"the cost of training one model (at least {DEFAULT_STEPS:,} steps) for the search, and that of "
+            f"{prod(search.retraining)} more for retraining"
         )
     return [("data", f"{local.samples(Split.TRAIN):,} samples"), ("cost", budget)]
 

@@ -37,8 +37,8 @@ def pack_final_state(
     for name, ref in refs.items():
         if is_remote_ref(value := checkpoint.read(ref)):
             warnings.append(
-                f"the accumulated compression error of {name.partition('.')[2]} was not saved with the earlier run, "
-                "so it restarts at 0"
+                f"the earlier run did not save the error feedback of {name.partition('.')[2]} (the part of its "
+                "gradients that compression had not yet sent), so this run continues without that part"
             )
         else:
             values[name] = value

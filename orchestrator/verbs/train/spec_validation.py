@@ -76,8 +76,9 @@ def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:
         yield reject(locate_max_workers(spec), f"{why} Use at most {limit} workers.", related)
     if train.compression is not None:
         why = (
-            f"is {train.compression.name}, whose error feedback needs one gradient per worker and step, which "
-            f"{format_keys(related)} does not guarantee. Remove train.compression or {format_keys(related)}."
+            f"is {train.compression.name}, which needs exactly one gradient from each worker per step for its error "
+            f"feedback. With {format_keys(related)}, that number can vary. Remove train.compression or "
+            f"{format_keys(related)}."
         )
         yield reject(("train", "compression"), why, related)
     if train.elastic_batch is not None:
@@ -88,12 +89,15 @@ def _validate_elastic_batch(train: Train, limit: int) -> Iterator[Violation]:
     if train.max_results == train.fixed_gradients:
         batch = train.fixed_gradients * train.batch_size
         why = (
-            f"is {limit}, but a step already has {batch} samples, so the batch could not grow. Use at least "
-            f"{batch + train.batch_size}."
+            f"is {limit}, but a step already has {batch} samples, so additional workers could not enlarge the batch. "
+            f"Use at least {batch + train.batch_size}."
         )
         yield reject((*ELASTIC, "max"), why, PER_ROUND)
     if train.quorum.name != "full":
-        why = f"is {train.quorum.name}, but train.elastic_batch waits for all gradients. Set train.quorum to full."
+        why = (
+            f"is {train.quorum.name}, but train.elastic_batch needs the gradients of all workers in each step. Set "
+            "train.quorum to full (wait for all workers)."
+        )
         yield reject(("train", "quorum"), why, ELASTIC)
     if train.learning_rate_rule != "constant":
         why = (
@@ -120,8 +124,8 @@ def _validate_interrupt(train: Train) -> Iterator[Violation]:
         return
     if train.local_steps == 1 and (size is None or size >= whole):
         why = (
-            "is interrupt, which stops a gradient between micro-batches, but there is only one micro-batch. Set "
-            f"train.micro_batch_size below {whole}, or set train.late to drop."
+            "is interrupt, which cancels a late worker's computation between micro-batches, but there is only one "
+            f"micro-batch. Set train.micro_batch_size below {whole}, or set train.late to drop."
         )
         yield reject(("train", "late"), why, ("train", "micro_batch_size"))
     if Need.LATE in train.quorum.needs:
@@ -139,8 +143,9 @@ def _validate_compression(train: Train) -> Iterator[Violation]:
     if stepping.name.lower() != "sgd" or stepping.options.get("momentum"):
         name = train.compression.name
         why = (
-            f"must be plain SGD: {name} compression delays most of each gradient, so momentum would make "
-            "training overshoot. Use sgd without momentum, with a learning rate of lr / (1 - momentum)"
+            f"must be plain SGD: {name} compression holds back most gradient elements for many steps and then sends "
+            "their sum, so momentum would make training overshoot. Use sgd without momentum, with a learning rate of "
+            "lr / (1 - momentum)"
         )
         fix = (
             "."
@@ -229,8 +234,8 @@ def _validate_local_steps(train: Train) -> Iterator[Violation]:
         and train.optimizer.name.lower() != "sgd"
     ):
         why = (
-            f"is {train.quorum.name}, which needs local steps to use SGD so that it can estimate their gradients, but "
-            f"train.optimizer is {train.optimizer.name}. Use {list_quorums_without(Need.GRADIENTS)}, or set "
-            "train.optimizer.name to sgd."
+            f"is {train.quorum.name}, which estimates gradients from each worker's weight change. That works only "
+            f"with SGD, but train.optimizer is {train.optimizer.name}. Use {list_quorums_without(Need.GRADIENTS)}, or "
+            "set train.optimizer.name to sgd."
         )
         yield reject(("train", "quorum"), why, ("train", "optimizer"))

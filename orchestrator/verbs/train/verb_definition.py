@@ -233,8 +233,8 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
     if spec.sparse is not None and spec.sparse.drop:
         warn_about_difference(
             checkpoint.run,
-            "sparse.until is now a fraction of the epochs of both runs together, so the sparsity masks may "
-            "change again",
+            "sparse.until is a fraction of the total epochs of the earlier run and this one, so sparsity masks that "
+            "had stopped changing may change again",
         )
     return pack_final_state(checkpoint, _build_settings(parse_stored(checkpoint.spec)), _build_settings(spec))
 
@@ -259,7 +259,10 @@ def _summarize_exchange(train: Train, strategy: SyncTraining) -> Pairs:
     membership = f"{format_count(len(members), 'workers')} on {format_count(len(set(members.values())), 'hosts')}"
     duration = f"each all-reduce and optimizer step together take {exchange.exchange_s:.3g} s"
     return [
-        ("exchange", f"collective in {train.exchange_dtype}, with {membership} at the end of the run; {duration}"),
+        (
+            "exchange",
+            f"collective (all-reduce in {train.exchange_dtype}), with {membership} at the end of the run; {duration}",
+        ),
         *warnings,
     ]
 
@@ -289,8 +292,8 @@ def _summarize_steps(train: Train, strategy: SyncTraining) -> Pairs:
     return [
         (
             "steps",
-            f"{', '.join(counts)}; equivalent to {batches.worth:,.0f} steps with a batch size of "
-            f"{train.fixed_gradients * train.batch_size:,}",
+            f"{', '.join(counts)}; estimated to make as much progress as {batches.worth:,.0f} steps with a batch size "
+            f"of {train.fixed_gradients * train.batch_size:,}",
         )
     ]
 

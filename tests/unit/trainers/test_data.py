@@ -64,7 +64,7 @@ def test_a_flipped_bit_is_refused_or_changes_nothing(file: Path, data: st.DataOb
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (gzip.compress(idx((2, 3), bytes(5))), "6 bytes of shape [2, 3] but holds 5"),
+        (gzip.compress(idx((2, 3), bytes(5))), "6 bytes (shape [2, 3]), but holds 5"),
         (gzip.compress(idx((2, 3), bytes(7))), "holds more"),
         (gzip.compress(idx((2, 0), b"")), " 0 bytes"),
         (gzip.compress(idx((2**32 - 1, 2**32 - 1), bytes(5))), "holds 5"),

@@ -62,13 +62,13 @@ def test_masked_values_look_random_and_differ_each_time() -> None:
 def test_a_sum_is_opened_once_and_for_more_than_half_only() -> None:
     parties, _, _ = hidden(SITES, SITES)
     all_sites = frozenset(SITES)
-    with pytest.raises(SecureSumRefused, match=r"at least 4 .*got 3"):
+    with pytest.raises(SecureSumRefused, match=r"3 sites.* at least 4 "):
         parties["site-0"].reveal_shares(frozenset(SITES[:3]), frozenset(SITES[3:]))
     first = parties["site-0"].reveal_shares(all_sites, frozenset())
     assert parties["site-0"].reveal_shares(all_sites, frozenset()) == first, "a repeated request gets the same answer"
     with pytest.raises(SecureSumRefused, match="already revealed"):
         parties["site-0"].reveal_shares(all_sites - {"site-6"}, frozenset({"site-6"}))
-    with pytest.raises(SecureSumRefused, match=r"threshold is 3, .* 7 sites"):
+    with pytest.raises(SecureSumRefused, match=r"threshold\D+3\D+7 sites"):
         Party("site-0").share_secrets({site: Party(site).keys for site in SITES}, 3)
 
 

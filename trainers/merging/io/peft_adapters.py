@@ -104,7 +104,9 @@ def _merge(
             "path_initial_model_for_weight_conversion"
         )
     if settings.get("layer_replication"):
-        raise ValueError(f"the adapter's layers no longer correspond to those of the base model; {MANUAL_FIX}")
+        raise ValueError(
+            f"the adapter sets layer_replication, so its layers do not match those of the base model; {MANUAL_FIX}"
+        )
     class_name = (
         (settings.get("auto_mapping") or {}).get("base_model_class")
         or AUTO_CLASSES.get(settings.get("task_type"))

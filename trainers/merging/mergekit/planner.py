@@ -125,7 +125,7 @@ def _check_config(config: Config, note: Callable[[str], None]) -> Iterator[str]:
             elif key not in known:
                 yield f"unknown parameter {key!r}{suggest_name(key, (*method.per_model, *method.shared))}"
             elif key not in method.per_model and (is_per_model or key not in method.shared):
-                where = "under a model; set it for the whole merge" if key in method.shared else f"on {name}"
+                where = "when set per model; set it for the whole merge" if key in method.shared else f"on {name}"
                 notes[f"parameter {key!r} has no effect {where}"] = None
     for line in notes:
         note(line)

@@ -81,8 +81,8 @@ class OutputTokenizer:
         }
         if unknown := next((name for name, size in self._sizes.items() if not isinstance(size, int)), None):
             raise ValueError(
-                f"choosing a tokenizer needs the vocab_size of every model, but the config.json of {unknown} has none; "
-                "add vocab_size to that file"
+                "building the merged model's tokenizer needs the vocab_size of every model, but the config.json of "
+                f"{unknown} has none; add vocab_size to that file"
             )
         fallback = folders[self._base] if _has_vocabulary(folders[self._base]) else self._donor
         loaded = {name: _load(folder if _has_vocabulary(folder) else fallback) for name, folder in folders.items()}
@@ -176,7 +176,9 @@ def _load(folder: Path) -> Any:
 
         return AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
     except ImportError as error:
-        raise ValueError(f"choosing a tokenizer needs transformers ({error}): pip install transformers") from error
+        raise ValueError(
+            f"building the merged model's tokenizer needs transformers ({error}): pip install transformers"
+        ) from error
     except Exception as error:  # transformers raises many types
         raise ValueError(f"cannot load the tokenizer of {folder}: {' '.join(str(error).split())[:300]}") from error
 

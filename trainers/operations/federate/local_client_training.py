@@ -184,7 +184,8 @@ def require_positive_weight(request: LocalUpdateParams, trained: TrainingResult)
     if not trained.weight:
         raise ClientTooSmall(
             request.client,
-            "Task.loss gives all of the client's samples a loss weight of 0, so there is nothing to train on",
+            "Task.loss returns a weight of 0 for all of the client's batches, so there is nothing to train on. Check "
+            "the client's labels",
         )
 
 
@@ -217,7 +218,8 @@ def _train_client(
     if request.privacy is not None and request.simulated is None and overrides_order(context.task):  # a site's own task
         raise ClientTooSmall(
             request.client,
-            "federate.local.privacy needs Poisson sampling, so the client's task must not define order()",
+            "federate.local.privacy must draw the batches itself (Poisson sampling), but the client's task defines "
+            "order(). Remove that method",
         )
 
     def enough(steps: int) -> bool:

@@ -152,9 +152,9 @@ def require_unchanged(before: Mapping[str, Any], after: Mapping[str, Any], metho
     for name, fingerprint in after.items():
         if fingerprint != before.get(name, []):
             raise ValueError(
-                f"{method} changes self.{name}, but only torchmetrics submodules and items appended to lists are "
-                "carried from batch to batch, and nothing from epoch to epoch. Use a torchmetrics object, a list, or "
-                "self.log with reduce_fx"
+                f"{method} changes self.{name}, but that change would be lost. Only torchmetrics submodules and items "
+                "appended to lists are kept between batches, and only within one epoch. Use a torchmetrics object, a "
+                "list, or self.log with reduce_fx"
             )
 
 

@@ -329,8 +329,8 @@ class Autohas(PolicySearch):
         state.samples = read_split_sizes(completed)
         if not state.samples["validation"]:
             raise RunFailed(
-                "the search needs validation samples for its rewards, but Task.data returned none. "
-                "Return a validation split from Task.data"
+                "the search scores its candidates on validation samples, but Task.data returned none. Return a "
+                "validation split from Task.data"
             )
         self._next_round()
 

@@ -259,7 +259,10 @@ class ObjectiveTrials:
     def _queue_segment(self, segment: Segment) -> None:
         state, number = self._state, segment.trial
         if segment.source is not None and segment.source.trial != number:
-            raise RunFailed("search.method copies weights between trials, which needs a Task. Use another method")
+            raise RunFailed(
+                "search.method copies weights between trials, but the trials of a function or command have no weights "
+                "that Ripieno can copy. Use another method, or define the training as a Task"
+            )
         if (trial := state.trials.get(number)) is None:
             trial = state.trials[number] = Trial(dict(segment.config), state.now_s)
         elif trial.status is Status.DONE or trial.epochs >= segment.end * (1 - BUDGET_TOLERANCE):

@@ -235,8 +235,8 @@ class SupernetSearch(PolicySearch):
         final, plan = settings.final, settings.final.plan
         if not training.samples["validation"]:
             raise RunFailed(
-                "the search needs validation samples for its rewards, but Task.data returned none. "
-                "Return a validation split from Task.data"
+                "the search scores its candidates on validation samples, but Task.data returned none. Return a "
+                "validation split from Task.data"
             )
         validations = ceil(final.epochs / plan.every) * (plan.validation or training.samples["validation"])
         whole = training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
@@ -258,8 +258,8 @@ class SupernetSearch(PolicySearch):
         if gradients < settings.candidates * (updates + 2):
             raise RunFailed(
                 f"the budget of {budget:,.0f} steps leaves too few for the search, because training the chosen "
-                f"configuration alone takes {whole:,.0f} steps. Raise the budget (search.method.autohas.trainings), "
-                "or set search.method to asha"
+                f"configuration alone takes {whole:,.0f} steps. Raise search.method.autohas.trainings (the budget, as "
+                "a multiple of that cost), or set search.method to asha"
             )
         return Plan(gradients, updates, horizon, top, runs // top)
 

@@ -66,8 +66,9 @@ def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSe
     _export_plateau(carried, state, before, now)
     if has_percentages(now.learning_rate.schedule):
         warnings.append(
-            "the percentages in train.learning_rate_schedule now refer to the epochs of both runs together, so the "
-            "learning rate may jump. To continue the same schedule, write step counts instead of percentages"
+            "the percentages in train.learning_rate_schedule refer to the total epochs of the earlier run and this "
+            "one, so the learning rate may jump. To continue the same schedule, write step counts instead of "
+            "percentages"
         )
     return carried
 

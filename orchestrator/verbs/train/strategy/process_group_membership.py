@@ -62,7 +62,9 @@ class Membership:
         """Drop a member after a failure. One that only missed heartbeats keeps its replica, unless it missed a step."""
         silent = failure.cause is Cause.SILENT
         if silent and worker in self._members.hosts:
-            self.warn(f"{worker} missed heartbeats at {self._exchange.now_s:.0f} s; training continues without it")
+            self.warn(
+                f"{worker} missed heartbeats {self._exchange.now_s:.0f} s into the run; training continues without it"
+            )
         self.drop(worker, keeps_replica=silent and not stepping)
 
     def drop(self, worker: str, *, keeps_replica: bool = False) -> None:
