@@ -41,8 +41,8 @@ class Cost(Section):
     )
     limit: bool = Field(
         default=False,
-        description="if true, the targets are upper limits: a model below a target is not penalized, and the chosen "
-        "model exceeds no target",
+        description="if true, the targets are upper limits: only a cost above a target is penalized, and the chosen "
+        "model stays within all targets",
     )
 
     @property
@@ -60,8 +60,8 @@ class AutohasOptions(Section):
         gt=1,
         le=1e6,
         description="compute budget of a supernet (weight-sharing) search, as a multiple of the cost of training one "
-        "model. The budget includes scoring the candidates and retraining the best ones. Default: the cost of training "
-        "one model or of 8,000 steps, whichever is more, plus the final retraining (search.confirm)",
+        "model. The budget includes scoring the candidates and retraining the best ones. By default, the search gets "
+        "the cost of one training (at least 8,000 steps), and the final retraining (search.confirm) is extra",
     )
     updates: int = Field(
         default=100,
@@ -79,9 +79,9 @@ class AutohasOptions(Section):
     )
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
-        description="rule for how many workers to wait for. With `weights: supernet`, the rule sets how many gradients "
-        "each training step waits for. Otherwise, it sets how many candidates' scores AutoHAS waits for before it "
-        "updates its sampling distribution (the policy)",
+        description="rule for how many results to wait for. In a supernet search, the results are the gradients of a "
+        "training step. Otherwise, they are the candidates' scores from which AutoHAS updates its sampling "
+        "distribution",
     )
     late: bool = Field(
         default=True,
@@ -92,8 +92,8 @@ class AutohasOptions(Section):
         default=20,
         ge=1,
         le=1_000_000,
-        description="number of training steps before a candidate is scored. With fewer than 20 steps, the scores are "
-        "misleading",
+        description="number of steps for which each candidate is trained before it is scored. With fewer than 20 "
+        "steps, the scores are misleading",
     )
     validation_samples: int | None = Field(
         default=None,
@@ -107,17 +107,17 @@ class AutohasOptions(Section):
         default=None,
         ge=1,
         le=10_000,
-        description="number of evenly spaced values to try in each numeric range of search.space. Default: five, or "
-        "more on a log scale so that each factor of 10 has at least two",
+        description="number of evenly spaced values to try in each numeric range of search.space. Default: 5. A wide "
+        "log range gets more, at least 2 per order of magnitude",
     )
     weights: Literal["auto", "supernet", "fresh", "young", "kept"] = Field(
         default="auto",
-        description="the weights that each candidate starts from. `supernet` trains shared weights once, as `train` "
-        "would, and scores candidates along the way. The other values train each candidate briefly: `fresh` from new "
-        "weights, `kept` from one set of shared weights, and `young` from shared weights that are reset periodically. "
-        "`auto` picks `supernet` if a budget is set (`trainings`, search.budget_steps or search.budget_gpu_s). `auto` "
-        "also picks `supernet` if a supernet supports search.space and all AutoHAS options except `cost` have their "
-        "defaults. Otherwise, `auto` picks `kept` if only the architecture is searched, and `fresh` if not",
+        description="how candidates get their weights. `supernet` trains one set of shared weights and scores "
+        "candidates along the way. With the other values, each candidate is trained briefly: from new weights "
+        "(`fresh`), from shared weights (`kept`), or from shared weights that are reset periodically (`young`). "
+        "`auto` picks the first that applies: (1) `supernet`, if `trainings`, search.budget_steps or "
+        "search.budget_gpu_s is set; (2) `supernet`, if it supports search.space and no AutoHAS option but `cost` is "
+        "changed; (3) `kept`, if only the architecture is searched; (4) `fresh`",
     )
     renew: int = Field(
         default=5,
@@ -135,15 +135,15 @@ class AutohasOptions(Section):
     )
     group_by: list[str] = Field(
         default=[],
-        description="names of model.* hyperparameters in search.space, such as [model.activation]. Two architectures "
-        "share weights only if they have the same values for these hyperparameters",
+        description="model.* hyperparameters that two architectures must agree on to share weights. For example, "
+        "[model.activation] keeps separate shared weights for each activation function",
     )
     warm_up: int | None = Field(
         default=None,
         ge=0,
         le=1_000_000_000,
-        description="number of iterations at the start that only train the shared weights, before AutoHAS begins to "
-        "favor the better configurations. Default: 0. With `weights: kept`, the default is a quarter of `updates`",
+        description="number of initial rounds in which random architectures train the shared weights, before the "
+        "first candidate is scored. Default: a quarter of `updates` with `weights: kept`, and 0 otherwise",
     )
     cost: Cost | None = Field(
         default=None,
@@ -182,8 +182,8 @@ class AutohasOptions(Section):
         ge=0,
         lt=1,
         description="share of the sampling probability that AutoHAS spreads evenly over all values of a "
-        "hyperparameter, so that every value can still be sampled. With `floor: 0`, a supernet search still uses 0.3 "
-        "for the architecture choices",
+        "hyperparameter, so that every value can still be sampled. For the architecture choices of a supernet search, "
+        "0 is replaced by 0.3",
     )
     confident: float = Field(
         default=0.9,

@@ -39,10 +39,13 @@ class Compress(ByMetric, VerbSection):
         "from the original model. For example, 0.01 allows accuracy to fall from 0.90 to 0.89",
     )
     layers: list[Pattern] = Field(
-        default=["*"], min_length=1, max_length=1000, description="name patterns of the parameters to compress"
+        default=["*"],
+        min_length=1,
+        max_length=1000,
+        description="parameters to compress, as name patterns such as 'encoder.*'",
     )
     skip: list[Pattern] = Field(
-        default=[], max_length=1000, description="name patterns of the parameters to store unchanged"
+        default=[], max_length=1000, description="parameters to store unchanged, as name patterns such as '*.bias'"
     )
     calibration_samples: int = Field(
         default=512,

@@ -95,8 +95,8 @@ class DrawnOptions(Section):
         default=None,
         gt=0,
         le=1e6,
-        description="concentration of the Dirichlet distribution of each client's classes. Smaller values give each "
-        "client fewer classes. Default: samples are drawn IID",
+        description="Dirichlet concentration from which each client's class proportions are drawn. Smaller values "
+        "give each client fewer classes. Default: samples are drawn IID",
     )
     by: str = BY
 
@@ -232,8 +232,9 @@ class Draw(Section):
     )
     trace: dict[str, list[Annotated[list[Round], Field(min_length=2, max_length=2)]]] = Field(
         default={},
-        description="mapping from a client's number to the [first, last] ranges of rounds in which it is available. "
-        "Clients that are not listed are always available",
+        description="rounds in which each client is available, as [first, last] ranges by client index. For example, "
+        "{'0': [[1, 10]]} makes client 0 available only in rounds 1 to 10. Clients that are not listed are always "
+        "available",
     )
     dropout: float = Field(default=0.0, ge=0, lt=1, description="probability that a sampled client never answers")
     speeds: list[Annotated[float, Field(gt=0, le=1e6)]] = Field(
@@ -316,8 +317,8 @@ class Federate(VerbSection):
         default=1.0,
         ge=1,
         le=10_000,
-        description="factor by which a round samples more clients than it needs. For example, 1.3 samples 30% more "
-        "clients than federate.clients_per_round. The round uses the clients that answer first",
+        description="ratio of the clients sampled in a round to the clients needed (federate.clients_per_round). For "
+        "example, 1.3 samples 30% extra clients. The round uses the clients that answer first",
     )
     prefetch: int = Field(
         default=1,
@@ -374,8 +375,8 @@ class Federate(VerbSection):
     personal: list[Annotated[str, Field(min_length=1)]] = Field(
         default=[],
         max_length=1000,
-        description="name patterns of the parameters that each client keeps for itself and does not share. For "
-        "example, ['head.*']",
+        description="parameters that each client keeps for itself and does not share, as name patterns. For example, "
+        "['head.*']",
     )
     privacy: Privacy | None = Field(
         default=None,

@@ -142,8 +142,7 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
         )
     if kind == "value_error" and isinstance(error["input"], dict) and error["input"]:
         return keys, (
-            f"{format_keys(keys)}: {value} has {len(error['input'])} keys, but these are alternatives; give exactly "
-            "one."
+            f"{format_keys(keys)}: {value} has {len(error['input'])} keys, which exclude each other; give exactly one."
         )
     # A bare name, which `OneOf` expanded to a mapping.
     if kind == "extra_forbidden" and error["loc"][-1] not in keys[-1:]:

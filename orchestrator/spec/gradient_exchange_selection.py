@@ -60,11 +60,10 @@ def choose_exchange(spec: Spec) -> Choice:
     if spec.train.max_worker_count == 1 and spec.train.trainer is None:
         return Choice(
             "auto",
-            f"the only worker updates its weights in place if the model has at least {IN_PLACE_PARAMETERS:,} "
-            "parameters or the worker runs on another host",
+            f"optimizer steps run on the worker if the model has at least {IN_PLACE_PARAMETERS:,} parameters or the "
+            "worker is on another host, and in a central process otherwise",
         )
     return Choice(
         "auto",
-        "gradients are averaged in one central process while all workers are on the same host as the run's main "
-        "process, and by all-reduce once a worker runs on another host",
+        "gradients are averaged by all-reduce if any worker is on another host, and in one central process otherwise",
     )

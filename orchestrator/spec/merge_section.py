@@ -53,7 +53,7 @@ class Parents(LoopSection):  # type: ignore[misc]
         default=1.0,
         ge=0,
         le=1e6,
-        description="epochs of training for the base model that all the models are fine-tuned from",
+        description="epochs for which the base model is trained before its copies are fine-tuned",
     )
     epochs: float = Field(
         default=1.0, gt=0, le=1e6, description="epochs for which each model is fine-tuned from the base model"
@@ -114,7 +114,8 @@ class Merge(ByMetric, VerbSection):
         default=30,
         ge=1,
         le=1000,
-        description="maximum number of merged models to try for each method that has an option given as a range",
+        description="maximum number of merged models to try per method, when an option in merge.method is a range to "
+        "search",
     )
     negative_flips: float | None = Field(
         default=None,

@@ -50,9 +50,9 @@ class Residuals(Section):
         default=0.0,
         ge=0,
         le=1,
-        description="maximum size of each saved trial, as a fraction of the model's size. The trial is stored as a "
-        "low-rank approximation of its difference from the best trial. 0 means no limit: the exact difference is "
-        "stored",
+        description="maximum size of each saved trial, as a fraction of the model's size. To fit, the trial's "
+        "difference from the best trial is stored as a low-rank approximation. With 0, the exact difference is "
+        "stored, whatever its size",
     )
 
 
@@ -96,7 +96,7 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         "in the arguments is replaced by the value of that hyperparameter. The other hyperparameters are appended as "
         '--NAME=VALUE. The program must print its metrics in a line such as RIPIENO_METRICS {"loss": 0.5}',
     )
-    workers: Workers = Field(description="number of processes, each training one trial at a time")
+    workers: Workers = Field(description="number of worker processes that run trials in parallel")
     space: dict[str, JsonValue] = Field(
         description="the hyperparameters to search. With a task, each key is model.NAME, optimizer.NAME, batch_size or "
         "clip_norm. Each value is {float: [low, high]}, {log: [low, high]}, {int: [low, high]} or {choice: [a, b, …]}"
@@ -125,8 +125,8 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         default=1.0,
         gt=0,
         le=1e6,
-        description="maximum epochs per trial. If trials run your own function or command, this key is the highest "
-        "step number that a trial may report, with no limit by default",
+        description="maximum epochs per trial. If trials run your own function or command, it is the last step at "
+        "which a trial reports its metrics, with no limit by default",
     )
     budget_s: float | None = Field(
         default=None,

@@ -405,7 +405,7 @@ class VerbSection(Section):
     frozen: list[Annotated[str, Field(min_length=1)]] = Field(
         default=[],
         max_length=1000,
-        description="name patterns of the parameters that are not trained. For example, ['encoder.*']",
+        description="parameters that are not trained, as name patterns. For example, ['encoder.*']",
     )
     registered_as: str | None = Field(
         default=None,

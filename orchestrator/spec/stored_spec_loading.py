@@ -18,7 +18,7 @@ class NewerBehavior(ValueError):
 
     def __str__(self) -> str:
         return (
-            f"the run was written by a newer Ripieno (behavior version {self.args[0]}; this one reads up to "
+            f"the run was written by a newer Ripieno (behavior version {self.args[0]}; this release supports up to "
             f"{BEHAVIOR}). Upgrade Ripieno to open the run"
         )
 

@@ -66,7 +66,8 @@ class LawaOptions(Section):
     )
     every: Every = Field(
         default=EveryEpochs(epochs=1.0),
-        description="how often the weights are saved for averaging, written as {epochs: X} or {rounds: N}",
+        description="how often the weights are saved for averaging: {epochs: X}, or {rounds: N} for every N optimizer "
+        "steps",
     )
 
 
@@ -125,8 +126,8 @@ class Checkpoints(Section):
 
     every: Every | None = Field(
         default=None,
-        description="how often to save a checkpoint, written as {epochs: X} or {rounds: N}. Default: no periodic "
-        "checkpoints",
+        description="how often to save a checkpoint: {epochs: X}, or {rounds: N} for every N optimizer steps. "
+        "Default: no periodic checkpoints",
     )
     keep: int = Field(default=3, ge=1, le=100_000, description="number of periodic checkpoints to keep")
     best: Best | None = Field(
@@ -206,8 +207,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         default="auto",
         description="how the workers' gradients are averaged. `collective` uses an unencrypted all-reduce between the "
         "workers. `central` sends all gradients to one process. `auto` picks `collective` if the workers have GPUs or "
-        "are not on the host of the run's main process. It also picks `collective` for a single worker with a large "
-        "model",
+        "are not on the host of the run's main process. A single worker with a large model also gets `collective`, "
+        "which avoids copying its gradients",
     )
     exchange_dtype: Literal["int32", "bfloat16"] = Field(
         default="int32",
@@ -227,7 +228,7 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         default_factory=lambda given: Quorum.model_validate(_choose_default_quorum(**given)),
         description="rule for how many gradients each optimizer step waits for. Default: `dynamic`, which chooses "
         "that number from the workers' speeds and the gradient noise. If train.local_steps is above 1, the default is "
-        "`bell`: once half of the workers finish, the others send the steps they have completed. If "
+        "`bell`: once half of the workers finish their local steps, the others stop early and send their updates. If "
         "train.gradients_per_round or train.elastic_batch is set, the default is `full`, which waits for all gradients",
         json_schema_extra={"default": "dynamic"},
     )
@@ -258,8 +259,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     epochs: float = Field(default=1.0, gt=0, le=1e6, description="passes over the training data; fractions are allowed")
     evaluate_every: Every = Field(
         default=EveryEpochs(epochs=1.0),
-        description="how often to evaluate on the validation data, written as {epochs: X} or {rounds: N}. The final "
-        "model is always evaluated",
+        description="how often to evaluate on the validation data: {epochs: X}, or {rounds: N} for every N optimizer "
+        "steps. The final model is always evaluated",
     )
 
     @property

@@ -90,7 +90,7 @@ def apply_overrides(source: Source, overrides: Sequence[str]) -> Source:
         name, equals, text = override.partition("=")
         keys = tuple(name.strip().split("."))
         if not equals or not all(keys) or len(keys) > MAX_DEPTH:
-            problems.append(Problem(place, (), "is not of the form key.key=value, such as train.workers=8."))
+            problems.append(Problem(place, (), "is not of the form KEY=VALUE, such as train.workers=8."))
             continue
         try:
             parsed = _parse(text, partial(_get_fixed_place, place), keys)

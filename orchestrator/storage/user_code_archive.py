@@ -88,7 +88,7 @@ def _list_files(folder: Path, above: Sequence[Path], omit: Callable[[Path, str],
         elif not path.is_dir():
             continue
         elif in_git and path.is_symlink() and not any(path.glob("*.py")):
-            omit(path, "it is a link to a folder without Python files")
+            omit(path, "it links to a folder without Python files, which is assumed to hold data")
         elif name in tracked and not any(path.iterdir()):
             omit(path, "the submodule is empty; run `git submodule update --init`")
         else:

@@ -143,7 +143,7 @@ class Tracker:
         identity = load_identity(self._hello.folder, self._hello.uri)
         server = f"MLflow at {redact_credentials(self._hello.uri)}"
         if not missing:
-            message = f"{server} has all data of run {self._run}, in experiment {self._hello.experiment!r}."
+            message = f"{server} has the complete record of run {self._run}, in experiment {self._hello.experiment!r}."
         else:
             message = (
                 f"{server} is missing data of run {self._run}: {'; '.join(missing)}. The run itself is not "
@@ -186,7 +186,7 @@ class Tracker:
         if isinstance(answer, Report):
             missing.extend(answer.missing)
         elif self._link is not None:
-            missing.append(f"the last upload was not confirmed in time (see {self._hello.folder / LOG})")
+            missing.append(f"MLflow did not confirm the last upload in time (see {self._hello.folder / LOG})")
         return missing
 
 

@@ -75,7 +75,7 @@ class SecurityMiddleware:
         """Return the reason for rejecting a request, or ""."""
         host = request.headers.get("host", "")
         if self._local and not is_local(urlsplit(f"//{host}").hostname or ""):
-            return f"Host {host} is not a loopback address. Open http://127.0.0.1 with the same port."
+            return f"This server accepts only loopback addresses, not {host}. Open http://127.0.0.1 with the same port."
         if request.method in ("GET", "HEAD"):
             return ""
         origin = request.headers.get("origin", "")

@@ -39,7 +39,9 @@ def validate_trainer(spec: Spec, train: Train) -> Iterator[Violation]:
             why = f"is {used}, but {name} cannot shard this optimizer across processes. Use one of {allowed}."
             yield reject(("train", "optimizer", *where, "name"), why, TRAINER)
     if train.has_local_optimizer and name == "deepspeed" and len(stepping) > 1:
-        why = "cannot have optimizers of their own when deepspeed shards the optimizer. Use trainer: fsdp or ddp."
+        why = (
+            "names a separate optimizer for a parameter group, which deepspeed cannot shard. Use trainer: fsdp or ddp."
+        )
         yield reject(("train", "optimizer", "groups"), why, TRAINER)
     if train.has_local_optimizer:
         yield from _validate_step_options("train", train, name)
@@ -51,14 +53,14 @@ def validate_trainer(spec: Spec, train: Train) -> Iterator[Violation]:
         yield reject(("train", "batch_size"), why, ("resources", "per_worker"))
     if train.late == "interrupt" and not train.has_local_optimizer:
         why = (
-            f"is interrupt, but {name} cannot interrupt a backward pass. Set train.late to drop, or train.local_steps "
-            "above 1."
+            f"is `interrupt`, but {name} cannot interrupt a backward pass. Set train.late to `drop`, or raise "
+            "train.local_steps above 1."
         )
         yield reject(("train", "late"), why, TRAINER)
     if train.learning_rate_rule == "knee" and not train.has_local_optimizer:
         why = (
-            f"is knee, which runs learning rate range tests in a single process and so does not support {name}. Use "
-            "constant or proportional."
+            f"is `knee`, which runs learning rate range tests in a single process and so does not support {name}. Set "
+            "it to `constant` or `proportional`."
         )
         yield reject(("train", "learning_rate_rule"), why, TRAINER)
     if train.trainer.deepspeed is not None:
@@ -158,7 +160,7 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
     for offload in OFFLOADS:
         path = ("zero_optimization", offload, "device")
         if _get_nested(options.config, path) == "nvme":
-            why = "is nvme, but Ripieno needs the offloaded state in memory between steps. Use cpu."
+            why = "is `nvme`, but Ripieno needs the offloaded state in memory between steps. Set it to `cpu`."
             yield reject((*keys, *path), why, TRAINER)
     if options.stage < 3 and "offload_param" in list_offloads(options.config):
         why = f"needs sharded weights, but ZeRO stage {options.stage} does not shard them. Use stage: 3."

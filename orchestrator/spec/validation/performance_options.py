@@ -32,7 +32,7 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         )
         yield from _reject_all({LOADER: used[LOADER]}, why, ("train", key))
     if spec.search is not None and spec.search.trainer is not None and spec.search.precision == "float16":
-        why = "is float16, but trials with search.trainer have no loss scaling. Use bfloat16."
+        why = "is float16, which needs loss scaling, but search.trainer does not support loss scaling. Use bfloat16."
         yield reject(("search", "precision"), why, ("search", "trainer"))
     if (federate := spec.federate) is None:
         return

@@ -112,7 +112,11 @@ def validate_serve(spec: Spec) -> Iterator[Violation]:
     if serve is None:
         if served:
             fix = "Add serve: {sites: [NAME, …]} and pass --serve HOST:PORT."
-            yield reject((*served[0][0], "clients"), f"is sites, but no sites are listed. {fix}", ("serve",))
+            yield reject(
+                (*served[0][0], "clients"),
+                f"is `sites` (real clients), but the spec does not list their names. {fix}",
+                ("serve",),
+            )
         return
     if not served:
         why = (

@@ -114,7 +114,8 @@ class GangRestarts:
             state.losses = 1 if lasted_s >= HEALTHY_S else state.losses + 1
             if state.losses >= MAX_LOSSES:
                 raise RunFailed(
-                    f"the command lost a worker {state.losses} times in a row; the last cause was: {lost.message}"
+                    f"the command was interrupted by a lost worker or node {state.losses} times in a row; the last "
+                    f"cause was: {lost.message}"
                 )
             self._announce_restart(lost.message)
         elif errors and Cause.PREEMPTED not in causes:

@@ -38,7 +38,7 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
     assert command is not None
     for keys in (tuple(key.split(".")) for key in UNUSED_KEYS):
         if reduce(getattr, keys, spec) != reduce(getattr, keys, default):
-            yield reject(keys, "does not apply to a command. Remove the key.")
+            yield reject(keys, "does not apply to a run of an external program (`command`). Remove the key.")
     if not command.args[0].strip():
         yield reject(ARGS, "starts with an empty program name. Start it with a program, such as python.")
     if any("\0" in argument for argument in command.args):
@@ -52,7 +52,13 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
     for key in ("variables", "secrets"):
         for name in getattr(spec.environment, key):
             if RANK_VARIABLES.fullmatch(name):
-                yield reject(("environment", key), f"cannot set {name}, which Ripieno sets for a command. Remove it.")
+                yield reject(
+                    ("environment", key),
+                    f"cannot set {name}, because Ripieno sets it for each process, as torchrun does. Remove it.",
+                )
             elif MLFLOW_VARIABLES.fullmatch(name) and spec.tracking.enabled:
-                why = f"cannot set {name}. Use tracking.uri and tracking.experiment, or set tracking.enabled to false."
+                why = (
+                    f"cannot set {name}, because Ripieno sets up MLflow for the program. Use tracking.uri and "
+                    "tracking.experiment, or set tracking.enabled to false."
+                )
                 yield reject(("environment", key), why)

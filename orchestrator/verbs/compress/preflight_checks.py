@@ -30,7 +30,10 @@ def get_section(spec: Spec) -> Compress:
 def validate_compress(spec: Spec) -> Iterator[Violation]:
     compress = get_section(spec)
     if compress.start is None:
-        why = "is not set. Name the model to compress, such as start: run:last, or put this stage under `then`."
+        why = (
+            "is not set. Set it to the model to compress, such as run:last. Or list this stage under `then`, to "
+            "compress the previous stage's model."
+        )
         yield reject(START, why)
     if compress.frozen:
         why = "has no effect, because nothing is trained. To store parameters unchanged, use compress.skip."

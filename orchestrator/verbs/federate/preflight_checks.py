@@ -47,12 +47,12 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
         samples = _count_samples(train)
         minimum = federate.partition.min_samples
         if samples < (needed := federate.population * minimum):
-            why = f"is {federate.population}, which at {minimum} samples per client needs {needed:,} training samples,"
-            fix = (
+            why = (
+                f"is {federate.population}, which at {minimum} samples per client needs {needed:,} training samples, "
                 f"but there are {samples:,}. Use at most {samples // minimum:,} clients, or lower the partition's "
                 "`minimum` option."
             )
-            yield reject(("federate", "clients"), f"{why} {fix}", ("federate", "partition"), ("task",))
+            yield reject(("federate", "clients"), why, ("federate", "partition"), ("task",))
         if federate.partition.by_classes:
             column = federate.partition.options.by
             yield from _check_labels(("federate", "partition"), train, "iid", needed=True, by=column)
@@ -204,15 +204,15 @@ def _check_client_ids(train: Dataset[Any], clients: int) -> Iterator[Violation]:
     except ClientIdsMissing as error:
         yield reject(
             keys,
-            f"is natural, but the dataset does not assign samples to clients: {error.problem}. "
-            "Fix the dataset, or change federate.partition.",
+            f"is `natural`, which splits the data by each sample's client ID, but {error.problem}. Fix the dataset, "
+            "or change federate.partition.",
             ("task",),
         )
     except Exception as error:  # the user's dataset may raise anything
         yield reject(
             keys,
-            f"needs each sample's client, but reading the clients raises {describe_user_error(error)}. "
-            "Fix the dataset, or change federate.partition.",
+            f"needs each sample's client ID, but reading the IDs raises {describe_user_error(error)}. Fix the "
+            "dataset, or change federate.partition.",
             ("task",),
         )
     else:

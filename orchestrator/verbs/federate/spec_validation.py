@@ -73,9 +73,11 @@ def _validate_rule(federate: Federate) -> Iterator[Violation]:
         )
         yield reject(("federate", "aggregation"), why)
     if (rule.needs_sgd or rule.control == "scaffold") and not _uses_sgd(federate):
-        why = f"is {federate.aggregation.name}, which assumes that clients train with SGD, but {format_keys(OPTIMIZER)}"
-        fix = f"is {federate.local.optimizer.name}. Use sgd, or another aggregation rule."
-        yield reject(("federate", "aggregation"), f"{why} {fix}", OPTIMIZER)
+        why = (
+            f"is {federate.aggregation.name}, which assumes that clients train with SGD, but {format_keys(OPTIMIZER)} "
+            f"is {federate.local.optimizer.name}. Set the optimizer to sgd, or change federate.aggregation."
+        )
+        yield reject(("federate", "aggregation"), why, OPTIMIZER)
     if federate.local.proximal and federate.aggregation.proximal:
         why = (
             f"adds a proximal term, but the aggregation rule {federate.aggregation.name} already has one. Remove "
@@ -84,27 +86,28 @@ def _validate_rule(federate: Federate) -> Iterator[Violation]:
         yield reject(("federate", "local", "proximal"), why, ("federate", "aggregation"))
     if rule.control and federate.compression is not None:
         why = (
-            f"is {federate.compression.name}, but {federate.aggregation.name} also sends per-client state of the "
-            "model's size that must not be compressed. Change federate.aggregation, or remove federate.compression."
+            f"is {federate.compression.name}, but with {federate.aggregation.name}, clients also send a state as "
+            "large as the model, which must not be compressed. Change federate.aggregation, or remove "
+            "federate.compression."
         )
         yield reject(("federate", "compression"), why, ("federate", "aggregation"))
 
 
 def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
     keys: Keys = ("federate", "evaluate_clients")
-    no_noise = "differential privacy would not cover the clients' metrics, which have no noise"
+    no_noise = "the clients would report their metrics without noise, which breaks differential privacy"
     conflicts: dict[Keys, tuple[object, str]] = {
         ("privacy",): (federate.privacy, no_noise),
         ("local", "privacy"): (federate.local.privacy, no_noise),
         ("secure_aggregation",): (federate.secure_aggregation, "the server would see each site's own metrics"),
         ("personal",): (
             federate.personal,
-            "the global model's personal parameters are untrained (the metric own_accuracy evaluates each client's "
-            "own model instead)",
+            "the global model is incomplete without the parameters that each client keeps for itself (the metric "
+            "own_accuracy already evaluates each client's own model)",
         ),
         ("together",): (
             federate.together > 1,
-            "clients that are trained together in one vectorized pass hold out no samples for evaluation",
+            "clients that are trained in one vectorized pass use all their samples, so none are left for evaluation",
         ),
     }
     for path, (is_set, why) in conflicts.items():
@@ -175,13 +178,11 @@ def _validate_secure(federate: Federate) -> Iterator[Violation]:
         )
         yield reject(keys, why, ("federate", "clients"))
     elif federate.updates_per_round < MIN_SITES:
-        why = f"needs at least {MIN_SITES} sites per round to hide each update from the others, but a round has "
-        yield reject(
-            keys,
-            f"{why}{federate.updates_per_round}. Raise federate.clients_per_round, and add sites if needed.",
-            ("federate", "workers"),
-            ("federate", "clients_per_round"),
+        why = (
+            f"needs at least {MIN_SITES} sites per round to hide each site's update, but a round has "
+            f"{federate.updates_per_round}. Raise federate.clients_per_round, and add sites if needed."
         )
+        yield reject(keys, why, ("federate", "workers"), ("federate", "clients_per_round"))
     if federate.aggregation.name != "fedavg":
         why = (
             f"reveals only the sum of the updates, but {federate.aggregation.name} needs each client's update. Set "
@@ -196,8 +197,8 @@ def _validate_secure(federate: Federate) -> Iterator[Violation]:
         yield reject(keys, why, ("federate", "compression"))
     if Need.GRADIENTS in federate.quorum.needs:
         why = (
-            f"hides the gradients that the quorum {federate.quorum.name} needs. Set federate.quorum to "
-            f"{list_quorums_without(Need.GRADIENTS, Need.STEPS)}."
+            f"hides each client's gradients, but federate.quorum is {federate.quorum.name}, which needs them. Set "
+            f"federate.quorum to {list_quorums_without(Need.GRADIENTS, Need.STEPS)}."
         )
         yield reject(keys, why, QUORUM)
 
@@ -206,14 +207,14 @@ def _validate_personal(federate: Federate) -> Iterator[Violation]:
     keys, rule = ("federate", "personal"), federate.aggregation
     if federate.has_real_sites:
         why = (
-            "stores each client's personal parameters on the server, but a real client (site) must not send its "
-            "personal parameters anywhere. "
+            "is not supported with real clients (sites), because the server would store their personal parameters. "
+            "Use simulated clients, or remove federate.personal."
         )
-        yield reject(keys, f"{why}Use simulated clients, or remove federate.personal.", ("federate", "clients"))
+        yield reject(keys, why, ("federate", "clients"))
     if rule.rule.uses_proxy:
         why = (
-            f"leaves part of the global model untrained, but the aggregation rule {rule.name} must evaluate that "
-            "model. Set federate.aggregation to fedavg."
+            f"leaves part of the global model untrained, but the aggregation rule {rule.name} runs the whole model on "
+            "the server's data. Set federate.aggregation to fedavg."
         )
         yield reject(keys, why, ("federate", "aggregation"))
     elif rule.rule.control or rule.rule.is_buffered:
@@ -247,8 +248,8 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
         or federate.sampled_clients > federate.updates_per_round
     ):
         why = (
-            f"{text} clients can be trained together only if each round waits for all of them. Set federate.quorum to "
-            "full, and remove federate.over_sample and federate.deadline_s."
+            f"{text} a round must wait for all its clients to train them in one vectorized pass. Set federate.quorum "
+            "to full, and remove federate.over_sample and federate.deadline_s."
         )
         related: tuple[Keys, ...] = (QUORUM, ("federate", "over_sample"), ("federate", "deadline_s"))
         yield reject(keys, why, *related)
@@ -299,11 +300,9 @@ def _validate_privacy(federate: Federate) -> Iterator[Violation]:
         yield reject(keys, why, ("federate", "quorum"), ("federate", "over_sample"), ("federate", "deadline_s"))
     if federate.updates_per_round < min(MIN_PRIVATE_CLIENTS, federate.population):
         why = (
-            f"samples clients independently, so with {federate.updates_per_round} clients expected per round, "
-            "a round may have "
-            "none. "
+            "samples each client independently, so a round may have no clients if the average is only "
+            f"{federate.updates_per_round}. Use clients_per_round >= {min(MIN_PRIVATE_CLIENTS, federate.population)}."
         )
-        why += f"Use clients_per_round >= {min(MIN_PRIVATE_CLIENTS, federate.population)}."
         yield reject(keys, why, ("federate", "clients_per_round"))
 
     limit = federate.updates_per_round / 10
@@ -350,10 +349,10 @@ def _validate_proxy(federate: Federate) -> Iterator[Violation]:
         return
     keys: Keys = ("federate", "proxy", "split")
     if federate.proxy.split == "train":
-        why = "is train, so the server would learn from its clients' private samples. Set it to validation."
+        why = "is `train`, so the server would learn from its clients' private samples. Set it to `validation`."
         yield reject(keys, why)
     elif federate.proxy.split == "test":
-        why = "is test, so test samples would leak into training. Use validation."
+        why = "is `test`, so test samples would leak into training. Set it to `validation`."
         yield reject(keys, why)
 
 
@@ -370,16 +369,18 @@ def _validate_quorum(federate: Federate) -> Iterator[Violation]:
         yield reject(QUORUM, why)
     else:
         if Need.GRADIENTS in quorum.needs and not _uses_sgd(federate):
-            why = f"is {quorum.name}, which estimates gradient noise from SGD steps, but {format_keys(OPTIMIZER)} is "
-            fix = (
-                f"{federate.local.optimizer.name}. Use {list_quorums_without(Need.GRADIENTS, Need.STEPS)}, or set the "
-                "optimizer to sgd."
+            why = (
+                f"is {quorum.name}, which estimates gradient noise from SGD steps, but {format_keys(OPTIMIZER)} is "
+                f"{federate.local.optimizer.name}. Set the optimizer to sgd, or set federate.quorum to "
+                f"{list_quorums_without(Need.GRADIENTS, Need.STEPS)}."
             )
-            yield reject(QUORUM, why + fix, OPTIMIZER)
+            yield reject(QUORUM, why, OPTIMIZER)
         if Need.ONE_EACH in quorum.needs and not federate.has_real_sites and sampled > federate.max_worker_count:
-            why = f"is {quorum.name}, which assumes one client per worker, but a round has {sampled} clients for "
-            fix = f"Use {list_quorums_without(Need.ONE_EACH, Need.STEPS)}, or federate.workers >= {sampled}."
-            why = f"{why}{federate.max_worker_count} workers. {fix}"
+            why = (
+                f"is {quorum.name}, which needs a worker for each client, but a round has {sampled} clients and only "
+                f"{federate.max_worker_count} workers. Use federate.workers >= {sampled}, or set federate.quorum to "
+                f"{list_quorums_without(Need.ONE_EACH, Need.STEPS)}."
+            )
             yield reject(QUORUM, why, ("federate", "workers"), ("federate", "clients_per_round"))
 
 

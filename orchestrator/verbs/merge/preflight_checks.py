@@ -43,12 +43,10 @@ def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
         context.clients(Natural(merge.max_sources))
     except ClientIdsMissing as error:
         why = (
-            f"is {needing_data[0]}, which needs the training data of each model to merge, but the dataset does not say "
-            "which samples belong to which model"
+            f"is {needing_data[0]}, which needs each model's own training samples but cannot find them by client ID: "
+            f"{error.problem}. Fix the dataset, or change merge.method."
         )
-        yield reject(
-            ("merge", "method"), f"{why}: {error.problem}. Fix the dataset, or change merge.method.", ("task",)
-        )
+        yield reject(("merge", "method"), why, ("task",))
     except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
         return
 

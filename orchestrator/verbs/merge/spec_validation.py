@@ -45,8 +45,8 @@ def _validate_without_task(spec: Spec, merge: Merge) -> Iterator[Violation]:
         yield reject(PARENTS, f"trains models, which {needs}", ("task",))
     if merge.recipes != 1 or any(is_range(value) for _, options in merge.grid for value in options.values()):
         why = (
-            f"describes several merged models, and choosing among them {needs} Or name one method, with one value per "
-            "option."
+            "describes several merged models, but choosing among them needs a Task class. Name one method with one "
+            "value per option, or set the spec's `task` key to package.module:Class."
         )
         yield reject(METHOD, why, ("task",))
     if merge.registered_as is not None:
@@ -54,7 +54,7 @@ def _validate_without_task(spec: Spec, merge: Merge) -> Iterator[Violation]:
     if merge.negative_flips is not None:
         yield reject(("merge", "negative_flips"), f"is measured on validation data, which {needs}", ("task",))
     if spec.then:
-        yield reject(("then",), f"adds further stages, and running several stages {needs}", ("task",))
+        yield reject(("then",), f"adds a stage, which {needs}", ("task",))
 
 
 def _validate_sources(merge: Merge) -> Iterator[Violation]:
@@ -63,8 +63,8 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
         yield reject(("merge", "frozen"), why, PARENTS)
     if merge.negative_flips is not None and merge.parents is None and merge.base is None:
         why = (
-            "limits the share of samples that the base model gets right and the merged model gets wrong, but there is "
-            "no base model. Set merge.base, such as base: run:RUN."
+            "compares the merged model's predictions with a base model's, but there is no base model. Set merge.base "
+            "to the model that the sources were fine-tuned from."
         )
         yield reject(("merge", "negative_flips"), why, BASE)
     if merge.parents is not None:

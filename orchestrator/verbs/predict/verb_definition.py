@@ -100,7 +100,10 @@ def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
     if model is not None:
         restore_labels(context.task, model.path)
         if why := describe_model_mismatch(context.task, arguments, model.open()):
-            yield reject(("predict", "start"), f"{why}. Use the task and predict.model that it was trained with.")
+            yield reject(
+                ("predict", "start"),
+                f"{why}. Use the task and the model arguments (predict.model) that the model was trained with.",
+            )
             return
     try:
         try_prediction({**_encode_source(predict), "model": arguments}, context)

@@ -121,8 +121,7 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
         ("data", f"{samples:,} samples"),
         (
             "cost",
-            f"at most about {samples_seen:.3g} epochs for the search, "
-            f"and {runs * search.epochs:g} epochs to retrain the best "
+            f"up to {samples_seen:.3g} epochs for the search, and {runs * search.epochs:g} epochs to retrain the best "
             "configurations",
         ),
     ]
@@ -164,8 +163,8 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
         compared.append(
             (
                 "agreement",
-                f"rank correlation (Kendall's tau) of {tau:.2f} between the ranking of {len(ranking)} configurations "
-                "by the search and their ranking after retraining",
+                f"Kendall's tau is {tau:.2f} between the ranks of {len(ranking)} configurations before and after "
+                "retraining",
             )
         )
     if (samples := autohas.validation_samples) > autohas.settings.validation:
@@ -186,7 +185,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
     summary = [
         (
             "policy",
-            f"{autohas.updates} updates{about_updates}, at the cost of {autohas.cost_steps:,.0f} training steps",
+            f"{autohas.updates} updates{about_updates}, which cost as much as {autohas.cost_steps:,.0f} training steps",
         ),
         (
             "chosen",

@@ -123,7 +123,7 @@ def _describe(spec: Spec) -> Pairs:
 
 
 def _plan_dry_run(spec: Spec) -> NoReturn:
-    raise AssertionError("an objective has no task to try")
+    raise AssertionError("bug in Ripieno: a search over a function or command has no dry run")
 
 
 OBJECTIVE_SEARCH = Verb(

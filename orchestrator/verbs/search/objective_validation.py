@@ -85,7 +85,11 @@ def _validate_target(search: Search, space: Space) -> Iterator[Violation]:
         if not IMPORT_PATH.fullmatch(name) or name.partition(":")[0].endswith(".py"):
             yield reject(OBJECTIVE, f"is {name!r}. Write it as package.module:function, without .py.")
         elif name.startswith("__main__:"):
-            yield reject(OBJECTIVE, "names __main__, which workers cannot import. Pass the function to ripieno.search.")
+            yield reject(
+                OBJECTIVE,
+                "is in the module __main__, which workers cannot import. Move the function to another module, or call "
+                "ripieno.search with the function itself.",
+            )
     names = [parameter.name for _, parameter in walk_parameters(space)]
     for number, argument in enumerate(search.command or ()):
         if "\0" in argument or not (number or argument.strip()):
@@ -103,8 +107,8 @@ def _validate_method(search: Search) -> Iterator[Violation]:
         yield reject(METHOD, f"is {name}, which shares weights between trials and so needs a Task. Use asha or tpe.")
     if name in NEED_LENGTH and search.max_step == inf:
         why = (
-            f"is needed by the search method {name}. Set it to the number of steps that a full trial reports (more "
-            "than 1)."
+            f"is not set, but the search method {name} needs the length of a trial. Set it to the last step at which "
+            "a trial reports its metrics (more than 1)."
         )
         yield reject(("search", "epochs"), why, METHOD)
     for key in ("first", "interval"):
@@ -134,8 +138,8 @@ def _validate_trial_resources(spec: Spec, search: Search, space: Space) -> Itera
             yield reject(keys, why, ("resources", "per_worker", key))
         elif available and not amount:
             why = (
-                f"is 0, so no trial would use the {available:g} {key} that each worker reserves. Set it to the amount "
-                "that one trial needs."
+                f"is 0 but resources.per_worker.{key} is {available:g}, which no trial would use. Set it to the "
+                "amount that one trial needs."
             )
             yield reject(keys, why, ("resources", "per_worker", key))
         elif key == "gpu" and amount > 1 and amount % 1:

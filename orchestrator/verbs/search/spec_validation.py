@@ -60,8 +60,8 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
         yield from _validate_folds(search)
     if search.trial_resources is not None:
         why = (
-            "applies only to a function or command. A trial of a Task uses a whole worker, so set "
-            "resources.per_worker instead."
+            "applies only to trials that run search.objective or search.command. Each trial of a Task class gets a "
+            "whole worker, so set resources.per_worker instead."
         )
         yield reject(("search", "trial_resources"), why)
 
@@ -137,8 +137,8 @@ def _validate_objectives(search: Search) -> Iterator[Violation]:
         yield reject(keys, why, ("search", "method"))
     if search.known or search.start_from:
         why = (
-            "cannot be combined with earlier results, which have only one metric. Remove search.objectives, or "
-            "remove search.known and search.start_from."
+            "cannot be combined with a warm start, because earlier trials provide only one metric. Remove "
+            "search.objectives, or remove search.known and search.start_from."
         )
         yield reject(keys, why, ("search", "known" if search.known else "start_from"))
 
@@ -251,12 +251,12 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
             "set it to a value such as {top: 3, seeds: 2}."
         )
         yield reject(("search", "confirm"), why, ("search", "method"))
-    limit = "trainings" if search.has_supernet else "trainings for a supernet, or `updates` for short runs"
+    limit = "`trainings`" if search.has_supernet else "`trainings` (with a supernet) or `updates` (without one)"
     for key in ("budget_s", "patience", *(() if search.has_supernet else ("budget_steps", "budget_gpu_s"))):
         if getattr(search, key) is not None:
             why = (
                 "applies only to search methods that run separate trials, which autohas does not. Remove "
-                f"search.{key}, and limit the search with search.method.autohas.{limit}."
+                f"search.{key}, and limit the search with the autohas option {limit}."
             )
             yield reject(("search", key), why, ("search", "method"))
     if options.cost is not None and not options.cost.targets:
@@ -268,8 +268,8 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
     if options.trainings is not None:
         yield reject(
             (*AUTOHAS, "trainings"),
-            "applies only to a supernet (one network whose weights all candidates share). Remove this key, or remove "
-            "search.method.autohas.weights.",
+            "applies only to a supernet (one network whose weights all candidates share). Remove this key, or set "
+            "search.method.autohas.weights to `supernet`.",
         )
     yield from _validate_quorum(search, options)
     yield from _validate_groups(search, options)
@@ -302,20 +302,23 @@ def _validate_supernet(search: Search, options: AutohasOptions, decisions: tuple
         is_tunable = decision.name.startswith("optimizer.") and is_number and parent is None
         if not (is_tunable or decision.name.startswith("model.")) or (parent and not parent.name.startswith("model.")):
             why = (
-                f"has {decision.name}, but autohas with a supernet can search only model arguments and numeric "
-                f"optimizer options that depend on no other choice. Remove {decision.name}, or set search.method to "
-                "asha."
+                f"contains {decision.name}, but autohas with a supernet can search only model.* hyperparameters and "
+                f"numeric optimizer.* hyperparameters that are not nested in a choice. Remove {decision.name}, or set "
+                "search.method to asha."
             )
             yield reject(("search", "space"), why, weights)
     if not any(decision.name.startswith("model.") for decision in decisions):
         yield reject(
             ("search", "space"),
-            "has no model argument, but autohas with a supernet needs architectures to choose from. Add a model "
-            "argument, or set search.method to asha.",
+            "has no model.* hyperparameter, but autohas with a supernet needs architectures to choose from. Add one, "
+            "such as model.width, or set search.method to asha.",
             weights,
         )
     if (k := options.quorum.results or 0) > search.max_worker_count:
-        why = f"is {k}, but a step has one gradient from each of {search.max_worker_count} workers. Use a smaller k."
+        why = (
+            f"is {k} but there are only {search.max_worker_count} workers, and each sends one gradient per step. Use "
+            f"k <= {search.max_worker_count}."
+        )
         yield reject((*AUTOHAS, "quorum", options.quorum.name, "k"), why, ("search", "workers"))
 
 
@@ -330,7 +333,7 @@ def _validate_groups(search: Search, options: AutohasOptions) -> Iterator[Violat
     for number, name in enumerate(options.group_by):
         if name not in known:
             fix = f"Use {' or '.join(known)}." if known else "Remove it."
-            why = f"is {name!r}, which is not a model parameter in search.space. {fix}"
+            why = f"is {name!r}, which is not a model.* hyperparameter in search.space. {fix}"
             yield reject((*AUTOHAS, "group_by", number), why, ("search", "space"))
     if options.resolve_weights(decisions) == "fresh":
         why = (
@@ -344,8 +347,11 @@ def _validate_groups(search: Search, options: AutohasOptions) -> Iterator[Violat
 def _validate_quorum(search: Search, options: AutohasOptions) -> Iterator[Violation]:
     quorum = options.quorum
     if not quorum.needs.isdisjoint(needs := (Need.GRADIENTS, Need.STEPS, Need.PARTS)):
-        why = f"is {quorum.name}, which needs gradients, but autohas candidates return none. "
-        yield reject((*AUTOHAS, "quorum"), f"{why}Use {list_quorums_without(*needs)}.")
+        why = (
+            f"is {quorum.name}, which needs gradients, but the workers in this search return only scores. Use "
+            f"{list_quorums_without(*needs)}."
+        )
+        yield reject((*AUTOHAS, "quorum"), why)
     candidates = options.candidates or max(4, search.max_worker_count)
     if (k := quorum.results or 0) > candidates:
         why = (

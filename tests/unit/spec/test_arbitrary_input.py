@@ -56,7 +56,7 @@ def list_violations(*overrides: str, **more: Any) -> list[str]:
         ),
         (f"train.model.x={'y' * 20_000}", "train.model.x … 20,000 … 10,000"),
         (f"train.model.x=[{'1,' * 12_000}]", "10,000 values … aliases"),
-        (f"{'a.' * 60}b=1", "is … key.key=value … train.workers=8"),
+        (f"{'a.' * 60}b=1", "is … KEY=VALUE … train.workers=8"),
         ("seed=!!bool maybe", "is … YAML … KeyError: 'maybe'"),
         (
             "train.learning_rate_schedule={name: StepLR, step_size: 0}",

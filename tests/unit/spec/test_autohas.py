@@ -18,7 +18,7 @@ WIDTHS = {"space": {"model.width": {"choice": [8, 16]}}}
 
 CASES: list[tuple[dict[str, Any], dict[str, Any], str]] = [
     ({}, {"confirm": None}, "search.confirm … null … autohas"),
-    ({"quorum": "dynamic"}, {}, "search.method.autohas.quorum … dynamic … candidates … full"),
+    ({"quorum": "dynamic"}, {}, "search.method.autohas.quorum … dynamic … gradients … full"),
     ({"quorum": {"static": {"k": 5}}}, {}, "search.method.autohas.quorum.static.k … 5 … 4 candidates"),
     ({"quorum": {"static": {"k": 9}}, "candidates": 8}, {}, "search.method.autohas.quorum.static.k … 9 … 8"),
     ({"steps": 0}, {}, "search.method.autohas.steps: 0 … integer >= 1"),

@@ -58,7 +58,7 @@ def list_violations(first: Mapping[str, Any], *then: Mapping[str, Any]) -> list[
         ),
         (
             [search(space=WIDTHS), merge(method=["ensemble", "ties"])],
-            "then.0.merge.method … ties … search.space … model.width",
+            "then.0.merge.method … ties … model.width … search.space",
         ),
         (
             [NARROW, federate(model={"width": 4})],

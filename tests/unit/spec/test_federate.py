@@ -101,11 +101,11 @@ CASES: list[tuple[dict[str, Any], str]] = [
     ),
     (
         {"quorum": "dynamic", "clients_per_round": 4, "local": ADAM},
-        "federate.quorum … dynamic … federate.local.optimizer.name … adam … full, static: {k … rate … bell … sgd",
+        "federate.quorum … dynamic … federate.local.optimizer.name … adam … sgd … full, static: {k … rate … bell",
     ),
     (
         {"quorum": "dynamic"},
-        "federate.quorum … dynamic … 10 … 4 … full, static: {k … rate … federate.workers >= 10",
+        "federate.quorum … dynamic … 10 … 4 … federate.workers >= 10 … full, static: {k … rate",
     ),
     ({"aggregation": {"fedbuff": {"buffer": 3}}, "quorum": "rate"}, "federate.quorum … rate … fedbuff"),
     (

@@ -127,8 +127,8 @@ def list_violations(*overrides: str) -> list[str]:
             "train.quorum.rate.k=3",
             "train.quorum.rate.k … 'train.quorum.static.k'",
         ),
-        ("train.workers", "is … key.key=value … train.workers=8"),
-        ("train..workers=4", "is … key.key=value … train.workers=8"),
+        ("train.workers", "is … KEY=VALUE … train.workers=8"),
+        ("train..workers=4", "is … KEY=VALUE … train.workers=8"),
         ("seed=[", "YAML"),
     ],
 )

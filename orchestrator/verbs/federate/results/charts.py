@@ -41,7 +41,7 @@ def chart_clients(table: pa.Table) -> Iterator[Chart]:
         data.append(Series(rounds, columns["loss"], "mean", "red"))
         yield Chart(
             "training loss of the clients",
-            "the bands show how the loss varies among each round's clients",
+            "the line is the mean over each round's clients; the bands span p10 to p90, and min to max",
             data,
             "round",
             per_row=2,

@@ -229,7 +229,7 @@ class BufferedFederation(FederatedStrategy):
         if not state.in_flight and not state.buffer:
             state.failed_sites.clear()  # no other site could complete the next version
         if state.failures >= FAILURES:
-            reason = f"{FAILURES} clients failed in a row; the last was client {client} with {failure.cause}"
+            reason = f"{FAILURES} clients failed in a row; the last was client {client} ({failure.cause})"
             raise RunFailed(f"{reason}: {failure.message}", traceback=failure.traceback)
 
     def _handle_aggregate(self, completed: WorkResult) -> Row:

@@ -473,7 +473,7 @@ class MergeStrategy:
         evaluated = [source.metrics["validation"] for source in self.sources]
         if not any(self.settings.metric in metrics for metrics in evaluated):
             known = ", ".join(dict.fromkeys(name for metrics in evaluated for name in metrics))
-            raise RunFailed(f"merge.metric is {self.settings.metric!r}; use a metric of the task: {known or 'none'}")
+            raise RunFailed(f"merge.metric is {self.settings.metric!r}, but the task's metrics are: {known or 'none'}")
 
     def _score(self, entry: MergeEntry) -> float:
         return self.settings.score(entry.selection_metrics)

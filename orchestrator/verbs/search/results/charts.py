@@ -151,7 +151,7 @@ def chart_policy(table: pa.Table) -> Iterator[Chart]:
     data = [build_band(x, low, high, "± standard deviation", "pale"), Series(x, means, "mean")]
     yield Chart(
         "reward",
-        "rewards (scores) of the configurations that AutoHAS sampled for each update of its sampling distribution",
+        "score of the configurations that AutoHAS tried in each update",
         data,
         "update",
         "reward",

@@ -145,7 +145,7 @@ def store_as_residuals(files: Sequence[Path], share: float) -> Pairs:
         return [
             (
                 "kept",
-                "all trials are stored in full, because their architectures differ from the best trial's or "
+                "no trial could be stored as a difference from the best trial: their architectures differ, or "
                 "search.residuals.share is too small",
             )
         ]
@@ -154,7 +154,7 @@ def store_as_residuals(files: Sequence[Path], share: float) -> Pairs:
     method = (
         "lossless"
         if all(residual.exact for residual in packed)
-        else f"approximate (each retains at least {min_kept:.0%} of the exact residual's squared norm)"
+        else f"approximate (at least {min_kept:.0%} of each difference is kept, by squared norm)"
     )
     return [
         ("kept", f"{len(files)} trials in {describe_bytes(now_bytes)} instead of {describe_bytes(whole_bytes)}"),
