@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import optuna
 
-from ripieno.orchestrator.searching.optuna_adapter import build_study
+from ripieno.orchestrator.searching.optuna_adapter import build_study, silence_optuna
 from ripieno.orchestrator.searching.search_space import Choice, Config, Domain, Float, Parameter, Space
 from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 
@@ -23,6 +23,7 @@ class Importance(NamedTuple):
     overall: float
 
 
+@silence_optuna()
 def compute_importances(space: Space, history: Sequence[TrialRecord]) -> Mapping[str, Importance]:
     """Compute the importance of each unconditional parameter. They sum to 1 and are sorted by `best`.
 

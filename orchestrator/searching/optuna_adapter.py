@@ -20,9 +20,20 @@ from ripieno.orchestrator.searching.search_space import Choice, Config, Float, P
 from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
 
-optuna.logging.set_verbosity(optuna.logging.ERROR)
 _SCIPY_CDFS = {"_log_ndtr": log_ndtr, "_ndtr": ndtr}
-_CDF_LOCK = Lock()
+_CDF_LOCK, _LOG_LOCK = Lock(), Lock()
+
+
+@contextmanager
+def silence_optuna() -> Iterator[None]:
+    """Hide Optuna's log inside this context only. It would announce a new study for every suggestion."""
+    with _LOG_LOCK:
+        level = (log := optuna.logging.get_logger("optuna")).level
+        log.setLevel(optuna.logging.ERROR)
+        try:
+            yield
+        finally:
+            log.setLevel(level)
 
 
 @contextmanager
@@ -40,6 +51,7 @@ def use_scipy_cdfs() -> Iterator[None]:
             vars(_truncnorm).update(original)
 
 
+@silence_optuna()
 def suggest_with_optuna(sampler: BaseSampler, space: Space, history: Sequence[TrialRecord]) -> Config:
     """Return the suggestion of a new sampler for this history.
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 from random import Random
 from statistics import median
 
+import optuna
 import pytest
 from optuna.samplers import TPESampler
 from optuna.samplers._tpe import _truncnorm
 from scipy.special import log_ndtr, ndtr
 
+from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
 from ripieno.orchestrator.searching.model_based_sampler import BEST, truncate_history
 from ripieno.orchestrator.searching.optuna_adapter import build_study, speed_up_space_inference, use_scipy_cdfs
+from ripieno.orchestrator.searching.samplers import make_tpe_sampler
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.searchers import Asha, RandomSearch, Tpe
@@ -99,6 +102,17 @@ def test_optuna_uses_the_cdfs_of_scipy_only_during_our_suggestions() -> None:
     with use_scipy_cdfs():
         assert (_truncnorm._log_ndtr, _truncnorm._ndtr) == (log_ndtr, ndtr)
     assert {_truncnorm._log_ndtr.__module__, _truncnorm._ndtr.__module__} == {_truncnorm.__name__}
+
+
+def test_optuna_logs_the_users_studies_but_not_ours(caplog, monkeypatch) -> None:
+    monkeypatch.setattr(optuna.logging.get_logger("optuna"), "handlers", [caplog.handler])
+    scope = Scope(QUADRATIC, 0, 60, 1.0)
+    history = [TrialRecord(scope.config(trial), float(trial)) for trial in range(10)]
+    make_tpe_sampler(1)(scope, 10, 0, history)
+    assert compute_importances(QUADRATIC, history)
+    assert not caplog.records
+    optuna.create_study()
+    assert caplog.records
 
 
 @pytest.mark.parametrize("trials", [0, 1, 40])
