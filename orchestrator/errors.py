@@ -234,9 +234,9 @@ class CopyConflict(RipienoError):
 
     def __str__(self) -> str:
         return (
-            f"the backup file {self.file} belongs to a different run with the same name, so nothing was overwritten. "
-            "If this machine lost its disk, run `ripieno restore` before resuming. If two copies of the run are "
-            "running, stop one of them."
+            f"the backup file {self.file} does not match this run's local files, so nothing was overwritten. If local "
+            "files were lost, run `ripieno restore` before resuming. If two runs with this name are running, stop "
+            "one of them."
         )
 
 
@@ -249,8 +249,8 @@ class ValueConflict(RipienoError):
 
     def __str__(self) -> str:
         return (
-            f"computing {self.ref} twice gave different results, so the computation is not deterministic. Use only "
-            "the random generators that Ripieno seeds, and do not depend on time, threads or global state."
+            f"the same computation (ID {self.ref}) ran twice and gave different results, so it is not deterministic. "
+            "Use only the random generators that Ripieno seeds, and do not depend on time, threads or global state."
         )
 
 

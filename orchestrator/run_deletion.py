@@ -96,8 +96,9 @@ def _find_registered(graph: RunGraph, candidates: Collection[str]) -> Mapping[st
             versions = fetch(_complete_uri(uri, graph.runs[run]))
             if isinstance(versions, str):
                 found[run] = (
-                    f"may have a registered model, and MLflow at {uri} cannot be checked: {versions}. If that MLflow "
-                    "no longer exists, an operator can pass --without-mlflow"
+                    f"may be the source of a registered model, but the MLflow registry at {uri} cannot be checked: "
+                    f"{versions}. If that MLflow no longer exists, pass --without-mlflow (on a controller, this needs "
+                    "the `operate` role)"
                 )
             elif run_id in versions:
                 found[run] = (

@@ -70,8 +70,7 @@ def init_certificates(folder: Path, hosts: Sequence[str], sites: Sequence[str], 
     elif not hosts:
         raise CertificateInvalid(
             str(server),
-            "does not exist yet, and creating the server certificate needs at least one host name; specify one with "
-            "--host",
+            "cannot be created without a host name for the server certificate; specify one with --host",
         )
     authority = _load_or_create_authority(folder)
     issuers: dict[Path, Callable[[], KeyPair]] = {server: partial(issue_server, authority, hosts, days)}

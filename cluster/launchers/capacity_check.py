@@ -58,8 +58,8 @@ def require_capacity(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceR
             if 0 < gpu < UNITS and any(left.cpu >= cpu for left in suitable):
                 raise CannotFit(
                     f"{sum(other.gpu == need.gpu for other in needs)} workers of {need.gpu:g} GPUs each",
-                    f"{where} has {ResourceRequest(0, capacity.gpu)}, and only {UNITS // gpu} of these workers can "
-                    "share a GPU, because each worker must fit on a single GPU",
+                    f"{where} has {ResourceRequest(0, capacity.gpu)}, and each GPU fits only {UNITS // gpu} of these "
+                    "workers (a worker cannot be split across GPUs)",
                 )
             if len(needs) == 1:
                 raise CannotFit(f"{need} on one node", f"no node of {where} has that many resources")

@@ -56,8 +56,7 @@ class Sites:
             return f"a site must have role {self.role!r}, got {hello.role!r}"
         if hello.slots != 1:
             return (
-                f"a site must offer to run exactly 1 work item at a time, got {hello.slots}; "
-                "connect with `ripieno site join`"
+                f"a site must run exactly 1 computation at a time, got {hello.slots}; connect with `ripieno site join`"
             )
         return ""
 

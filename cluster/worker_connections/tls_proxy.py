@@ -94,8 +94,8 @@ MAX_SITE_CONNECTIONS = 8
 """Maximum concurrent connections per site. It needs one, and a second until a broken one is noticed."""
 
 EVICTED = (
-    "the connection was closed before the client sent a certificate, because too many TLS handshakes were pending; "
-    "a site reconnects by itself"
+    "the connection was closed before the client sent a certificate, because too many TLS handshakes were pending; if "
+    "the client is one of this run's sites, it reconnects automatically"
 )
 BUFFER_BYTES = 1 << 18
 ACCEPT_PAUSE_S = 0.2  # after accept() fails, for example for lack of descriptors

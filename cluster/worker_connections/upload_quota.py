@@ -36,13 +36,16 @@ class UploadQuota:
         work = self._find_work_id(name)
         if work is None:
             return (
-                "the upload was rejected because it is not an output of any work item assigned to this worker; "
-                "if this recurs, report it as an internal error"
+                "the upload was rejected because it is not an output that this worker was asked to compute; if this "
+                "recurs, report it as an internal error"
             )
         sent = self._sent[work] | {name: size_bytes}
         if self._limited and sum(sent.values()) > self._limit_bytes[work]:
             limit_mb = self._limit_bytes[work] / 1e6
-            return f"the outputs of work item {work} exceed the upload limit of {limit_mb:,.0f} MB"
+            return (
+                f"the site's result for work item {work} exceeds the upload limit of {limit_mb:,.0f} MB; check that "
+                "the site runs the same task code as the server"
+            )
         if self._limited and len(sent) > MAX_OUTPUTS:
             return f"work item {work} has more than {MAX_OUTPUTS} outputs"
         self._sent[work] = sent

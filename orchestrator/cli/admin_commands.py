@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.client.controller_client import Client
 
 Reason = Annotated[
-    str, typer.Option(metavar="TEXT", help="Explanation shown to users whose runs are kept in the queue.")
+    str, typer.Option(metavar="TEXT", help="Reason for the maintenance, shown to users whose runs have to wait.")
 ]
 POLL_S = 1.0
 
@@ -51,7 +51,9 @@ def usage(
 
 
 def delete(
-    runs: Annotated[list[str], typer.Argument(metavar="RUN…", help="Full names of runs that have ended.")],
+    runs: Annotated[
+        list[str], typer.Argument(metavar="RUN…", help="Full names of the runs to delete. They must have ended.")
+    ],
     without_mlflow: Annotated[
         bool,
         typer.Option(
@@ -74,8 +76,8 @@ def delete(
         for name in sorted({folder.name for folder in list_run_folders(state)}.intersection(names)):
             raise typer.BadParameter(
                 f"nothing was deleted, because {name} could mean the local run in {state} or a run on the controller. "
-                "To delete the local run, unset RIPIENO_ACCESS. To delete the controller's, run this command in a "
-                "folder without a local run of that name."
+                "To delete the local run, unset the environment variable RIPIENO_ACCESS. To delete the run on the "
+                "controller, use this command in a folder that has no local run of that name."
             )
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
         kept = _connect(state).delete(*names, check_registry=not without_mlflow)

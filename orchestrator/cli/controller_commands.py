@@ -65,15 +65,15 @@ EnginesOnRay = Annotated[
     bool,
     typer.Option(
         "--engines-on-ray",
-        help="Start the process that drives a run (its engine) as a Ray job, not on this machine.",
+        help="Start each run's main process (engine) as a Ray job, not on this machine.",
     ),
 ]
 StopEngines = Annotated[
     bool,
     typer.Option(
         "--stop-engines",
-        help="On SIGTERM or Ctrl-C, save and stop the runs whose main process (engine) is on this machine. The next "
-        "controller resumes those runs. Use this in a container, where all processes end with the controller.",
+        help="On SIGTERM or Ctrl-C, save and stop the runs whose main process (engine) is on this machine. They "
+        "resume when a controller starts again. Use this in a container, where all processes end with the controller.",
     ),
 ]
 Tasks = Annotated[
@@ -212,7 +212,9 @@ def _parse_grows_to(texts: Sequence[str], local: bool) -> Mapping[str, int]:
 
     grows_to = _parse_named_numbers(texts, int, "--grows-to takes a positive number of CPUs or GPUs, such as GPU=80")
     if others := [kind for kind in grows_to if get_resource_kind(kind) not in KINDS]:
-        raise typer.BadParameter(f"--grows-to {others[0]!r} must be CPU, GPU, or a GPU type such as 'GPU H100=80'")
+        raise typer.BadParameter(
+            f"--grows-to: {others[0]!r} is not CPU, GPU or a GPU type. Write, for example, GPU=80 or 'GPU H100=80'"
+        )
     if grows_to and local:
         raise typer.BadParameter("--grows-to needs an autoscaling cluster; remove either --grows-to or --local")
     return grows_to

@@ -87,7 +87,7 @@ def make_command_overrides(
         return []
     if spec is not None and nodes is None and (gpus, cpus) != (None, None):
         raise typer.BadParameter(
-            "with a SPEC, --gpus and --cpus need --nodes, because they give the total over all nodes. Add --nodes N."
+            "--gpus and --cpus are totals over all nodes, so they need --nodes when a SPEC is given. Add --nodes N."
         )
     node_gpus = None if gpus is None else gpus / (nodes or 1)
     if node_gpus is not None and node_gpus % 1 and (gpus or 0) >= 1:

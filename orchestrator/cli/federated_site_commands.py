@@ -32,7 +32,12 @@ def join(
         ),
     ],
     certificates: Annotated[
-        Path, typer.Option("--certificates", metavar="FOLDER", help="This site's certificate folder from `certs init`.")
+        Path,
+        typer.Option(
+            "--certificates",
+            metavar="FOLDER",
+            help="Folder with this site's TLS certificate, created by `ripieno certs init`.",
+        ),
     ],
     task: Annotated[
         str, typer.Option("--task", metavar="MODULE:CLASS", help="Accept only runs that use this Task class.")

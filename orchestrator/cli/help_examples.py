@@ -25,7 +25,7 @@ EXAMPLES: Mapping[str, str] = {
     "explain": "train.quorum",
     "schema": "> ripieno.schema.json",
     "doctor": "--json",
-    "merge": "ties --base base --option density=0.2 --out merged code math",
+    "merge": "ties ./code-model ./math-model --base ./base-model --option density=0.2 --out merged",
     "range-test": "train.yaml --set train.optimizer.name=adamw",
     "simulate": "train.yaml --latency pareto:1.5 --workers 64",
     "submit": "train.yaml --detach",

@@ -23,9 +23,9 @@ MALLOC_OPTIONS = {-1: 1 << 28, -3: 1 << 25}
 
 METHOD_HELP = (
     "The name of a merge method, such as uniform, slerp, task_arithmetic, ties, dare, della or sce. A mergekit YAML "
-    "file is accepted too. `residual` stores one MODEL as its difference from --base. `signature` takes a MODEL that "
-    "was fine-tuned from --base on corrupted data, and saves a patch that makes other models more robust to that "
-    "corruption."
+    "file is accepted too. `residual` stores one MODEL as its difference from --base. `signature` extracts a Robust "
+    "Weight Signature: MODEL is --base fine-tuned on corrupted inputs (such as noisy images), and the output can be "
+    "added to other models to make them robust to that corruption."
 )
 
 

@@ -22,8 +22,8 @@ def read_trained_run(name: str, state: Path) -> RecordedRun:
     run = read_run([folder, *list_stage_folders(folder)][-1].absolute())
     if not run.spec.task:
         raise BadInput(
-            f"{run.files.run} has no Task class that could load its model. Write a spec with the keys `task` and "
-            "`predict`, and start it with `ripieno run`."
+            f"the model of {run.files.run} cannot be built, because the run's spec has no `task`. Write a spec with "
+            "the keys `task` and `predict`, and start it with `ripieno run`."
         )
     return run
 

@@ -130,7 +130,11 @@ def access(
         list[str] | None, typer.Option(metavar="NAME", help="Project that the user may submit to. Repeatable.")
     ] = None,
     address: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Controller address as seen from the user's machine.")
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Controller address to put in the access file. It must be reachable from that user's machine.",
+        ),
     ] = None,
     expires: Annotated[
         float | None, typer.Option(metavar="DAYS", help="Days until the access file expires. Default: never.")

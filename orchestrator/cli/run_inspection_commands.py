@@ -57,7 +57,7 @@ def bundle(
     folder = find_run_anywhere(run, state)
     file = to or Path(f"{folder.name}{SUFFIX}")
     names = write_bundle(folder, file, [state / FOLDER / f"{folder.name}.log"])
-    print(*names, f"\n{file} contains the files above. Review those files before you share the archive.", sep="\n")
+    print(*names, f"\nThe archive {file} contains the files above. Review them before you share it.", sep="\n")
 
 
 def report(

@@ -144,8 +144,8 @@ def render_replay(result: Replayed) -> RenderableType:
         rows.append(
             (
                 "compared",
-                "only the run's decisions (such as which gradients each step used) were compared, because the run's "
-                "`deterministic` or `train.exchange_dtype` setting does not allow bit-identical weights",
+                "only the run's decisions (such as which gradients each step used) were compared, because its weights "
+                "are not reproducible bit for bit with its `deterministic` or `train.exchange_dtype` setting",
             )
         )
     rows += [("written by" if result.same else "needs", sentence) for sentence in result.needs]
@@ -327,7 +327,7 @@ def _list_fault_rows(faults: Faults) -> Iterator[tuple[str, str]]:
     if faults.left:
         yield "workers lost", f"{faults.left:,}; {faults.replaced:,} returned or replaced"
     for name, failovers_s, until in (
-        ("worker", faults.worker_s, "until a replacement worker took part in a round"),
+        ("worker", faults.worker_s, "from the loss of a worker until its replacement took part in a round"),
         ("aggregator", faults.aggregator_s, "until the next step"),
         ("engine", faults.engine_s, "from the crash of the run's main process to the next round"),
     ):

@@ -27,7 +27,10 @@ MAX_DIFFERENCES_SHOWN = 10
 def replay(
     policy: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Scheduling policy to replay with. Default: the policy that was in use."),
+        typer.Option(
+            metavar="NAME",
+            help="Scheduling policy with which to recompute the decisions. Default: the policy that made them.",
+        ),
     ] = None,
     database: Database = "",
     state: State = RUNS,

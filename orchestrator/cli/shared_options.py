@@ -69,7 +69,7 @@ Resources = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Change a resources key for the resumed run, such as --set resources.per_worker.gpu=4. Repeatable.",
+        help="Change a setting under `resources` in the spec, such as --set resources.per_worker.gpu=4. Repeatable.",
     ),
 ]
 Check = Annotated[bool, typer.Option("--check", help="Validate the spec and print the plan without starting.")]
@@ -81,7 +81,7 @@ Name = Annotated[
 ]
 ResumeFlag = Annotated[
     bool,
-    typer.Option("--resume", help="Resume the run with this --name if it exists."),
+    typer.Option("--resume", help="If the run given with --name already exists, resume it."),
 ]
 Seeds = Annotated[
     int,

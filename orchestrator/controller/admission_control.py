@@ -92,7 +92,10 @@ class AdmissionRules:
         if guarantee is not None and (
             why := explain_excess(resources, guarantee, f"{account} is guaranteed {guarantee} without preemption")
         ):
-            raise Refused(f"{why}. Remove schedule.preemptible: false, or ask an operator for a larger guarantee")
+            raise Refused(
+                f"{why}. Remove schedule.preemptible: false, or ask an operator to raise "
+                f"guaranteed_{get_resource_kind(resources.kind).lower()}s in the team's policy"
+            )
         if schedule.max_run_h and allowed.max_run_h and schedule.max_run_h > allowed.max_run_h:
             raise Refused(
                 f"schedule.max_run_h is {schedule.max_run_h:g}, but the limit of {account} is {allowed.max_run_h:g} "

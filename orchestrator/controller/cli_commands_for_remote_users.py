@@ -204,8 +204,8 @@ class CommandService(GuardedService):
 def _require_owner(command: str, run: str, entry: Entry | None, caller: Caller) -> None:
     if caller.role < Role.OPERATE and (caller.role < Role.SUBMIT or entry is None or entry.user != caller.user):
         raise Refused(
-            f"permission denied: `{command}` executes the code of {run}, which needs the role submit for your own "
-            f"runs, and the role operate for other users' runs; {caller.user} has role {caller.role.name.lower()}"
+            f"permission denied: `{command}` executes the code of {run}. That needs the `submit` role for your own "
+            f"runs and the `operate` role for other users' runs; {caller.user} has role {caller.role.name.lower()}"
         )
 
 

@@ -401,7 +401,7 @@ class Controller:
     def _explain_unschedulable(self, entry: Entry, now_s: float) -> str:
         """Return why a run can never start, regardless of other runs, or ""."""
         if now_s > _get_start_deadline_s(entry):
-            return f"the run waited longer than schedule.max_wait_h to start: {entry.why}. Raise it and resubmit"
+            return f"the run waited longer than schedule.max_wait_h: {entry.why}. Raise max_wait_h and resubmit"
         if entry.account not in self._limits.quotas and (
             entry.kind in self._capacity or match_pools(entry.kind, self._capacity)
         ):

@@ -58,14 +58,15 @@ def require_shared_storage(spec: Spec) -> None:
     """Raise Refused if the spec of an uploaded package would keep its backup or records inside that package."""
     if spec.storage and "://" not in spec.storage and not PurePosixPath(spec.storage).is_absolute():
         raise Refused(
-            f"storage: {spec.storage!r} is a relative path, so the backup would be written among the uploaded code on "
-            "the controller's disk. Give an absolute path on the cluster, or a URI such as s3://bucket/runs"
+            f"storage: {spec.storage!r} is a relative path, so the backup would end up in the controller's copy of "
+            "your code folder. Give an absolute path on the cluster, or a URI such as s3://bucket/runs"
         )
     uri = spec.tracking.uri or ""
     if spec.tracking.enabled and resolve_tracking_uri(uri) != uri:
         raise Refused(
-            f"tracking.uri: {uri!r} is a relative path, so the records would be written among the uploaded code, and "
-            "deleted with it. Remove tracking.uri to use the controller's MLflow, or give a server's URL"
+            f"tracking.uri: {uri!r} is a relative path, so the MLflow data would end up in the controller's copy of "
+            "your code folder, and be deleted with it. Remove tracking.uri to use the controller's MLflow, or give a "
+            "server's URL"
         )
 
 
@@ -94,8 +95,8 @@ def resolve_references(value: Any, queue: Queue, user: str, run: str, key: str =
     verb = "search" if found["kind"] == "search:" else RUN_KEYS.get(key, "")
     if not (previous := _find_previous(queue, user, run, verb)):
         raise Refused(
-            f"{key}: {value} refers to an earlier run of {user}, but there is none; give a run's name instead of "
-            f"`{LAST}`"
+            f"{key}: {value} cannot be used, because {user} has no earlier run that `{LAST}` could refer to; give a "
+            "run's name instead"
         )
     return f"{found['kind'] or ''}{previous}{found['top'] or ''}"
 

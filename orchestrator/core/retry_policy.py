@@ -38,7 +38,7 @@ RETRY_RULES: Mapping[Cause, RetryRule] = {
 
 # Replaces the NON_FINITE message before the first step, when the learning rate cannot be the cause.
 NON_FINITE_AT_START = (
-    "every connected worker returned NaN or Inf before the first step: check the data and the loss. {}"
+    "every connected worker returned NaN or Inf before the first optimizer step: check the data and the loss. {}"
 )
 FINGERPRINT = "likeness."  # prefix of data fingerprints, which must be equal on all workers
 FINGERPRINT_TOLERANCE = 1e-5  # relative tolerance of a fingerprint between machines

@@ -247,7 +247,7 @@ def _recover_end(folder: Path, reader: JournalReader) -> tuple[int, int, TornTai
         if (end := _get_end_position(_read(reader, number))) != newest.header.position:
             reason = f"it starts at record {newest.header.position}, expected {end}"
             raise JournalDamaged(
-                str(newest.file), 0, f"this journal file does not continue the previous journal file: {reason}"
+                str(newest.file), 0, f"this journal file does not start where the previous one ends: {reason}"
             )
     torn = TornTail(str(newest.file), newest.end, newest.size - newest.end) if newest.end < newest.size else None
     if newest.file == get_segment_path(folder, numbers[-1]):
@@ -255,9 +255,7 @@ def _recover_end(folder: Path, reader: JournalReader) -> tuple[int, int, TornTai
             file.truncate(newest.end)
             os.fsync(file.fileno())  # the previous engine may have died before syncing
     elif torn:
-        raise JournalDamaged(
-            torn.file, torn.offset, "this journal file is truncated, although it was written completely"
-        )
+        raise JournalDamaged(torn.file, torn.offset, "this journal file was truncated or damaged after it was written")
     if torn:
         _log.warning("torn_tail_cut", file=torn.file, offset=torn.offset, lost_bytes=torn.lost_bytes)
     return numbers[-1], _get_end_position(newest), torn

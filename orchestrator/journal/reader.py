@@ -84,7 +84,7 @@ class JournalReader:
                 position += 1
             if segment.end < segment.size and number != numbers[-1]:
                 raise JournalDamaged(
-                    str(segment.file), segment.end, "this journal file is truncated, although it was written completely"
+                    str(segment.file), segment.end, "this journal file was truncated or damaged after it was written"
                 )
 
     def started(self) -> Started | None:
@@ -141,7 +141,7 @@ class JournalReader:
             if header.position < before.position or (header.fence, header.position) <= before[2:]:
                 raise _make_foreign_error(
                     file,
-                    "its records are older than those of the previous journal file, so it must have been copied here",
+                    "it is numbered after a file with newer records, so it was probably copied here by mistake",
                 )
         return headers[-1] if headers else None
 

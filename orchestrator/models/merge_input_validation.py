@@ -48,8 +48,8 @@ from ripieno.trainers.weights.flat_parameter_layout import Layout
 SOURCES, BASE, METHOD, PARENTS = (("merge", key) for key in ("sources", "base", "method", "parents"))
 
 REMEDY = (
-    "If this model was built with other arguments of Task.model, write its entry in the spec as {path: …, model: "
-    "{…}}, with those arguments under `model`."
+    "If this model was built by calling Task.model with different arguments, write its entry in the spec as "
+    "{path: …, model: {…}}, with those arguments under `model`."
 )
 
 

@@ -41,7 +41,9 @@ def map_previous_files(spec: Spec) -> Mapping[str, Tensors]:
     state = Path(spec.state)
     model = find_models(spec.previous, state)[0]
     if not model.task:
-        raise SourceMissing(spec.previous, "has no task that could build its model; name a run that has one")
+        raise SourceMissing(
+            spec.previous, "has no task in its spec, so its model cannot be built; name a run that has a task"
+        )
     try:
         files = _find_table_stage(RunFolder(state / model.run))
         if read_stored(files.spec).predict is None:

@@ -27,8 +27,8 @@ def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -
         if not has_hook(task, name):
             if overrides(task, name) and task_keys[:-1] == prefix:  # once, at the stage that names the task
                 logging.getLogger("ripieno").warning(
-                    "warning: Ripieno does not call %s, because its arguments are not (self, %s). To have the method "
-                    "called as a hook, use these argument names. Otherwise, rename the method.",
+                    "warning: Ripieno does not call %s as a training hook, because its arguments are not (self, %s). "
+                    "If it is meant as a hook, use these argument names. Otherwise, rename the method.",
                     method,
                     ", ".join(arguments),
                 )
@@ -47,9 +47,9 @@ def _warn_of_stragglers(stage: Spec, method: str) -> None:
     if train.quorum.results == train.max_results or (path := choose_exchange(stage).path) == "central":
         return
     logging.getLogger("ripieno").warning(
-        "warning: %severy worker runs %s, so train.quorum: %s cannot skip slow workers. Each step waits until they "
-        "finish their current micro-batch. Set train.exchange: central to avoid the wait, or a small "
-        "train.micro_batch_size to shorten the wait.",
+        "warning: %severy worker runs %s at each step, so train.quorum: %s cannot skip slow workers. Each step waits "
+        "until they finish their current micro-batch. To avoid the wait, set train.exchange: central, which steps the "
+        "optimizer in one process. To shorten the wait, set a small train.micro_batch_size.",
         "once a worker is on another host, " if path == "auto" else "in the collective exchange ",
         method,
         train.quorum.name,
@@ -75,7 +75,7 @@ def check_sparse_sources(spec: Spec, stage: Spec, context: Context) -> Iterator[
     tensors = (source.tensor(name) for source in sources for name in names if name in source.headers)
     if all(tensor.count_nonzero() > max(DENSE, sparse.density) * tensor.numel() for tensor in tensors):
         why = (
-            "has no effect: a merge only keeps the sparsity of its sources, and those in merge.sources are dense. "
-            "Remove sparse. To prune the result, add a compress stage."
+            "has no effect: a merge can keep models sparse but does not prune them, and the models in merge.sources "
+            "are dense. Remove sparse from the spec. To prune the result, add a compress stage."
         )
         yield reject(("sparse",), why, ("merge", "sources"))

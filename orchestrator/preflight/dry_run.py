@@ -93,7 +93,7 @@ def _check_handover(spec: Spec, number: int, place: _Stage, contexts: Mapping[st
                 problem = f"those weights have {error.given}, but the model has {error.expected}"
             why = (
                 f"is {stage.task}, whose model cannot load the weights of the previous stage's {before.task}: "
-                f"{problem}. Use the same architecture, or select the tensors to load in Task.start."
+                f"{problem}. Use the same architecture, or override Task.start to select which tensors are loaded."
             )
             yield reject(place.task, why, place.locate("model"))
 

@@ -63,7 +63,7 @@ class AdaSync:
         target = self.k0 * sqrt(first / smoothed)
         k = n if target >= n else max(ceil(target - 1e-9), 1)
         why = (
-            f"waiting for {k} of {n} workers, a number that grows as the loss falls: k0·√(first loss/current loss) = "
-            f"{self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}, where k0 is the initial number"
+            f"waiting for {k} of {n} workers, a number that grows as the loss falls: initial number·√(first "
+            f"loss/current loss) = {self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
         )
         return Decision(k, why, memory=memory)

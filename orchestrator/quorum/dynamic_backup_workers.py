@@ -118,9 +118,9 @@ class Dynamic:
     aim: Annotated[
         Literal["epochs", "loss"],
         Meta(
-            description="goal when choosing how many gradients to wait for. `epochs` finishes the epochs at least as "
-            "fast as waiting for all workers. `loss` lowers the loss fastest, even if the epochs take several times "
-            "longer"
+            description="what to optimize when choosing how many gradients to wait for. With `epochs`, an epoch takes "
+            "no longer than if every step waited for all workers. With `loss`, the loss falls fastest, even if an "
+            "epoch takes several times longer"
         ),
     ] = "epochs"
 
@@ -197,13 +197,13 @@ def _explain_choice(choice: Choice, progress: Progress, times: RoundTimes) -> st
     )
     if choice.no_progress:
         return (
-            f"waiting for {k} of {n} workers: the loss is not expected to fall however many are waited for, and {k} "
-            f"gives the most gradients per second; {seconds}; {noise}"
+            f"waiting for {k} of {n} workers: this gives the most gradients per second, and the loss is not expected "
+            f"to fall with any number of workers; {seconds}; {noise}"
         )
     if k > maximize_progress_rate(progress, times).k:
         return (
-            f"waiting for {k} of {n} workers: waiting for fewer would lower the loss faster, but would process too "
-            f"few samples per second to shorten an epoch; {seconds}; {noise}"
+            f"waiting for {k} of {n} workers: waiting for fewer would lower the loss faster, but would make an epoch "
+            f"take too long; {seconds}; {noise}"
         )
     if k == choice.limit < n:
         return (
@@ -242,8 +242,8 @@ class _Memory:
         deadline_s = now_s + max(now_s - evidence.opened_s, 0.0)
         minimum = min(max(-(-n // 2), 2), n)
         why = (
-            f"waiting for all {n} workers: no statistics yet. If some workers take over twice as long as the fastest, "
-            f"the step goes ahead with at least {minimum} gradients"
+            f"waiting for all {n} workers: no statistics yet. Once {minimum} gradients have arrived, the step skips "
+            "workers that take over twice as long as the fastest"
         )
         return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=minimum)
 

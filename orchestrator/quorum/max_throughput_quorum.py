@@ -38,7 +38,7 @@ class Rate:
         k = times.maximize_throughput()
         why = (
             f"waiting for {k} of {n} workers takes {times.at(k):.3g} s and gives the highest throughput: "
-            f"{k / times.at(k):.3g} gradients or updates per second, vs {n / times.at(n):.3g} when waiting for all"
+            f"{k / times.at(k):.3g} worker results per second, vs {n / times.at(n):.3g} when waiting for all"
         )
         decision, contention = Contention.from_json(past.get("contention")).check(Decision(k, why), evidence, times)
         memory = {"round": evidence.round, "k": decision.wait_for, "before": before, "by_rank": table.memory()}

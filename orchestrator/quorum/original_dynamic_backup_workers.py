@@ -81,13 +81,12 @@ class Dbw:
         if best is None:
             return now.decided(
                 n,
-                f"waiting for all {n} workers: no number of gradients per step is predicted to lower the loss; "
-                f"{numbers}",
+                f"waiting for all {n} workers: the loss is not expected to fall with any number of workers; {numbers}",
             )
         at_least = min(now.last.step.k + 1, n) if now.loss_rose else 1
         k = max(best, at_least)
         reason = (
-            f"the loss rose, so this step needs more gradients than the previous step's {now.last.step.k}"
+            f"the loss rose after a step with {now.last.step.k} gradients, so this step needs more"
             if k > best
             else "this lowers the loss fastest"
         )

@@ -29,7 +29,7 @@ class Bell:
             gt=0,
             le=1,
             description="fraction of the workers that must finish all their local steps. The other workers then stop "
-            "and send the steps they have completed",
+            "early and send their updates so far",
         ),
     ] = 0.5
 
@@ -40,5 +40,5 @@ class Bell:
     def decide(self, evidence: Evidence) -> Decision:
         n = evidence.present
         k = max(1, ceil(self.part * n * (1 - CLOSE)))
-        others = f"; the other {n - k} then send the steps they have completed" if k < n else ""
+        others = f"; the other {n - k} then stop early and send their updates so far" if k < n else ""
         return Decision(k, f"waiting for {k} of {n} workers to finish their local steps{others}", rings=True)

@@ -77,8 +77,8 @@ class Contention:
         if decision.wait_for < now.min_k:
             k = times.maximize_throughput(now.min_k)
             why = (
-                f"waiting for {k} of {n} workers: waiting for only {decision.wait_for} gave a lower measured "
-                "throughput than waiting for all"
+                f"waiting for {k} of {n} workers: with only {decision.wait_for}, the measured throughput was lower "
+                "than with all workers"
             )
             limit_s = PATIENCE * now.rejected_s * k
             deadline_s = max(evidence.opened_s + limit_s, evidence.now_s)

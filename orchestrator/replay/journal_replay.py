@@ -204,8 +204,8 @@ class ReplayCheck:
             self.on_record(record)
             if isinstance(record, Snapshot) and not 0 <= self.core.state.batches_handled - record.batches <= record.lag:
                 self.differing.append(
-                    f"snapshot {record.file} was taken at journal entry {record.batches}, but the replay found it at "
-                    f"entry {self.core.state.batches_handled}. {MISMATCH_FIX}"
+                    f"the replay differs from the recorded run: it reached snapshot {record.file} at journal entry "
+                    f"{self.core.state.batches_handled} instead of {record.batches}. {MISMATCH_FIX}"
                 )
             elif isinstance(record, Ended | Resumed):
                 self.ended = record if isinstance(record, Ended) else None

@@ -57,7 +57,7 @@ def write_timing(summary: Summary, folder: Path) -> None:
         share = f"{'at least ' if saved.unfinished else ''}{1 - saved.actual_s / saved.same_data_s:.0%}"
         quorum = replace(
             quorum,
-            title=f"workers awaited per round; the run took {share} less time than if it had waited for all workers",
+            title=f"workers waited for per round; the run took {share} less time than if it had waited for all workers",
         )
     draw_charts([quorum, durations, *_chart_stragglers(workers)], folder / "timing.png")
 
@@ -65,7 +65,7 @@ def write_timing(summary: Summary, folder: Path) -> None:
 def chart_rounds(rounds: RoundMeans) -> Iterator[Chart]:
     """Yield the charts of quorum size and of round time. There must be at least one round."""
     time_s, duration_s, waited_for, present = rounds.columns
-    caption = f"rounds waited for {sum(waited_for) / max(sum(present), 1):.0%} of the connected workers on average"
+    caption = f"on average, a round waited for {sum(waited_for) / max(sum(present), 1):.0%} of the connected workers"
     data = [
         build_band(time_s, [0.0] * len(time_s), present, "connected", "pale"),
         Series(time_s, waited_for, "waited for"),

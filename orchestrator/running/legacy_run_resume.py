@@ -90,12 +90,13 @@ def _plan_run(run: RecordedRun) -> Spec:
     if problem:
         raise UnsupportedRelease(
             run.files.run,
-            f"no snapshot's weights can be read ({problem}). Start the run again from the spec.json in its folder",
+            f"the weights cannot be read from any of the run's snapshots ({problem}). Start the run again from the "
+            "spec.json in its folder",
         )
     _log.warning(
         "restarted_as_new_run",
         run=run.files.run,
-        because="the run has no snapshot that holds the weights of a single model, so it starts from the beginning",
+        because="the run has no snapshot with model weights to continue from, so it starts from the beginning",
     )
     return spec
 

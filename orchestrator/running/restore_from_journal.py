@@ -33,7 +33,7 @@ CODE_CHANGED_NOTE = (
 )
 DEVICE_CHANGED_NOTE = (
     "rounding and random numbers differ between devices, so the weights will differ from those of an uninterrupted "
-    "run, and `ripieno replay` will check only which work was assigned, not the weights"
+    "run, and `ripieno replay` will not be able to verify the weights"
 )
 DATA_CHANGED_NOTE = "the run continues with the changed data, so `ripieno replay` may not reproduce the run's weights"
 
@@ -92,8 +92,8 @@ def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Coll
         recomputation.run(executor.values, executor.execute, keep, 2 * executor.spec.section.max_worker_count)
     except WorkFailed as error:
         reason = (
-            f"the run cannot continue, because the weights or other tensors that were lost with {lost_with} "
-            f"cannot be recomputed: {error}"
+            f"the run cannot continue: weights or other tensors were lost with {lost_with}, and recomputing them "
+            f"failed: {error}"
         )
         raise RunFailed(reason, traceback=error.failure.traceback) from error
 

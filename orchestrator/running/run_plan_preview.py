@@ -45,7 +45,9 @@ def plan_run(spec: Spec, address: str | None, cluster: Prestart | None = None) -
     if spec.of_files:
         return _plan_file_merge(spec)
     if spec.command and address is None and not shutil.which(program := spec.command.args[0], path=build_search_path()):
-        raise NoPlace(f"command.args: {program!r} is no executable program on this machine. Check its name and PATH.")
+        raise NoPlace(
+            f"command.args: {program!r} is not an executable program on this machine. Check its name and PATH."
+        )
     available, needs = require_capacity(spec, Prestart(address)), list_initial_resources(spec)
     if address is None:  # a local Ray declares as many CPUs as the run needs, so report the real count
         available = {**available, "CPU": float(len(os.sched_getaffinity(0)))}

@@ -43,8 +43,8 @@ class Goodput:
     by: Annotated[
         Rank,
         Meta(
-            description="which jobs get priority. `left` favors jobs with the least remaining work, and "
-            "`served` favors jobs that have used the least GPU time"
+            description="which jobs get priority: `left` for those with the least work left, or `served` for those "
+            "that have used the least GPU time so far"
         ),
     ] = "left"
     patience_h: Annotated[

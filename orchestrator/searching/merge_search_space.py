@@ -70,9 +70,8 @@ def _declare(name: str, option: Any, searched: dict[str, object], faults: list[S
         searched |= {f"{name}.{place}": rest for place in range(places)}
     else:
         why = (
-            f"is {places}, which is not a valid number of {PLACES[split_key]}. "
-            f"For fixed values, give a list, such as {split_key}: [0.2, 0.8]. To search a range, "
-            f"set {split_key} to the number of {PLACES[split_key]}, from 2 to {MAX_POSITIONS}."
+            f"is {places}, but must be a list of fixed values, such as {split_key}: [0.2, 0.8], or the number of "
+            f"{PLACES[split_key]}, from 2 to {MAX_POSITIONS}."
         )
         faults.append(SpaceProblem((name, split_key), why))
 

@@ -48,7 +48,8 @@ class ModelCosts:
         if not within:
             limits = " and ".join(f"{limit:,g} {name}" for name, limit in self.targets.items())
             raise RunFailed(
-                f"no scored configuration has at most {limits}. In search.method.autohas.cost, raise that limit, or "
-                "raise `weight` (the penalty for exceeding the limit). You can also add smaller models to search.space"
+                f"none of the evaluated configurations is within the limit of {limits}. In "
+                "search.method.autohas.cost, raise that limit, or raise `weight` (the penalty for exceeding the "
+                "limit). You can also add smaller models to search.space"
             )
         return nlargest(top, within, key=policy.log_probability)

@@ -127,11 +127,15 @@ def _parse_domain(value: object, keys: Keys, faults: list[SpaceProblem]) -> Doma
         return None
     kinds = [kind for kind in KINDS if kind in value and not (kind == "log" and isinstance(value[kind], bool))]
     if len(kinds) != 1:
-        faults.append(SpaceProblem(keys, f"needs exactly one range and has {len(kinds)}. Allowed: {FORMS}."))
+        faults.append(SpaceProblem(keys, f"must have exactly one range type, but has {len(kinds)}. Allowed: {FORMS}."))
         return None
     (kind,) = kinds
     if len(value) > 1 and kind != "int":
-        faults.append(SpaceProblem((*keys, "log"), "applies only to int. For a float, use {log: [low, high]}."))
+        faults.append(
+            SpaceProblem(
+                (*keys, "log"), "can be added only to an int range. For floats on a log scale, use {log: [low, high]}."
+            )
+        )
         return None
     keys = (*keys, kind)
     if kind == "choice":
@@ -168,7 +172,9 @@ def _parse_choice(declared: object, keys: Keys, faults: list[SpaceProblem]) -> C
     if not isinstance(declared, list | tuple | Mapping):
         faults.append(
             SpaceProblem(
-                keys, f"is {_format_value(declared)}. Use choice: [a, b, …], or a mapping from options to parameters."
+                keys,
+                f"is {_format_value(declared)}, but must be a list or a mapping. Use choice: [a, b, …], or "
+                f"choice: {{a: {{…}}, b: {{…}}}} to give each option its own parameters.",
             )
         )
         return None
@@ -187,8 +193,8 @@ def _parse_choice(declared: object, keys: Keys, faults: list[SpaceProblem]) -> C
         seen.add(text)
         if not isinstance(children, Mapping):
             why = (
-                f"is {_format_value(children)}. Each option of a choice must be {{}} or a mapping from parameter names "
-                f"to one of {FORMS}."
+                f"is {_format_value(children)}, but must be a mapping of the parameters to search when this option is "
+                f"chosen, such as {{optimizer.momentum: {{float: [0.5, 0.95]}}}}. Write {{}} if there are none."
             )
             faults.append(SpaceProblem((*keys, place), why))
         else:
@@ -221,7 +227,7 @@ def _find_name_conflicts(space: Space) -> Iterator[SpaceProblem]:
         if name == other:
             yield SpaceProblem(
                 other_keys,
-                f"is declared twice: another parameter named {name} can apply to the same trial. Remove one of them.",
+                f"is declared twice, so a trial could get two values for {name}. Remove one of the declarations.",
             )
         else:
             yield SpaceProblem(

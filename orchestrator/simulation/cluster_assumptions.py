@@ -77,7 +77,10 @@ class Assumptions:
             parse_latency(self.latency, 1.0)
         parse_slow(self.slow)
         if self.trace is not None and (self.step_seconds is not None or self.slow):
-            raise CannotSimulate("--trace provides the timings. Use --step-seconds and --slow only with --latency.")
+            raise CannotSimulate(
+                "--step-seconds and --slow cannot be used with --trace, which takes its timings from a run. Use them "
+                "only with --latency."
+            )
         if self.trace is not None and self.link_gbps is not None:
             raise CannotSimulate("--trace already includes network time. Use --link-gbps only with --latency.")
         network = {"--link-latency": self.link_latency_seconds, "--hosts": self.hosts, "--parameters": self.parameters}

@@ -56,7 +56,7 @@ def build_scenario(spec: Spec, assumptions: Assumptions) -> Scenario:
     if assumptions.compute:
         learner, learning = (
             _make_task_learner(spec, local),
-            "measured by computing the task's real gradients; only the time that they take is simulated",
+            "measured by computing the task's real gradients; only the timing is simulated",
         )
     else:
         curve = fit_curve(steps or probed.watch.steps)

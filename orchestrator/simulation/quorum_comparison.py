@@ -96,7 +96,7 @@ def _require_supported(spec: Spec, assumptions: Assumptions, workers: int) -> No
         )
     if (spec.train.min_workers or 1) > workers:
         raise CannotSimulate(
-            f"train.min_workers is {spec.train.min_workers}, so no round would start with {workers} workers. "
+            f"train.min_workers is {spec.train.min_workers}, so training would never start with {workers} workers. "
             "Lower train.min_workers or raise --workers."
         )
 

@@ -93,8 +93,8 @@ def _require_comparable(found: RecordedRun, spec: Spec) -> None:
         raise CannotSimulate(f"--trace: run {found.run} is a {found.spec.verb} run. Use a train run.")
     if other.late == "interrupt":
         raise CannotSimulate(
-            f"--trace: run {found.run} interrupted its late gradients, so its slowest timings are unknown. Use a run "
-            "with `train.late: drop`, or use --latency."
+            f"--trace: run {found.run} has `train.late: interrupt`, so its slowest gradients never finished and their "
+            "timings are unknown. Use a run with `train.late: drop`, or use --latency."
         )
     for setting, recorded_value, current_value in (
         ("task", found.spec.task, spec.task),

@@ -29,8 +29,8 @@ class Asha(Brackets):
             Meta(
                 gt=0,
                 le=1e6,
-                description="epochs that trials train before they are first compared. Default: search.epochs / eta², "
-                "where `eta` is the reduction factor. That default gives three training lengths (rungs)",
+                description="number of epochs before trials are first compared. Default: search.epochs / eta², where "
+                "`eta` is the reduction factor. That default gives three training lengths (rungs)",
             ),
         ] = None,
         propose: Propose = "evenly",

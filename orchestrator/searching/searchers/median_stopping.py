@@ -58,8 +58,8 @@ class Median:
             Meta(
                 ge=2,
                 le=100_000,
-                description="number of trials that must have reached an epoch before a trial can be stopped there for "
-                "being worse than their median",
+                description="minimum number of trials from which the median at an epoch is computed. Until that many "
+                "have reached the epoch, no trial is stopped there",
             ),
         ] = 5,
         propose: Propose = "evenly",

@@ -46,8 +46,8 @@ class SuccessiveHalving:
             Meta(
                 gt=0,
                 le=1e6,
-                description="epochs that trials train before they are first compared. Default: chosen so that only the "
-                "last remaining trial trains for all of search.epochs",
+                description="number of epochs before trials are first compared. Default: chosen so that one trial "
+                "remains when search.epochs is reached",
             ),
         ] = None,
     ) -> None:

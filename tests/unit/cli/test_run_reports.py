@@ -274,7 +274,7 @@ goodput           93% of worker results were used (61% of worker time)
 failed            1 lost worker, 2 non-finite; 1 retried
 duplicates        3 results ignored
 workers lost      1; 1 returned or replaced
-worker recovery   4.20 s, until a replacement worker took part in a round
+worker recovery   4.20 s, from the loss of a worker until its replacement took part in a round
 engine recovery   12.0 s median, 31.0 s max, from the crash of the run's main process to the next round
 memory            412 MB peak in the run's main process
 """

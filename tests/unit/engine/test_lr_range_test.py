@@ -78,7 +78,7 @@ def test_no_range_is_reported_if_nothing_trains(tmp_path: Path) -> None:
             Spec.model_validate({"task": "a:B", "merge": {"workers": 1, "sources": ["run:x"]}}), execute, NeverStop()
         )
     broken = digits_spec(tmp_path).model_copy(update={"task": "tests.support.invalid_tasks:NotANumber"})
-    with pytest.raises(RunFailed, match="before the first step"):
+    with pytest.raises(RunFailed, match="before the first optimizer step"):
         range_test(broken, execute, NeverStop())
 
 

@@ -83,5 +83,5 @@ def test_nan_from_all_workers_fails_the_run_with_the_cause() -> None:
 
 
 def test_nan_before_the_first_step_is_not_blamed_on_the_learning_rate() -> None:
-    with pytest.raises(RunFailed, match=r"NaN or Inf .*first step"):
+    with pytest.raises(RunFailed, match=r"NaN or Inf .*first optimizer step"):
         train(lambda work: work.kind == "gradient", Cause.NON_FINITE)
