@@ -36,7 +36,7 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
     yield from validate_workers(spec)
     n, workers = spec.section.max_worker_count, locate_max_workers(spec)
     if spec.inject.slow is not None and (slow := spec.inject.slow.worker) >= n:
-        why = f"is {slow} but {format_keys(workers)} is {n}, and workers are numbered from 0. Use at most {n - 1}."
+        why = f"is {slow} but {format_keys(workers)} is {n}, and workers are numbered from 0. Use a value <= {n - 1}."
         yield reject(("inject", "slow", "worker"), why, workers)
     yield from validate_resources(spec)
     if spec.command is None:  # its own rules reject these options

@@ -173,8 +173,8 @@ def _parse_choice(declared: object, keys: Keys, faults: list[SpaceProblem]) -> C
         faults.append(
             SpaceProblem(
                 keys,
-                f"is {_format_value(declared)}, but must be a list or a mapping. Use choice: [a, b, …], or "
-                f"choice: {{a: {{…}}, b: {{…}}}} to give each option its own parameters.",
+                f"is {_format_value(declared)}. Use choice: [a, b, …], or choice: {{a: {{…}}, b: {{…}}}} to give each "
+                "option its own parameters.",
             )
         )
         return None
