@@ -1,9 +1,28 @@
-"""Sanitizing of untrusted text for storage, logs and terminals."""
+"""Cleaning of text for storage, logs and terminals: removal of control characters and of secrets."""
 
+from __future__ import annotations
+
+import json
+import os
 import re
+from functools import lru_cache
+from urllib.parse import quote, quote_plus, unquote
 
-from ripieno.cluster.secret_redaction import hide_secrets
+SECRETS_ENV = "RIPIENO_SECRETS"
+"""Environment variable with the comma-separated names of the variables that hold secrets."""
 
+HIDDEN = "***"
+MIN_SECRET_LINE_CHARS = 6
+"""Shorter lines of a multi-line secret, such as a brace, are not hidden on their own."""
+
+_USER_INFO = re.compile(r"(?<=://)(?:[^/?\s]*@|[^/?\s:@\[]+:(?!\d+[/?])[^\s@]{1,200}@)")
+_PARAMETER = re.compile(r"(?<=[?&;])([\w.%-]{1,64})=")
+_VALUE = re.compile(r'[^&\s"]+')
+_SECRET_NAME = re.compile(
+    r"(pass|passw(or)?d|passphrase|pwd|secret|token|sig|signature|key|key_?id|credentials?|auth|authorization|sas"
+    r"|odbc_connect|connection_?string|dsn)\d?$",
+    re.IGNORECASE,
+)
 MAX_MESSAGE_CHARS = 1 << 14
 """Maximum length of an error message or traceback, so that the result carrying it can be delivered."""
 
@@ -11,6 +30,38 @@ MAX_REASON_CHARS = 1 << 10
 """Maximum length of a reason that comes from an untrusted peer or quotes its input."""
 
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def redact(text: str) -> str:
+    """Hide the run's secrets, and the user names, passwords, keys and signatures in URIs."""
+    return _hide_parameters(_USER_INFO.sub("", hide_secrets(text)))
+
+
+def hide_secrets(text: str) -> str:
+    """Hide the values of the variables that `SECRETS_ENV` names, also where they are escaped or quoted."""
+    names = os.environ.get(SECRETS_ENV, "").split(",")
+    secrets = tuple(value for name in names if name and (value := os.environ.get(name, "").strip()))
+    return _compile_secrets(secrets).sub(HIDDEN, text) if secrets else text
+
+
+@lru_cache(maxsize=4)
+def _compile_secrets(secrets: tuple[str, ...]) -> re.Pattern[str]:
+    forms = set(secrets)
+    for secret in secrets:
+        raw = os.fsencode(secret)
+        forms |= {repr(secret)[1:-1], json.dumps(secret)[1:-1], quote(raw, safe=""), quote_plus(raw)}
+        forms |= {line.strip() for line in secret.splitlines() if len(line.strip()) >= MIN_SECRET_LINE_CHARS}
+    return re.compile("|".join(map(re.escape, sorted(forms, key=len, reverse=True))))
+
+
+def _hide_parameters(text: str) -> str:
+    pieces, start = [], 0
+    for found in _PARAMETER.finditer(text):
+        is_secret = found.start() >= start and _SECRET_NAME.search(unquote(found[1]))
+        if is_secret and (value := _VALUE.match(text, found.end())):
+            pieces += [text[start : found.end()], HIDDEN]
+            start = value.end()
+    return "".join([*pieces, text[start:]])
 
 
 def sanitize_text(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:

@@ -22,7 +22,7 @@ from benchmarks import baseline_environments
 from benchmarks.harness import Target
 from benchmarks.method_accuracy.fedlaw import CLIENTS, FOLDER
 from ripieno.orchestrator.journal.code_version import COMPUTE_SOURCES, hash_sources
-from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Split, Task, decode, encode, make_deterministic
 from ripieno.trainers.data import fashion_mnist

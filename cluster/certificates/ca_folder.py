@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.cluster.certificates.errors import CertificateInvalid
 from ripieno.cluster.certificates.key_and_certificate_generation import (
     LEAF_DAYS,
     KeyPair,
@@ -28,6 +27,7 @@ from ripieno.cluster.certificates.tls_identity import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
     KEY_FILE,
+    CertificateInvalid,
     format_hosts,
     get_certificate_hosts,
     read_certificate,

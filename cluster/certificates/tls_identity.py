@@ -11,11 +11,21 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from ripieno.cluster.certificates.errors import CertificateInvalid
 from ripieno.cluster.certificates.key_and_certificate_generation import KeyPair, make_general_name
 from ripieno.cluster.certificates.name_validation import SITE, parse_site_uris
 
 AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"
+
+
+class CertificateInvalid(Exception):
+    """A certificate or key file is missing, malformed, or does not match another file."""
+
+    def __init__(self, file: str, problem: str) -> None:
+        super().__init__(file, problem)
+        self.file, self.problem = file, problem
+
+    def __str__(self) -> str:
+        return f"{self.file}: {self.problem}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,7 @@ import codecs
 import re
 from time import monotonic
 
-from ripieno.cluster.secret_redaction import redact
-from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.cluster.text_sanitizing import redact, sanitize_text
 
 MAX_LINE_CHARS = 1 << 16
 """Longer lines are split."""

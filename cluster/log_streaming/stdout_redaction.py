@@ -9,7 +9,7 @@ import sys
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env, reopen_standard_streams
 from ripieno.cluster.log_streaming.line_splitting import LineSplitter
-from ripieno.cluster.secret_redaction import SECRETS_ENV
+from ripieno.cluster.text_sanitizing import SECRETS_ENV
 
 
 def redact_own_output() -> None:

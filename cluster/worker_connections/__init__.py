@@ -4,9 +4,13 @@ Messages are framed over a Unix socket if worker and engine share memory, and us
 (`server`, `sites`) is not imported here, so that workers start faster.
 """
 
-from ripieno.cluster.worker_connections.address_parsing import Address, AddressInvalid
+from ripieno.cluster.worker_connections.addresses_and_credentials import (
+    Address,
+    AddressInvalid,
+    Refused,
+    SessionCredentials,
+)
 from ripieno.cluster.worker_connections.connected_worker_state import Peer
-from ripieno.cluster.worker_connections.credentials import Refused, SessionCredentials
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.cluster.worker_connections.worker_side_client import EngineGone, WorkerSession
 

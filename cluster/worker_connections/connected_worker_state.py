@@ -24,7 +24,7 @@ from ripieno.cluster.worker_connections.chunked_tensor_transfer import (
 from ripieno.cluster.worker_connections.frozen_weight_deduplication import Segments, has_segments
 from ripieno.cluster.worker_connections.handshake_validation import MAX_SHOWN_CHARS
 from ripieno.cluster.worker_connections.in_flight_request_tracking import Key, get_attempt_key
-from ripieno.cluster.worker_connections.upload_quota import UploadQuota
+from ripieno.cluster.worker_connections.quotas_and_rate_limits import UploadQuota
 from ripieno.protos import ripieno_pb2 as pb
 
 OPTIMISM = 0.95

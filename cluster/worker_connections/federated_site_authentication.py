@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ripieno.cluster.certificates import Identity
-from ripieno.cluster.worker_connections.address_parsing import Address
-from ripieno.cluster.worker_connections.credentials import SessionCredentials
+from ripieno.cluster.worker_connections.addresses_and_credentials import Address, SessionCredentials
 from ripieno.protos import ripieno_pb2 as pb
 
 GRACE_S = 30.0

@@ -17,8 +17,8 @@ import structlog
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
+from ripieno.cluster.worker_connections.addresses_and_credentials import SessionCredentials
 from ripieno.cluster.worker_connections.connected_worker_state import Access, Peer, Store, Stream
-from ripieno.cluster.worker_connections.credentials import SessionCredentials
 from ripieno.cluster.worker_connections.federated_site_authentication import HEARTBEAT_S, Sites
 from ripieno.cluster.worker_connections.frozen_weight_deduplication import MAX_SEGMENTS
 from ripieno.cluster.worker_connections.grpc_settings import (
@@ -32,7 +32,7 @@ from ripieno.cluster.worker_connections.grpc_settings import (
     make_host_token,
 )
 from ripieno.cluster.worker_connections.handshake_validation import MAX_SHOWN_CHARS, check_hello
-from ripieno.cluster.worker_connections.rate_limit import StreamRateLimit
+from ripieno.cluster.worker_connections.quotas_and_rate_limits import StreamRateLimit
 from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 from ripieno.cluster.worker_connections.tls_proxy import TlsProxy
 from ripieno.cluster.worker_connections.unix_socket_transport import ServerFrames, StreamRejected

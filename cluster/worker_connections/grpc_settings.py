@@ -6,7 +6,7 @@ from pathlib import Path
 
 import grpc
 
-from ripieno.cluster.worker_connections.credentials import SessionCredentials
+from ripieno.cluster.worker_connections.addresses_and_credentials import SessionCredentials
 
 PROTOCOL = 2
 """Protocol version; both ends must match."""

@@ -22,7 +22,7 @@ from urllib.parse import unquote
 import structlog
 
 from ripieno.cluster.certificates import CertificateInvalid, Identity, load_server, parse_site_uris
-from ripieno.cluster.worker_connections.address_parsing import Address
+from ripieno.cluster.worker_connections.addresses_and_credentials import Address
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
 
 MAX_HANDSHAKES = 64

@@ -14,8 +14,8 @@ import grpc
 
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
+from ripieno.cluster.worker_connections.addresses_and_credentials import Refused, SessionCredentials
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import SMALL_BYTES, ChunkSize, split
-from ripieno.cluster.worker_connections.credentials import Refused, SessionCredentials
 from ripieno.cluster.worker_connections.grpc_settings import (
     FRAMES_FILE,
     PROTOCOL,

@@ -8,7 +8,7 @@ import sys
 
 from ripieno.orchestrator.cli.app import app
 from ripieno.orchestrator.cli.interrupt_handling import end_command
-from ripieno.orchestrator.cli.stdio_error_handling import wrap_standard_streams
+from ripieno.orchestrator.cli.os_error_handling import wrap_standard_streams
 from ripieno.orchestrator.environment.secrets import load_secrets_file
 from ripieno.orchestrator.workers.python_hash_seed import init_command
 

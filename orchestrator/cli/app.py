@@ -19,7 +19,6 @@ from rich.text import Text
 from typer.core import TyperGroup
 
 from ripieno.orchestrator.cli import admin_commands, queue_commands, run_inspection_commands
-from ripieno.orchestrator.cli.certificate_commands import certs
 from ripieno.orchestrator.cli.controller_commands import service
 from ripieno.orchestrator.cli.external_program_arguments import (
     Cpus,
@@ -31,7 +30,7 @@ from ripieno.orchestrator.cli.external_program_arguments import (
     make_command_overrides,
     make_tracking_overrides,
 )
-from ripieno.orchestrator.cli.federated_site_commands import site
+from ripieno.orchestrator.cli.federated_site_commands import certs, site
 from ripieno.orchestrator.cli.help_examples import add_examples
 from ripieno.orchestrator.cli.json_output import print_text_or_json
 from ripieno.orchestrator.cli.logs_command import logs
@@ -93,7 +92,7 @@ class Commands(TyperGroup):
                 console.print("nothing was started", style="dim")
             raise typer.Exit(error.exit_code) from None
         except OSError as error:
-            from ripieno.orchestrator.cli.os_error_messages import describe_os_error
+            from ripieno.orchestrator.cli.os_error_handling import describe_os_error
 
             console.print(Text(describe_os_error(error)), soft_wrap=True)
             # the last note is the chain's; earlier ones belong to its stages
@@ -296,7 +295,7 @@ def predict(
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
+    from ripieno.orchestrator.user_code.working_directory import use_original_directory
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     log_to_stderr("warning")

@@ -116,9 +116,9 @@ def controller(
     """
     if context.invoked_subcommand is not None:
         return
-    from ripieno.orchestrator.controller.account_limits import Limits
     from ripieno.orchestrator.controller.database import take_database_password
     from ripieno.orchestrator.controller.startup import ControllerOptions
+    from ripieno.orchestrator.controller.usage_and_quotas import Limits
 
     require_policy(policy)
     limits = Limits(

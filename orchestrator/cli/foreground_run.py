@@ -13,10 +13,10 @@ from rich.console import Console
 
 from ripieno.orchestrator.cli.interrupt_handling import Interrupts
 from ripieno.orchestrator.cli.log_config import log_to_stderr
+from ripieno.orchestrator.cli.os_error_handling import wrap_stream
 from ripieno.orchestrator.cli.run_rendering import render_outcome
-from ripieno.orchestrator.cli.stdio_error_handling import wrap_stream
 from ripieno.orchestrator.cli.terminal_output import print_blocks
-from ripieno.orchestrator.progress import json_lines_output, open_json_view, open_plain_view, open_terminal_view
+from ripieno.orchestrator.progress import open_json_view, open_plain_view, open_terminal_view, text_and_json_output
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.verbs.registry import get_verb
@@ -56,7 +56,7 @@ def run_in_foreground(spec: Spec, runner: Runner, *, show: OutputMode, live: boo
 def print_outcome(outcome: Outcome, show: OutputMode) -> None:
     """Print the outcome of a run or chain. Quiet mode prints only the name, and any failure reason to stderr."""
     if show == "json":
-        print(json_lines_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)))
+        print(text_and_json_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)))
     elif show == "quiet":
         if outcome.reason:
             print(outcome.reason, file=sys.stderr)
@@ -80,7 +80,7 @@ def _run_with_json_view(spec: Spec, runner: Runner) -> Outcome:
         with _announce_interrupts() as stop, open_json_view(out, get_verb(spec).goal(spec)) as view:
             log_to_stderr("info", view.read_clock)
             outcome = runner([view], stop)
-        print(json_lines_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)), file=out)
+        print(text_and_json_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)), file=out)
     return outcome
 
 

@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 
 from ripieno.orchestrator.cli.run_rendering import render_heading, render_pairs
 from ripieno.orchestrator.cli.terminal_output import print_blocks
-from ripieno.orchestrator.progress import json_lines_output
+from ripieno.orchestrator.progress import text_and_json_output
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import rank_metric
@@ -60,7 +60,7 @@ def run_with_seeds(spec: Spec, count: int, do: Callable[[Spec], Outcome]) -> See
 def print_seed_summary(result: SeedSummary, *, as_json: bool) -> None:
     """Print the mean and standard deviation of every metric."""
     if as_json:
-        print(json_lines_output.encode_event("seeds", asdict(result)))
+        print(text_and_json_output.encode_event("seeds", asdict(result)))
     else:
         print_blocks("", render_seed_summary(result))
 

@@ -19,7 +19,7 @@ from ripieno.orchestrator.cli.run_rendering import (
 )
 from ripieno.orchestrator.client.response_types import Submitted
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
-from ripieno.orchestrator.progress import plain_text_output, terminal_display
+from ripieno.orchestrator.progress import terminal_display, text_and_json_output
 from ripieno.orchestrator.text_formatting import format_count, format_duration, format_headline, format_progress
 
 SNAPSHOT = "saving a snapshot to resume from"
@@ -59,7 +59,7 @@ def format_queued_progress(run: Submitted) -> str:
     if run.status not in (Status.RUNNING, Status.STOPPING):
         return ""
     if not (run.done or run.workers):
-        return plain_text_output.STARTING
+        return text_and_json_output.STARTING
     workers = f", {format_count(run.workers, 'workers')}" if run.workers else ""
     return f"{format_progress(run.done, run.total, run.unit)}{workers}"
 
@@ -125,9 +125,9 @@ def _list_status_rows(run: Submitted, now_s: float) -> Iterator[tuple[str, str]]
     elif run.status is Status.PAUSED:
         yield "paused", since
     elif run.frame is None:
-        yield str(run.status), f"{plain_text_output.STARTING} ({since})"
+        yield str(run.status), f"{text_and_json_output.STARTING} ({since})"
     else:
-        yield str(run.status), run.why or plain_text_output.format_line(run.frame)
+        yield str(run.status), run.why or text_and_json_output.format_line(run.frame)
 
 
 def _format_age(run: Submitted, now_s: float) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from ripieno.orchestrator.core.event_and_action_types import ClosedRound, DecisionRecord
-from ripieno.orchestrator.progress.json_lines_output import decision_to_dict
+from ripieno.orchestrator.progress.text_and_json_output import decision_to_dict
 
 HEADER = f"{'rounds':>13}  {'eligible':>8}  {'present':>7}  {'arrived':>7}  {'quorum':>9}  {'per round':>9}  why"
 

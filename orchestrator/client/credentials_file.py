@@ -11,8 +11,7 @@ from typing import Self
 import msgspec
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.storage.atomic_write import read_file, write_durably
-from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.safe_file_writes import private_files, read_file, write_durably
 from ripieno.trainers.yaml_reader import MAX_BYTES
 
 FOLDER = "controller"

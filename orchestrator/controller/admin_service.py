@@ -10,7 +10,6 @@ from msgspec import structs
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.auth import Caller, Role
-from ripieno.orchestrator.controller.resource_usage_accounting import Consumer, count_held, sum_usage_h
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_deletion import DAY_S, delete_runs
 from ripieno.orchestrator.controller.team_policy_and_maintenance import (
@@ -20,6 +19,7 @@ from ripieno.orchestrator.controller.team_policy_and_maintenance import (
     parse_policy,
     save_setting,
 )
+from ripieno.orchestrator.controller.usage_and_quotas import Consumer, count_held, sum_usage_h
 from ripieno.protos import controller_pb2 as pb
 
 MAX_NAME_CHARS = 200

@@ -13,7 +13,7 @@ from alembic.config import Config
 from sqlalchemy import Connection, Dialect, Engine, String, TypeDecorator, create_engine, event, func, make_url, select
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError
 
-from ripieno.cluster.secret_redaction import redact
+from ripieno.cluster.text_sanitizing import redact
 from ripieno.orchestrator.errors import BadInput, RipienoError
 
 LOCKED_S = 30  # timeout for a locked SQLite file

@@ -1,10 +1,11 @@
-"""Engine processes, one per run. They outlive the controller that started them."""
+"""Engine processes, one per run, started locally or as Ray jobs. They outlive the controller that started them."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+import shlex
 import signal
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -14,8 +15,9 @@ from typing import NamedTuple, Protocol
 
 import psutil
 
-from ripieno.cluster.child_process_entry_points import make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
+from ripieno.cluster.launchers import RayJobs
 from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, FILE
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
@@ -25,10 +27,9 @@ from ripieno.orchestrator.controller.run_submission import make_submission_envir
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.spec.stored_spec_loading import upgrade
-from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
+from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
@@ -62,6 +63,11 @@ _STACK_DUMP = re.compile(
 """A line of a stack dump by faulthandler, Ray, Abseil or c10."""
 
 STOP_REASON = "the controller is restarting"
+MEMORY_BYTES = 1 << 30
+"""Memory reserved per engine, which makes Ray spread them."""
+
+RAY_JOB_PID = 1
+"""Placeholder pid. The job is identified by the run's name and start time."""
 
 
 class Process(NamedTuple):
@@ -300,3 +306,47 @@ def stop_local_engines(queue: Queue) -> int:
             while engine.is_running() and engine.status() != psutil.STATUS_ZOMBIE:
                 time.sleep(0.1)
     return len(running | stopping)
+
+
+class RayJobEngines(LocalEngines):
+    """Engines submitted through the Ray Jobs API. All nodes must share the state folder and reach the controller.
+
+    The journal lock shows whether a run is alive. Ray is asked only before the engine takes it, and to stop the engine.
+    """
+
+    def __init__(
+        self, folder: Path, jobs: RayJobs, parts: Collection[str], ray: Callable[[], Mapping[str, str]]
+    ) -> None:
+        super().__init__(folder, ForkServer.new(), parts, ray)
+        self._jobs = jobs
+
+    def start(self, entry: Entry) -> Process:
+        """Submit the engine. Idempotent until the entry changes."""
+        words, environment = self._build_command(entry)
+        command, log = (
+            shlex.join(make_python_command("ripieno", *words)),
+            shlex.quote(str(get_log_path(self._folder, entry.run))),
+        )
+        script = f"cd {shlex.quote(entry.cwd)} && exec {command} >>{log} 2>&1"
+        self._jobs.submit(_make_job_id(entry.run, entry.since_s), script, environment, MEMORY_BYTES)
+        return Process(RAY_JOB_PID, entry.since_s)
+
+    def alive(self, entry: Entry) -> bool:
+        if super().alive(entry):
+            return True
+        try:
+            return self._jobs.is_job_active(_make_job_id(entry.run, entry.born_s))
+        except OSError:
+            return True  # unknown, so assume that it is
+
+    def stop(self, entry: Entry) -> None:
+        with suppress(OSError):
+            self._jobs.stop(_make_job_id(entry.run, entry.born_s))
+
+    def kill(self, entry: Entry) -> None:
+        """Repeat the request to stop, which may have been lost. Ray sends SIGKILL after its own grace period."""
+        self.stop(entry)
+
+
+def _make_job_id(run: str, created_s: float) -> str:
+    return f"{run}-{created_s:.3f}"

@@ -25,7 +25,13 @@ from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller.admin_service import AdminService
-from ripieno.orchestrator.controller.admission_control import AdmissionRules
+from ripieno.orchestrator.controller.admission_control import (
+    AdmissionRules,
+    require_free_name,
+    require_shared_storage,
+    resolve_references,
+    resolve_tracking_uri,
+)
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.cli_commands_for_remote_users import CommandService
 from ripieno.orchestrator.controller.engine_processes import get_log_path
@@ -35,12 +41,6 @@ from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, r
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import Submission, lock_name, submit
 from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated, has_allocation, list_size_options
-from ripieno.orchestrator.controller.submission_checks import (
-    require_free_name,
-    require_shared_storage,
-    resolve_references,
-    resolve_tracking_uri,
-)
 from ripieno.orchestrator.controller.team_policy_and_maintenance import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
 from ripieno.orchestrator.environment.secrets import read_secrets

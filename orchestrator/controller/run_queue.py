@@ -44,7 +44,7 @@ from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredSta
 from ripieno.orchestrator.controller.database import QueueUnusable, SafeString, connect, upgrade
 from ripieno.orchestrator.controller.resource_request import RunResources, count_whole
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.safe_file_writes import private_files
 
 Amount = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -15,7 +15,6 @@ from msgspec import structs
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller import prometheus_metrics
-from ripieno.orchestrator.controller.account_limits import MONTH_S, NO_LIMITS, Limits, apply_guarantees
 from ripieno.orchestrator.controller.autoscaling import Autoscaling, get_max_capacity
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import Engines
@@ -28,7 +27,6 @@ from ripieno.orchestrator.controller.node_pools import (
     get_resource_kind,
     match_pools,
 )
-from ripieno.orchestrator.controller.resource_usage_accounting import build_usage_record, sum_usage_h
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.controller.scheduling_policy_inputs import (
@@ -42,6 +40,14 @@ from ripieno.orchestrator.controller.scheduling_policy_inputs import (
     list_size_options,
 )
 from ripieno.orchestrator.controller.team_policy_and_maintenance import Maintenance, TeamPolicy, load_setting
+from ripieno.orchestrator.controller.usage_and_quotas import (
+    MONTH_S,
+    NO_LIMITS,
+    Limits,
+    apply_guarantees,
+    build_usage_record,
+    sum_usage_h,
+)
 from ripieno.orchestrator.controller.waiting_reasons import explain_wait
 from ripieno.orchestrator.controller.webhooks import build_notifications
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Policy, State, apply_quotas, sort_by_precedence

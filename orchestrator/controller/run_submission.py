@@ -21,9 +21,8 @@ from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, i
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
 from ripieno.orchestrator.environment.secrets import SECRETS_FILE_ENV
 from ripieno.orchestrator.replay.stored_run_reader import Resubmission
-from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 
 MAX_FILES_SHOWN = 3

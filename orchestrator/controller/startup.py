@@ -9,7 +9,6 @@ from functools import partial
 from typing import NamedTuple
 
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
-from ripieno.orchestrator.controller.account_limits import Limits
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.cluster_capacity import (
     Capacity,
@@ -18,13 +17,13 @@ from ripieno.orchestrator.controller.cluster_capacity import (
     make_autoscaling,
     watch_cluster_capacity,
 )
-from ripieno.orchestrator.controller.engine_processes import LocalEngines, start_warm_fork_server
+from ripieno.orchestrator.controller.engine_processes import LocalEngines, RayJobEngines, start_warm_fork_server
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import serve
-from ripieno.orchestrator.controller.ray_jobs import RayJobEngines
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
+from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.scheduling import POLICIES
 

@@ -14,7 +14,7 @@ from threading import RLock
 
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.storage.user_code_archive import MAX_PACKAGE_BYTES
 
 PACKAGES = "packages"

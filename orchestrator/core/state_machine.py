@@ -27,8 +27,13 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.core.retry_policy import FailureTracker
 from ripieno.orchestrator.core.round_lifecycle import accept_work, close, settle_rounds
 from ripieno.orchestrator.core.state_machine_state import State
-from ripieno.orchestrator.core.worker_membership import check_missing_workers, join, leave
-from ripieno.orchestrator.core.worker_result_handling import fail_unplaceable, handle_result
+from ripieno.orchestrator.core.worker_event_handling import (
+    check_missing_workers,
+    fail_unplaceable,
+    handle_result,
+    join,
+    leave,
+)
 from ripieno.orchestrator.core.worker_slot_assignment import Attempt
 
 STALLED = (

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ripieno.cluster.forkserver.client import FORK_SERVER_ENV
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, RunEnvironment
-from ripieno.cluster.secret_redaction import SECRETS_ENV
+from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.environment.package_installation import install_packages
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.errors import BadInput

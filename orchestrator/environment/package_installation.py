@@ -20,9 +20,9 @@ from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
 
-from ripieno.cluster.secret_redaction import redact
+from ripieno.cluster.text_sanitizing import redact
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.storage.user_code_archive import list_package_files
 
 CACHE = ".environments"

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ripieno.cluster.secret_redaction import SECRETS_ENV
+from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.errors import BadInput
 
 SECRETS_FILE_ENV = "RIPIENO_SECRETS_FILE"

@@ -11,8 +11,8 @@ import structlog
 
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged
-from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 
 _MANIFEST = "manifest.json"
 SHOWN_CHARACTERS = 80  # characters of an invalid name shown in errors

@@ -18,7 +18,7 @@ from ripieno.orchestrator.journal.reader import JournalReader, get_compressed_pa
 from ripieno.orchestrator.journal.record_serialization import encode
 from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.journal.segment_file_format import Header, SegmentReader, encode_frame, encode_header
-from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 
 
 class SegmentWriter:

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.orchestrator.errors import JournalHeld, JournalLost
-from ripieno.orchestrator.storage.atomic_write import read_file
+from ripieno.orchestrator.storage.safe_file_writes import read_file
 
 
 class Lease(Protocol):

@@ -20,7 +20,7 @@ from ripieno.orchestrator.journal.segment_file_format import (
     SegmentReader,
     decode_header,
 )
-from ripieno.orchestrator.storage.atomic_write import open_file, read_file
+from ripieno.orchestrator.storage.safe_file_writes import open_file, read_file
 
 _SEGMENT = re.compile(r"segment-(\d{6,})\.log(?:\.gz)?")
 

@@ -20,7 +20,7 @@ from ripieno.orchestrator.core.state_machine_state import ROUND_TRIPS
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Snapshot
-from ripieno.orchestrator.storage.atomic_write import read_file, write_durably
+from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
 
 _FORMAT = 3
 _SNAPSHOT = re.compile(r"snapshot-(\d{9,})\.json")

@@ -67,7 +67,7 @@ def check_environment(
 
 def check_user_code(spec: Spec, *, use_gpu: bool = False) -> Sequence[Violation]:
     """Run the checks that execute the user's code. With `use_gpu`, stages with GPUs are dry-run on this process's."""
-    from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
+    from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 
     with isolate_user_code():
         return [*_check_stages(spec, use_gpu=use_gpu)]
@@ -259,7 +259,7 @@ def check_serve(spec: Spec) -> Iterator[Violation]:
     """Check the server's configuration. Binding the address is checked separately."""
     from ripieno.cluster.certificates import CertificateInvalid, load_server
     from ripieno.cluster.certificates.name_validation import check_site_name
-    from ripieno.cluster.worker_connections.address_parsing import Address, AddressInvalid
+    from ripieno.cluster.worker_connections.addresses_and_credentials import Address, AddressInvalid
 
     serve = spec.serve
     if serve is None:

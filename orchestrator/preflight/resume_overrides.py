@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Problem, SpecInvalid, collapse_lines
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides

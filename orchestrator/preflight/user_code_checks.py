@@ -20,7 +20,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
 from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.spec.yaml_loading import Source

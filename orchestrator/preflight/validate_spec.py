@@ -14,7 +14,7 @@ from ripieno.orchestrator.preflight.check_environment import check_environment, 
 from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.preflight.user_code_checks import check_in_child, check_on_worker
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, Violation, collapse_lines
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file

@@ -10,7 +10,7 @@ from typing import TextIO
 from rich.console import Console, RenderableType
 from rich.live import Live
 
-from ripieno.orchestrator.progress import json_lines_output, plain_text_output, terminal_display
+from ripieno.orchestrator.progress import terminal_display, text_and_json_output
 from ripieno.orchestrator.progress.live_view import ProgressUpdate, View
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker, WorkerStatus
 from ripieno.orchestrator.strategies.run_progress_target import Goal
@@ -57,8 +57,8 @@ def open_plain_view(out: TextIO, goal: Goal) -> Iterator[View]:
 
     def draw(frame: Frame, updates: Sequence[ProgressUpdate]) -> None:
         nonlocal previous
-        if (state := plain_text_output.format_state(frame)) != previous:
-            print(plain_text_output.format_line(frame), file=out, flush=True)
+        if (state := text_and_json_output.format_state(frame)) != previous:
+            print(text_and_json_output.format_line(frame), file=out, flush=True)
             previous = state
 
     with View(goal, draw, PLAIN_EVERY_S) as view:
@@ -70,7 +70,7 @@ def open_json_view(out: TextIO, goal: Goal) -> Iterator[View]:
     """Print a JSON object for each metrics row and each quorum decision."""
 
     def draw(frame: Frame, updates: Sequence[ProgressUpdate]) -> None:
-        out.writelines(f"{line}\n" for line in json_lines_output.encode_events(updates))
+        out.writelines(f"{line}\n" for line in text_and_json_output.encode_events(updates))
         out.flush()
 
     with View(goal, draw, JSON_EVERY_S) as view:

@@ -9,8 +9,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from ripieno.orchestrator.progress.plain_text_output import SAVING, format_rates, format_remaining
 from ripieno.orchestrator.progress.progress_statistics import RUNNING, Frame, WorkerStatus
+from ripieno.orchestrator.progress.text_and_json_output import SAVING, format_rates, format_remaining
 from ripieno.orchestrator.text_formatting import format_amount, format_duration, format_metric, format_seconds
 
 

@@ -12,10 +12,10 @@ from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.file_permissions import private_files
+from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport, load_final
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
-from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
+from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 WRITER_TIMEOUT_S = 120.0  # per message to a busy writer process

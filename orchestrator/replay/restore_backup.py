@@ -9,10 +9,9 @@ from tempfile import TemporaryDirectory
 from ripieno.orchestrator.errors import BadInput, RunExists
 from ripieno.orchestrator.journal.backup import JournalBackup
 from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.storage.atomic_write import sync_folder, write_durably
-from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import private_files, sync_folder, write_durably
 from ripieno.orchestrator.storage.uris import join_uri
 
 RUN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")

@@ -42,7 +42,7 @@ from ripieno.orchestrator.summary.run_outcome_types import Replayed
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
+from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.predict.batch_inference import Prediction
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import Execute

@@ -16,7 +16,7 @@ from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle
 from ripieno.orchestrator.user_code.callback_loading import load_callback
 from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
+from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 from ripieno.run_logging import log_scope, log_to
 
 EVALUATED = ("validation_", "test_", "trial_", "best_", "reward")

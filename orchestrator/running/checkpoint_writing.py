@@ -1,23 +1,99 @@
-"""Checkpoint files written during a run."""
+"""Writing of a run's checkpoints and final model.
+
+The files are streamed from weights in bounded pieces. A worker supplies everything that needs the model itself.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Iterator, Mapping
+from itertools import count
+from pathlib import Path
+from typing import Any
 
 import structlog
 
+from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.core.engine_interfaces import Strategy
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Model
-from ripieno.orchestrator.running.model_writer import ModelWriter
+from ripieno.orchestrator.core.event_and_action_types import (
+    AGGREGATOR,
+    PREVIOUS,
+    WORKER,
+    Actions,
+    EventBatch,
+    Model,
+    Place,
+    Ref,
+    Work,
+)
+from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
+from ripieno.orchestrator.spec.gradient_exchange_selection import has_single_worker
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import locate_part
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.uris import join_uri
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
+from ripieno.trainers import Tensors
+from ripieno.trainers.models.reserved_model_arguments import strip_freeze_patterns
+from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
+from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 
+FIRST_WORK_ID = 1 << 40  # beyond those of any strategy
 SUFFIX = ".safetensors"
 
 _log = structlog.get_logger(__name__)
+
+
+class ModelWriter:
+    """Writes a run's model files. Its methods raise WorkFailed if the task cannot build the model."""
+
+    def __init__(self, executor: DirectExecutor) -> None:
+        self._executor, self._ids = executor, count(FIRST_WORK_ID)
+        self._template: tuple[Mapping[str, Any], Tensors] | None = None  # the latest, with its request
+
+    def save_model(self, weights: Tensors, arguments: Mapping[str, Any], file: Path, *, final: bool = False) -> None:
+        """Write a model file atomically. The `final` model of a peft run only refers to its base checkpoint."""
+        write_durably(file, self.encode_model(weights, arguments, final and self._executor.spec.behavior >= 2))
+
+    def encode_model(
+        self, weights: Tensors, arguments: Mapping[str, Any], omit_base: bool = False
+    ) -> Iterator[bytes | memoryview]:
+        """Return the pieces of a safetensors file with the task, the `model()` arguments and tied names as metadata."""
+        params = {"model": arguments, "omit_base": omit_base, **describe_weights(weights)}
+        if self._template is None or self._template[0] != params:
+            self._template = params, self._request("describe_model", params, "template")
+        state, metadata = fill_template(self._template[1], weights)
+        own_arguments = json.dumps(strip_freeze_patterns(arguments), sort_keys=True)
+        return _encode(state, {**metadata, TASK: self._executor.spec.task, ARGUMENTS: own_arguments})
+
+    def save_example(self, arguments: Mapping[str, Any], file: Path) -> None:
+        """Write the model's input for two samples, or the reason why it cannot be determined."""
+        file.write_bytes(view_bytes(self._request("record_example", {"model": arguments}, "example")["file"]))
+
+    def _request(self, kind: str, params: Mapping[str, Any], output: str) -> Tensors:
+        spec = self._executor.spec
+        role = WORKER if spec.builds_on_workers or has_single_worker(spec) else AGGREGATOR
+        work = Work(next(self._ids), 0, kind, PREVIOUS if spec.previous else {}, params, Place(role=role))
+        ref, values = Ref(f"{work.id}.{output}"), self._executor.values
+        self._executor.execute([work], [ref])
+        value = values.get(ref)
+        values.release([ref])  # the view stays valid
+        return value
+
+
+def _encode(state: Tensors, metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
+    header, names = make_safetensors_header(state, metadata)
+    yield header
+    for name in names:
+        yield from iter_tensor_pieces(view_bytes(state[name]))
+
+
+def iter_tensor_pieces(data: memoryview) -> Iterator[memoryview]:
+    """Like `iter_pieces`, but also drop the pages of a small tensor: a model may consist of thousands."""
+    yield from iter_pieces(data)
+    drop_pages(data)
 
 
 class CheckpointFiles:

@@ -13,8 +13,8 @@ from ripieno.orchestrator.errors import RipienoError, RunFailed
 from ripieno.orchestrator.journal.snapshots import RUN_START
 from ripieno.orchestrator.replay.journal_replay import register_checksums, replay_metric_rows
 from ripieno.orchestrator.result_files.timing_charts import write_timing
+from ripieno.orchestrator.running.checkpoint_writing import ModelWriter, iter_tensor_pieces
 from ripieno.orchestrator.running.final_status_reporting import RunEnd
-from ripieno.orchestrator.running.model_writer import ModelWriter, iter_tensor_pieces
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.privacy_report import record_privacy

@@ -23,9 +23,9 @@ from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
-from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
+from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.user_code.import_path import add_import_paths

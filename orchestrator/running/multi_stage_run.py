@@ -26,15 +26,15 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
-from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
+from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import list_used_splits
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 

@@ -16,15 +16,15 @@ from ripieno.orchestrator.journal.snapshots import RestorePoint, Snapshots
 from ripieno.orchestrator.replay.journal_replay import restore
 from ripieno.orchestrator.replay.model_export import NotExported, export
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
-from ripieno.orchestrator.running.model_writer import ModelWriter
+from ripieno.orchestrator.running.checkpoint_writing import ModelWriter
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
-from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
-from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
+from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.trainers import Tensors

@@ -16,9 +16,9 @@ from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start, has_started
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.atomic_write import write_durably
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.uris import join_uri, redact_credentials
 from ripieno.orchestrator.summary.model_hash_verification import are_models_unchanged
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome

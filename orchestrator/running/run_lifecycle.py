@@ -24,7 +24,7 @@ from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable, require_folders, require_records
 from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
-from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles
+from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.running.final_artifacts import (
@@ -38,7 +38,6 @@ from ripieno.orchestrator.running.final_status_reporting import RunEnd, report_o
 from ripieno.orchestrator.running.journal_retention import JournalRetention
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
 from ripieno.orchestrator.running.model_file_merge_run import merge_files
-from ripieno.orchestrator.running.model_writer import ModelWriter
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.restore_from_journal import (
     log_device_change,
@@ -62,8 +61,8 @@ from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
@@ -73,11 +72,11 @@ from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.tracking.mlflow_preflight import warn_of_deleted_experiment
 from ripieno.orchestrator.user_code.callback_api import Callback
-from ripieno.orchestrator.user_code.original_working_directory import use_original_directory
+from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
-from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
+from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import hash_sources, make_deterministic
 
 MIN_INTERVAL_S = 30.0

@@ -9,9 +9,9 @@ from typing import Protocol, TypeAlias
 import msgspec
 
 from ripieno.orchestrator.core.event_and_action_types import Json
-from ripieno.orchestrator.searching.grid_indexing import get_combination
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
+from ripieno.orchestrator.searching.space_discretization import get_combination
 
 MODEL_ATTEMPTS = 3  # attempts with the model-based sampler before falling back to uniform sampling
 WARM_START_TRIALS = 3  # best configurations of an earlier search, which are tried first

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR, Spec
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.orchestrator.spec.yaml_loading import read_file

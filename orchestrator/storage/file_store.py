@@ -7,7 +7,7 @@ from pathlib import Path
 from pyarrow import fs
 
 from ripieno.orchestrator.errors import StorageInvalid
-from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.uris import redact_credentials
 
 

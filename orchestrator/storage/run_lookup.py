@@ -9,9 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.storage.atomic_write import write_durably
-from ripieno.orchestrator.storage.file_permissions import private_files
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.text_formatting import did_you_mean
 
 LAST = "last"

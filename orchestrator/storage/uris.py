@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from ripieno.cluster.secret_redaction import redact
+from ripieno.cluster.text_sanitizing import redact
 from ripieno.orchestrator.core.event_and_action_types import Json
 
 

@@ -12,7 +12,7 @@ from tempfile import NamedTemporaryFile
 from threading import Lock
 from typing import IO, Any
 
-from ripieno.cluster.secret_redaction import SECRETS_ENV, hide_secrets, redact
+from ripieno.cluster.text_sanitizing import SECRETS_ENV, hide_secrets, redact
 from ripieno.run_logging.log_functions import normalize_file_name
 
 RECORDS, ARTIFACTS = "logged.jsonl", "artifacts"

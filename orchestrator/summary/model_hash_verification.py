@@ -10,8 +10,8 @@ from ripieno.orchestrator.errors import BadInput, JournalDamaged
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.record_serialization import encode
 from ripieno.orchestrator.journal.records import Ended
-from ripieno.orchestrator.storage.atomic_write import open_file
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import open_file
 
 
 class ModelFileChanged(BadInput):

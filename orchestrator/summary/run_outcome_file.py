@@ -14,8 +14,8 @@ import msgspec
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended
-from ripieno.orchestrator.storage.atomic_write import read_file, write_durably
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.summary.model_hash_verification import hash_journal_end, read_end_record
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 

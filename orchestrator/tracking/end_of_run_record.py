@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.orchestrator.storage.atomic_write import read_file, write_durably
+from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
 
 FILE = "final.msgpack"
 

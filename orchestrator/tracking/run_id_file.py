@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from ripieno.orchestrator.storage.atomic_write import read_file, write_durably
+from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.storage.uris import redact_credentials
 
 FILE = "mlflow.json"

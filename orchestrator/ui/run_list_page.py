@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from ripieno.orchestrator.client.response_types import Cluster, Holder, Submitted
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.progress import Frame
-from ripieno.orchestrator.progress.plain_text_output import STARTING
+from ripieno.orchestrator.progress.text_and_json_output import STARTING
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.text_formatting import format_duration, format_headline, format_progress, format_task
 from ripieno.orchestrator.ui.run_data_cache import Queue

@@ -11,8 +11,8 @@ import pyarrow.compute as pc
 from ripieno.orchestrator.client.response_types import Submitted
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.progress import Frame, WorkerStatus
-from ripieno.orchestrator.progress.plain_text_output import SAVING as LEAVING
-from ripieno.orchestrator.progress.plain_text_output import format_connected, format_rates
+from ripieno.orchestrator.progress.text_and_json_output import SAVING as LEAVING
+from ripieno.orchestrator.progress.text_and_json_output import format_connected, format_rates
 from ripieno.orchestrator.replay.federated_site_status import SiteStatus
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.text_formatting import (

@@ -8,7 +8,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.user_code.callback_api import Callback
-from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
+from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 
 HOOKS = tuple(name for name in vars(Callback) if name.startswith("on_"))
 

@@ -45,13 +45,17 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.errors import RipienoError, ValueStoreFull
 from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerNotifications, PeerResult
-from ripieno.orchestrator.worker_pools.faulty_gpu_detection import FaultyGpuDetector, is_assertion
 from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, check_site_result
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
 from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_to_proto
-from ripieno.orchestrator.worker_pools.straggler_detection import StragglerDetector
-from ripieno.orchestrator.worker_pools.unresponsive_worker_detection import SilenceDetector, get_silence_limit_s
+from ripieno.orchestrator.worker_pools.worker_health_checks import (
+    FaultyGpuDetector,
+    SilenceDetector,
+    StragglerDetector,
+    get_silence_limit_s,
+    is_assertion,
+)
 from ripieno.protos import ripieno_pb2 as pb
 
 log = structlog.get_logger(__name__)

@@ -40,7 +40,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
-from ripieno.orchestrator.worker_pools.unresponsive_worker_detection import HEARTBEATS_PER_LIMIT, get_silence_limit_s
+from ripieno.orchestrator.worker_pools.worker_health_checks import HEARTBEATS_PER_LIMIT, get_silence_limit_s
 from ripieno.orchestrator.workers import injected_slowdown
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import Context, Tensors, run_kind

@@ -14,7 +14,7 @@ from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, RESIDEN
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
+from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.model_loading import open_previous
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor, route_to_gang

@@ -6,7 +6,7 @@ import os
 
 from ripieno.cluster.multi_host_worker_sockets import find_interface
 from ripieno.cluster.worker_connections import SessionCredentials
-from ripieno.cluster.worker_connections.address_parsing import Address
+from ripieno.cluster.worker_connections.addresses_and_credentials import Address
 
 NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
 

@@ -20,8 +20,8 @@ from ripieno.orchestrator.core.event_and_action_types import Json, Ref, Work
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.tensor_store.tiered_store import PreallocatedTensors
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.hang_detection import enable_dumps
 from ripieno.orchestrator.workers.injected_slowdown import Slowdown
+from ripieno.orchestrator.workers.local_rank_supervision import enable_dumps
 from ripieno.orchestrator.workers.rank_messages import RankReply, RankRequest, RankSettings
 from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.orchestrator.workers.worker_process_setup import init_worker_context, resolve_device

@@ -49,7 +49,6 @@ from ripieno.orchestrator.workers.resource_reservations import (
     get_worker_resources,
 )
 from ripieno.orchestrator.workers.worker_main_loop import ENTRY, WorkerSettings
-from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
 from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 
 log = structlog.get_logger(__name__)
@@ -59,6 +58,12 @@ Resize: TypeAlias = Callable[[int], None]
 
 DescribeMembers: TypeAlias = Callable[[Started, Spec, SessionCredentials], Sequence[Member]]
 """A replacement for `describe_members`."""
+
+
+class OpenPool(Protocol):
+    """A callable that starts a run's workers. They exchange tensors with the engine through the folder `values`."""
+
+    def __call__(self, started: Started, spec: Spec, values: SharedFolder) -> Pool: ...
 
 
 class Scaling(Protocol):

@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.controller.resource_usage_accounting import sum_usage_h
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.usage_and_quotas import sum_usage_h
 from tests.compat.record_release import make_environment
 from tests.compat.stored_releases import SECOND
 from tests.support.ports import free_port

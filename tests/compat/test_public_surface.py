@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 from tests.compat import public_surface
 from tests.compat.stored_releases import FIRST, RELEASES, SECOND

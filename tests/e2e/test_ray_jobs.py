@@ -13,8 +13,7 @@ import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.launchers import RayJobs
-from ripieno.orchestrator.controller.engine_processes import Engines
-from ripieno.orchestrator.controller.ray_jobs import RayJobEngines
+from ripieno.orchestrator.controller.engine_processes import Engines, RayJobEngines
 from ripieno.orchestrator.running.run_lifecycle import resume
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome

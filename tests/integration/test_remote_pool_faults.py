@@ -191,7 +191,7 @@ def test_the_launcher_is_notified_of_slow_nodes(
     slow = set[str]()
     monkeypatch.setattr(launcher, "avoid_node", slow.add)
     for name, value in (("CHECK_INTERVAL_S", 0.0), ("MIN_RESULTS", 1), ("SLOWDOWN_THRESHOLD", 0.0)):  # whoever answers
-        monkeypatch.setattr(f"ripieno.orchestrator.worker_pools.straggler_detection.{name}", value)
+        monkeypatch.setattr(f"ripieno.orchestrator.worker_pools.worker_health_checks.{name}", value)
     place.ask(0, "worker-1")
     place.results(0)
     assert slow == {"worker-1"}

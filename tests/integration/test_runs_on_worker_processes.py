@@ -28,9 +28,8 @@ from ripieno.orchestrator.spec import Spec, Times
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.workers.worker_launch import OpenPool, open_remote_pool
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
-from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
 from ripieno.protos.ripieno_pb2 import Chunk
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 from tests.support.digits_task import Digits

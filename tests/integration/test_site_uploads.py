@@ -11,7 +11,7 @@ import pytest
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections.connected_worker_state import MAX_UNEXPECTED
 from ripieno.cluster.worker_connections.grpc_server import SessionServer
-from ripieno.cluster.worker_connections.upload_quota import MIN_QUOTA_BYTES
+from ripieno.cluster.worker_connections.quotas_and_rate_limits import MIN_QUOTA_BYTES
 from ripieno.protos import ripieno_pb2 as pb
 from tests.support.sessions import RawWorker, Recorder, assignment, raw_worker
 from tests.support.site_server import NO_CREDENTIALS, SITE, certificates, events, folder, north, rejections, server

@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 
 from ripieno.cluster.certificates import load_server
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.cluster.worker_connections import Address, EngineGone, Refused, WorkerSession, rate_limit
+from ripieno.cluster.worker_connections import Address, EngineGone, Refused, WorkerSession, quotas_and_rate_limits
 from ripieno.cluster.worker_connections.chunked_tensor_transfer import CHUNK_BYTES
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
 from ripieno.cluster.worker_connections.grpc_server import SessionServer
@@ -134,8 +134,8 @@ def test_a_hello_must_match_the_certificate_and_the_site_role(
 def test_reconnections_are_rate_limited_per_site(
     server: SessionServer, events: Recorder, certificates: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rate_limit, "BURST", 3)
-    monkeypatch.setattr(rate_limit, "REFILL_S", 1e6)
+    monkeypatch.setattr(quotas_and_rate_limits, "BURST", 3)
+    monkeypatch.setattr(quotas_and_rate_limits, "REFILL_S", 1e6)
     with ExitStack() as stack:
         for site in ("north", "north", "north", "north", "south"):
             channel = open_channel(server.sites_at, certificates, certificates / f"site-{site}")

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 import ripieno
-from ripieno.cluster.secret_redaction import SECRETS_ENV
+from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.preflight import check

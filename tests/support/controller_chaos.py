@@ -11,7 +11,6 @@ from msgspec import structs
 from sqlalchemy import Connection
 
 from ripieno.orchestrator.client.run_status import DesiredState, Status
-from ripieno.orchestrator.controller.account_limits import Limits
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
@@ -19,6 +18,7 @@ from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
+from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.scheduling import POLICIES
 from tests.support.virtual_engines import VirtualEngines
 

@@ -17,7 +17,7 @@ from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
+from ripieno.orchestrator.workers.worker_launch import OpenPool
 
 
 def digits_spec(state: Path, **train: Any) -> Spec:

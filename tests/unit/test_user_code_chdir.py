@@ -12,7 +12,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import SpecInvalid
-from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
+from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 TASK = """

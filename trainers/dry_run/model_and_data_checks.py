@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 
 from ripieno.trainers.data.batch_collation import load_samples
 from ripieno.trainers.data.class_labels import LABEL_ATTRIBUTES
-from ripieno.trainers.data.dataset_fingerprint import fingerprint_batch
+from ripieno.trainers.data.dataset_comparison import fingerprint_batch
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.dry_run.errors import (
     USER_ERRORS,

@@ -10,10 +10,9 @@ from ripieno.trainers.operations.batch_gradient import compute_gradient
 from ripieno.trainers.operations.batch_inference import load_predictor, predict_rows
 from ripieno.trainers.operations.compress_model import compress_model
 from ripieno.trainers.operations.evaluate import evaluate, summarize_split
-from ripieno.trainers.operations.federate.batched_client_training import run_local_updates
+from ripieno.trainers.operations.federate.batched_client_training import run_local_updates, run_mean_update
 from ripieno.trainers.operations.federate.client_data_partition import describe_partition
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
-from ripieno.trainers.operations.federate.client_update_pre_averaging import run_mean_update
 from ripieno.trainers.operations.federate.grouped_client_updates import with_stacked_updates, with_summed_updates
 from ripieno.trainers.operations.federate.local_client_training import run_local_update
 from ripieno.trainers.operations.federate.personalization import with_personal_parameters

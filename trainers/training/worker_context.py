@@ -19,7 +19,7 @@ from ripieno.trainers.data.batch_collation import CPU, Collate, load_batch, move
 from ripieno.trainers.data.batch_loader import BatchLoader
 from ripieno.trainers.data.class_labels import read_labels
 from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
-from ripieno.trainers.data.dataset_fingerprint import fingerprint_dataset
+from ripieno.trainers.data.dataset_comparison import fingerprint_dataset
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import LabelsMissing, SamplesMissing
 from ripieno.trainers.mixed_precision import autocast

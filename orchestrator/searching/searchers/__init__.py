@@ -9,18 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from ripieno.orchestrator.searching.searcher_interface import Searcher
-from ripieno.orchestrator.searching.searchers.asha import Asha
+from ripieno.orchestrator.searching.searchers.asha_and_hyperband import Asha, Hyperband
+from ripieno.orchestrator.searching.searchers.bayesian_optimization import Gp, Tpe
 from ripieno.orchestrator.searching.searchers.cma_es import CmaEs
-from ripieno.orchestrator.searching.searchers.gaussian_process import Gp
 from ripieno.orchestrator.searching.searchers.grid import Grid
-from ripieno.orchestrator.searching.searchers.hyperband import Hyperband
 from ripieno.orchestrator.searching.searchers.median_stopping import Median
 from ripieno.orchestrator.searching.searchers.nsga2 import Nsga2
 from ripieno.orchestrator.searching.searchers.population_based_training import Pbt
-from ripieno.orchestrator.searching.searchers.random import RandomSearch
-from ripieno.orchestrator.searching.searchers.sobol import Sobol
+from ripieno.orchestrator.searching.searchers.random import RandomSearch, Sobol
 from ripieno.orchestrator.searching.searchers.successive_halving import SuccessiveHalving
-from ripieno.orchestrator.searching.searchers.tpe import Tpe
 from ripieno.plugins import Registry
 
 __all__ = [

@@ -9,8 +9,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals
-from ripieno.orchestrator.searching.model_based_sampler import Startup
-from ripieno.orchestrator.searching.samplers import SAMPLERS, Propose
+from ripieno.orchestrator.searching.samplers import SAMPLERS, Propose, Startup
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment, TrialRecord
 from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST

@@ -1,8 +1,9 @@
-"""`random`: random search, the baseline for all other searchers."""
+"""`random` and `sobol`: random search, the baseline for all other searchers, and quasi-random search."""
 
 from __future__ import annotations
 
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import sample_uniform
+from ripieno.orchestrator.searching.samplers import sample_sobol
 from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 
@@ -16,3 +17,10 @@ class RandomSearch(FullBudgetSearcher):
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope, sample_uniform, model_based=False)
+
+
+class Sobol(FullBudgetSearcher):
+    """Quasi-random search: a Sobol' sequence covers the space more evenly than random samples."""
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope, sample_sobol, model_based=False)

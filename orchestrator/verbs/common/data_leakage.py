@@ -12,9 +12,9 @@ from ripieno.orchestrator.models.previous_stage_files import load_task_with_prev
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.user_code.working_directory_isolation import isolate_user_code
+from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 from ripieno.trainers import Context, Split
-from ripieno.trainers.data.dataset_overlap_detection import MAX_COMPARED, datasets_overlap
+from ripieno.trainers.data.dataset_comparison import MAX_COMPARED, datasets_overlap
 
 _log = structlog.get_logger(__name__)
 

@@ -67,7 +67,7 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
 
 def _check_proxy_disjoint(context: Context, samples: int) -> Iterator[Violation]:
     """Check that the proxy set does not overlap the clients' data."""
-    from ripieno.trainers.data.dataset_overlap_detection import datasets_overlap
+    from ripieno.trainers.data.dataset_comparison import datasets_overlap
 
     train, proxy = context.dataset(Split.TRAIN), context.dataset(Split.VALIDATION)
     with suppress(Exception):  # errors of the user's dataset are reported elsewhere

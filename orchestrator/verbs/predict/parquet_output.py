@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.storage.atomic_write import sync_folder
+from ripieno.orchestrator.storage.safe_file_writes import sync_folder
 from ripieno.trainers.tabular_files.prediction_table import decode_table
 
 ROW_GROUP_BYTES = 32 << 20

@@ -17,7 +17,7 @@ from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner, 
 from ripieno.orchestrator.searching.samplers import SAMPLERS
 from ripieno.orchestrator.searching.searcher_interface import Searcher
 from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
-from ripieno.orchestrator.searching.searchers.hyperband import plan_brackets
+from ripieno.orchestrator.searching.searchers.asha_and_hyperband import plan_brackets
 from ripieno.orchestrator.searching.trial_resources import TrialResources
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.storage.uris import redact_credentials

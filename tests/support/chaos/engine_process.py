@@ -17,9 +17,8 @@ from ripieno.orchestrator.core.engine_interfaces import Pool
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.ray_prestart import Prestart
-from ripieno.orchestrator.workers.worker_launch import open_remote_pool
+from ripieno.orchestrator.workers.worker_launch import OpenPool, open_remote_pool
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
-from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
 from tests.support.chaos.task import MEMBER
 from tests.support.fork_server import get_fork_server
 

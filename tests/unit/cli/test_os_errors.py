@@ -8,7 +8,7 @@ from shutil import disk_usage
 
 import pytest
 
-from ripieno.orchestrator.cli.os_error_messages import describe_os_error
+from ripieno.orchestrator.cli.os_error_handling import describe_os_error
 
 
 def refused(number: int, file: Path) -> str:

@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from ripieno.orchestrator.cli.stdio_error_handling import wrap_stream
+from ripieno.orchestrator.cli.os_error_handling import wrap_stream
 
 PROGRAM = """
 import sys
-from ripieno.orchestrator.cli.stdio_error_handling import wrap_standard_streams as make_lasting
+from ripieno.orchestrator.cli.os_error_handling import wrap_standard_streams as make_lasting
 make_lasting()
 for number in range(100_000):
     print("line", number)

@@ -11,7 +11,7 @@ from ripieno.cluster.launchers import LocalProcesses, Member
 from ripieno.cluster.log_streaming import OUTPUT_ENV, OutputConnection, stdout_forwarding
 from ripieno.cluster.log_streaming.line_splitting import MAX_LINE_CHARS, LineSplitter
 from ripieno.cluster.log_streaming.log_sender import SYNC, TEXT
-from ripieno.cluster.secret_redaction import SECRETS_ENV, redact
+from ripieno.cluster.text_sanitizing import SECRETS_ENV, redact
 from ripieno.orchestrator.progress.worker_output_filter import TAIL_LINES, TERMINAL, OutputEcho
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.storage import stdout_log_files

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.cluster.worker_connections.rate_limit import BURST, REFILL_S, StreamRateLimit
+from ripieno.cluster.worker_connections.quotas_and_rate_limits import BURST, REFILL_S, StreamRateLimit
 
 
 @given(st.lists(st.floats(0, 20), max_size=600), st.floats(0, 1e6))

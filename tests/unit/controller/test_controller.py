@@ -13,11 +13,11 @@ from sqlalchemy import event
 
 from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
 from ripieno.orchestrator.client.run_status import DesiredState, Status
-from ripieno.orchestrator.controller.account_limits import MONTH_S, NO_LIMITS, Limits
 from ripieno.orchestrator.controller.autoscaling import Autoscaling
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import NO_NODE, Controller
+from ripieno.orchestrator.controller.usage_and_quotas import MONTH_S, NO_LIMITS, Limits
 from ripieno.orchestrator.scheduling import POLICIES
 from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_engines import VirtualEngines

@@ -18,7 +18,6 @@ from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, FILE, VARIABLE, Access, ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller import prometheus_metrics
-from ripieno.orchestrator.controller.account_limits import Limits
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
@@ -26,6 +25,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.uploaded_code_store import PackageInvalid, Packages
+from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Row
 from ripieno.orchestrator.running.controller_heartbeat import send_heartbeats
 from ripieno.orchestrator.running.stop_signal import NeverStop

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from ripieno.orchestrator.core.event_and_action_types import Cause
-from ripieno.orchestrator.worker_pools.faulty_gpu_detection import FaultyGpuDetector
+from ripieno.orchestrator.worker_pools.worker_health_checks import FaultyGpuDetector
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 
 

@@ -23,7 +23,7 @@ from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
-from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
+from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import Split, build_model, unflatten
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Stacked
 from ripieno.trainers.merging.io.checkpoint_reader import SafetensorsFile

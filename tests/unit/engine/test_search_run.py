@@ -14,7 +14,7 @@ from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.model_writer import ModelWriter
+from ripieno.orchestrator.running.checkpoint_writing import ModelWriter
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.searching.trial_score import compute_pareto_front

@@ -23,7 +23,7 @@ from ripieno.orchestrator.running.run_plan_preview import plan_run
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.workers.worker_pool_interface import OpenPool
+from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import encode
 from ripieno.trainers.merging import Plan, merge_to_folder, method_of, open_source
 from ripieno.trainers.merging.io.shard_writer import MANIFEST, SHARD_LOG, UNFINISHED

@@ -20,7 +20,7 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.record_serialization import encode
 from ripieno.orchestrator.journal.records import Record, Started
 from ripieno.orchestrator.journal.segment_file_format import SegmentReader
-from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from tests.support.hypothesis_records import records
 from tests.support.soak_marks import soak_only
 

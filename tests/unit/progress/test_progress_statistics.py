@@ -19,8 +19,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
     WorkResult,
 )
-from ripieno.orchestrator.progress.plain_text_output import format_state
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
+from ripieno.orchestrator.progress.text_and_json_output import format_state
 from ripieno.orchestrator.strategies.run_progress_target import Goal
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.summary.run_statistics import Summary

@@ -12,10 +12,9 @@ from ripieno.orchestrator.core.event_and_action_types import Actions, Decision, 
 from ripieno.orchestrator.progress import (
     ProgressTracker,
     View,
-    json_lines_output,
     open_plain_view,
-    plain_text_output,
     terminal_display,
+    text_and_json_output,
 )
 from ripieno.orchestrator.progress.progress_statistics import Frame
 from ripieno.orchestrator.strategies.run_progress_target import Goal
@@ -53,13 +52,13 @@ def test_no_line_is_wider_than_the_terminal(midway: Frame, width: int) -> None:
 
 
 def test_the_line_of_a_log_file(midway: Frame) -> None:
-    assert plain_text_output.format_line(midway) == LINE
+    assert text_and_json_output.format_line(midway) == LINE
 
 
 def test_all_views_render_before_the_first_event() -> None:
     frame = ProgressTracker(Goal("epoch", 5, "epochs")).frame()
     assert "workers are starting" in rendered(frame, 80)
-    assert plain_text_output.format_line(frame) == "[0.0 s] workers are starting"
+    assert text_and_json_output.format_line(frame) == "[0.0 s] workers are starting"
 
 
 def test_the_log_view_prints_nothing_twice() -> None:
@@ -73,12 +72,12 @@ def test_a_waiting_reason_replaces_the_quorum_line() -> None:
     tracker = ProgressTracker(Goal("epoch", 5, "epochs"))
     tracker.add(EventBatch(0.0, ()), Actions((), (), waiting="1 of at least 2 workers are connected"))
     assert "waiting: 1 of at least 2 workers are connected" in rendered(tracker.frame(), 80)
-    assert plain_text_output.format_line(tracker.frame()) == "[0.0 s] waiting: 1 of at least 2 workers are connected"
+    assert text_and_json_output.format_line(tracker.frame()) == "[0.0 s] waiting: 1 of at least 2 workers are connected"
 
 
 def test_json_output_has_one_object_per_line() -> None:
     updates: list[DecisionRecord | Row] = [DecisionRecord(7, 4, 4, 1, Decision(3, "k = 3 of 4")), Row(7, {"loss": 0.5})]
-    assert [json.loads(line) for line in json_lines_output.encode_events(updates)] == [
+    assert [json.loads(line) for line in text_and_json_output.encode_events(updates)] == [
         {"event": "decided", "round": 7, "eligible": 4, "present": 4, "arrived": 1, "wait_for": 3, "why": "k = 3 of 4"},
         {"event": "recorded", "step": 7, "loss": 0.5},
     ]

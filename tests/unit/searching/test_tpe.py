@@ -12,9 +12,8 @@ from optuna.samplers._tpe import _truncnorm
 from scipy.special import log_ndtr, ndtr
 
 from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
-from ripieno.orchestrator.searching.model_based_sampler import BEST, truncate_history
 from ripieno.orchestrator.searching.optuna_adapter import build_study, speed_up_space_inference, use_scipy_cdfs
-from ripieno.orchestrator.searching.samplers import make_tpe_sampler
+from ripieno.orchestrator.searching.samplers import BEST, make_tpe_sampler, truncate_history
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.searchers import Asha, RandomSearch, Tpe

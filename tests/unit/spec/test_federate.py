@@ -14,7 +14,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.dry_run import dry_run_stages
-from ripieno.orchestrator.running.model_writer import ModelWriter
+from ripieno.orchestrator.running.checkpoint_writing import ModelWriter
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.spec.federate_section import Federate

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.json_schema_lookup import list_child_keys
 from ripieno.orchestrator.spec.validation_errors import Problem
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file

@@ -14,7 +14,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_environment
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.merge_section import SourceFile, count_source_models
 from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides

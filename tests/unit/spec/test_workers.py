@@ -15,7 +15,7 @@ from ripieno.orchestrator.controller.resource_request import RunResources, compu
 from ripieno.orchestrator.core.event_and_action_types import EventBatch, Joined
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.field_error_messages import validate_fields
+from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.top_level_schema import MULTI_PROCESS_VERBS, VERBS

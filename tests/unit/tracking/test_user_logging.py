@@ -12,7 +12,7 @@ import torch
 from matplotlib.figure import Figure
 from PIL import Image
 
-from ripieno.cluster.secret_redaction import SECRETS_ENV
+from ripieno.cluster.text_sanitizing import SECRETS_ENV
 from ripieno.orchestrator.storage.user_logged_data import RECORDS, UserLog, read_records
 from ripieno.run_logging import (
     log_file,

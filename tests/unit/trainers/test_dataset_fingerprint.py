@@ -12,7 +12,7 @@ from torch.utils.data import Dataset, TensorDataset
 from ripieno.testing.example_tasks import Training
 from ripieno.trainers import run_kind
 from ripieno.trainers.data.batch_collation import load_batch
-from ripieno.trainers.data.dataset_fingerprint import fingerprint_dataset
+from ripieno.trainers.data.dataset_comparison import fingerprint_dataset
 
 X = torch.linspace(-1, 1, 60).reshape(20, 3)
 Y = torch.arange(20) % 4

@@ -14,8 +14,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.merging.method_interface import merge_method
-from ripieno.trainers.merging.methods.karcher_mean import find_mean_direction, karcher
-from ripieno.trainers.merging.methods.slerp import nuslerp, slerp
+from ripieno.trainers.merging.methods.spherical_interpolation import find_mean_direction, karcher, nuslerp, slerp
 from ripieno.trainers.merging.sign_election import merge_by_sign_election
 from ripieno.trainers.merging.task_vector_sparsification import (
     ChunkFactory,

@@ -7,22 +7,16 @@ from collections.abc import Mapping
 from ripieno.plugins import Registry
 from ripieno.trainers.merging.errors import MethodUnknown
 from ripieno.trainers.merging.method_interface import MergeMethod
-from ripieno.trainers.merging.methods.checkpoint_averaging import ema, lawa
-from ripieno.trainers.merging.methods.dare import dare, dare_ties
-from ripieno.trainers.merging.methods.della import della
-from ripieno.trainers.merging.methods.isotropic_merging import iso_c
-from ripieno.trainers.merging.methods.isotropic_subspace_merging import iso_cts
-from ripieno.trainers.merging.methods.karcher_mean import karcher
+from ripieno.trainers.merging.methods.dare_and_della import dare, dare_ties, della
+from ripieno.trainers.merging.methods.isotropic_merging import iso_c, iso_cts
 from ripieno.trainers.merging.methods.model_breadcrumbs import breadcrumbs
 from ripieno.trainers.merging.methods.model_stock import model_stock
 from ripieno.trainers.merging.methods.select_calculate_erase import sce
-from ripieno.trainers.merging.methods.slerp import nuslerp, slerp
+from ripieno.trainers.merging.methods.spherical_interpolation import karcher, nuslerp, slerp
 from ripieno.trainers.merging.methods.task_arithmetic import task_arithmetic
 from ripieno.trainers.merging.methods.task_singular_vectors import tsv_m
 from ripieno.trainers.merging.methods.ties import ties
-from ripieno.trainers.merging.methods.uniform_soup import uniform
-from ripieno.trainers.merging.methods.weighted_average import linear
-from ripieno.trainers.merging.methods.wise_ft import wise_ft
+from ripieno.trainers.merging.methods.weight_averaging import ema, lawa, linear, uniform, wise_ft
 from ripieno.trainers.merging.methods.wudi_merging import wudi
 
 BUILT_IN_METHODS = {

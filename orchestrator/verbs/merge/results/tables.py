@@ -21,7 +21,7 @@ from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.trial_score import Mode, to_score
 from ripieno.orchestrator.spec.merge_section import SourceFile
-from ripieno.orchestrator.storage.atomic_write import write_durably
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_cosines
 from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import MergeStrategy

@@ -32,7 +32,7 @@ from ripieno.orchestrator.searching.trial_score import WORST, Scores, to_score
 from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation, read_split_sizes
 from ripieno.orchestrator.strategies.worker_metric_aggregation import select_hook_metrics
 from ripieno.orchestrator.strategies.worker_operation_request import START
-from ripieno.orchestrator.verbs.search.strategy.best_trial_retraining import Confirmation
+from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import Confirmation
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import (
     NON_FINITE_DATA_HINT,
     SegmentQueue,

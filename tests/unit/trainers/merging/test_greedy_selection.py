@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.nn.functional import one_hot
 
-from ripieno.trainers.merging.ensembles.greedy_selection import BAGS, ROUNDS, fit_greedy_weights, select
+from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import BAGS, ROUNDS, fit_greedy_weights, select
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
 
 seeds = st.integers(0, 2**32)

@@ -16,9 +16,13 @@ from torch.export import Dim, export
 from torch.nn.functional import cross_entropy, one_hot
 
 from ripieno.trainers.merging.ensembles.ensemble import Quantiles, Stacked
-from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import fit_exact_weights, make_uniform_weights
+from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import (
+    PRIOR_STRENGTH,
+    fit_exact_weights,
+    fit_stacked_weights,
+    make_uniform_weights,
+)
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
-from ripieno.trainers.merging.ensembles.stacking import PRIOR_STRENGTH, fit_stacked_weights
 from tests.unit.trainers.merging.test_ensemble import Constant
 
 seeds = st.integers(0, 2**32)

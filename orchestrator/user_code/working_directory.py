@@ -1,17 +1,21 @@
-"""Isolation of user code that runs inside the engine or a CLI command."""
+"""The working directory of user code that runs inside the engine or a CLI command, also on resume and replay."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 from pathlib import Path
 
+import structlog
+
+from ripieno.orchestrator.journal.records import Started
 from ripieno.run_logging import contain_logging
 from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
 
 _user_directories: dict[Path, Path] = {}
 """The working directory that user code last used, keyed by the caller's working directory."""
+_log = structlog.get_logger()
 
 
 @contextmanager
@@ -39,3 +43,16 @@ def isolate_user_code() -> Iterator[None]:
         with suppress(OSError):
             _user_directories[cwd] = Path.cwd()
         os.chdir(cwd)
+
+
+@contextmanager
+def use_original_directory(started: Started) -> Iterator[None]:
+    """Change to the run's original working directory, if it still exists, so that relative paths resolve as before."""
+    if Path(started.folder).is_dir():
+        with chdir(started.folder):
+            yield
+    else:
+        _log.warning(
+            "working_directory_gone", folder=started.folder, so="relative paths resolve against the current directory"
+        )
+        yield

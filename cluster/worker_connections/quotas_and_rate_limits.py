@@ -1,4 +1,7 @@
-"""Upload quotas per work item, so that a site cannot exhaust the engine's memory."""
+"""Limits on the load that a federated site can put on the engine.
+
+Upload quotas per work item protect its memory. New streams are rate limited, since each costs work and a log line.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,8 @@ INPUT_MULTIPLE = 4
 
 MAX_OUTPUTS = 64
 """Maximum number of outputs of one work item."""
+BURST = 200
+REFILL_S = 5.0
 
 
 class UploadQuota:
@@ -63,3 +68,20 @@ class UploadQuota:
     def _find_work_id(self, name: str) -> str | None:
         work, dot, output = name.partition(".")
         return work if dot and output and work in self._sent and is_valid_name(name) else None
+
+
+class StreamRateLimit:
+    """A token bucket per site: a burst of BURST streams, then one every REFILL_S."""
+
+    def __init__(self) -> None:
+        self._refilled_s: dict[str, float] = {}  # by site: when its bucket is full again
+
+    def begin(self, site: str, now_s: float) -> float:
+        """Count a new stream and return the seconds that it must wait."""
+        refilled_s = max(self._refilled_s.get(site, now_s), now_s) + REFILL_S
+        self._refilled_s[site] = refilled_s
+        return max(0.0, refilled_s - now_s - BURST * REFILL_S)
+
+    def give_up(self, site: str) -> None:
+        """Refund a stream that closed while waiting."""
+        self._refilled_s[site] -= REFILL_S

@@ -1,4 +1,4 @@
-"""`tpe`: the tree-structured Parzen estimator."""
+"""Bayesian optimization: `tpe` with a tree-structured Parzen estimator, and `gp` with a Gaussian process."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from ripieno.orchestrator.searching.model_based_sampler import Startup
-from ripieno.orchestrator.searching.samplers import CANDIDATES, make_tpe_sampler
+from ripieno.orchestrator.searching.samplers import CANDIDATES, Startup, make_gp_sampler, make_tpe_sampler
 from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 
@@ -29,3 +28,10 @@ class Tpe(FullBudgetSearcher):
         ] = CANDIDATES,
     ) -> None:
         super().__init__(scope, make_tpe_sampler(startup, candidates))
+
+
+class Gp(FullBudgetSearcher):
+    """Bayesian optimization: samples where a Gaussian process predicts the highest expected improvement."""
+
+    def __init__(self, scope: Scope, startup: Startup = 10) -> None:
+        super().__init__(scope, make_gp_sampler(startup))

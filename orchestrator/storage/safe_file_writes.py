@@ -1,12 +1,18 @@
-"""Atomic, crash-safe file writes."""
+"""Atomic, crash-safe file writes, and owner-only permissions (0600 for files, 0700 for folders)."""
 
 import errno
 import os
 import stat
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
+from threading import RLock
+
+PRIVATE_UMASK = 0o077
+
+_lock, _depth, _before = RLock(), 0, PRIVATE_UMASK  # open blocks in all threads, and the umask before the first
+os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
 
 
 def write_durably(path: Path, parts: Iterable[bytes | bytearray | memoryview]) -> None:
@@ -57,3 +63,23 @@ def sync_folder(folder: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def private_files() -> Iterator[None]:
+    """Make files created in the block, and by processes started in it, unreadable to other users.
+
+    Uses the umask, because MLflow, Arrow, safetensors and matplotlib create their own files. All threads share the
+    umask, so it is restored only when the last open block ends.
+    """
+    global _depth, _before
+    with _lock:
+        previous = os.umask(PRIVATE_UMASK)
+        _depth, _before = _depth + 1, _before if _depth else previous
+    try:
+        yield
+    finally:
+        with _lock:
+            _depth -= 1
+            if not _depth:
+                os.umask(_before)
