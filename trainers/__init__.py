@@ -9,11 +9,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ripieno.trainers.public_names import *  # noqa: F403  (each of its names)
+    from ripieno.trainers.package_exports import *  # noqa: F403  (each of its names)
 else:
 
     def __getattr__(name: str) -> object:
-        return getattr(import_module("ripieno.trainers.public_names"), name)
+        return getattr(import_module("ripieno.trainers.package_exports"), name)
 
 
 if __name__ == "trainers":  # imported from a checkout by its top-level name

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from benchmarks.search_tables.lcbench_surrogate import EPOCHS
 from benchmarks.search_tables.optuna_and_syne_tune import OptunaMethod, SyneTuneMethod
 from benchmarks.search_tables.search_problem import SearchProblem, TrainingSegment
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.samplers import SAMPLERS
 from ripieno.orchestrator.searching.search_space import Choice, Domain, Float, Int, Parameter, Space
 from ripieno.orchestrator.searching.searcher_interface import Scope, Searcher
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 
 MANY = 100_000  # more trials than any budget allows

@@ -21,7 +21,7 @@ from typing import Self
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
-from ripieno.cluster.forkserver.daemon import fork_daemon
+from ripieno.cluster.forkserver.daemonization import fork_daemon
 from ripieno.cluster.forkserver.protocol import HEAD, Request
 
 PREFIX = "ripieno-zygote-"

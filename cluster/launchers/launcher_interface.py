@@ -62,7 +62,7 @@ class Member:
         environment: Variables set before any import.
         needed: Required from the start. Otherwise the member starts when resources become free.
         hosts: Number of hosts that the member spans.
-        peer_entry: Entry point on every further host, with the same argument; see `multi_host_worker_sockets`. These
+        peer_entry: Entry point on every further host, with the same argument; see `peer_host_connections`. These
             processes start before the main one and exit with it.
         restarts: Limit on consecutive restarts. Use inf if its work items may be what kills it.
         engine: The host:port that it connects to, if any. On a cluster, it starts only on a node that can reach it.

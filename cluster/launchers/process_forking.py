@@ -11,7 +11,7 @@ from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.launchers.launcher_interface import Member
 from ripieno.cluster.log_streaming import OUTPUT_ENV, SOURCE_ENV, OutputConnection, OutputRelay
 from ripieno.cluster.log_streaming.log_sender import TEXT
-from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
+from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 
 
 def fork_member(fork_server: ForkServer, member: Member, peer_addresses: Sequence[str] = ()) -> Child:

@@ -318,7 +318,7 @@ def new(
 ) -> None:
     """Create a project folder with a working task, spec and test."""
     from ripieno.orchestrator.cli.new_project import create_project
-    from ripieno.orchestrator.cli.run_rendering import render_commands, render_pairs
+    from ripieno.orchestrator.cli.run_output_formatting import render_commands, render_pairs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
 
     files = create_project(folder, template)
@@ -411,7 +411,7 @@ def schema() -> None:
 def doctor(json: Json = False) -> None:
     """Check the installation, this machine and the cluster."""
     from ripieno.orchestrator.cli.doctor_command import run_checks
-    from ripieno.orchestrator.cli.run_rendering import render_finding
+    from ripieno.orchestrator.cli.run_output_formatting import render_finding
 
     for finding in run_checks():
         print_text_or_json(finding._asdict(), render_finding(finding), json)
@@ -481,7 +481,7 @@ def _finish_output(spec: Spec, outcome: Outcome, show: OutputMode) -> Outcome:
 
 
 def _print_plan(spec: Spec, prestart: Prestart, json: bool) -> None:
-    from ripieno.orchestrator.cli.run_rendering import render_plan
+    from ripieno.orchestrator.cli.run_output_formatting import render_plan
     from ripieno.orchestrator.running.run_plan_preview import plan_run
 
     found = plan_run(spec, prestart.address, prestart)

@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ripieno.orchestrator.cli.new_project import FILES, TASKS
-from ripieno.orchestrator.cli.run_rendering import render_pairs
+from ripieno.orchestrator.cli.run_output_formatting import render_pairs
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.spec.json_schema_lookup import (
     describe_allowed,

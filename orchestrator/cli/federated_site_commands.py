@@ -72,7 +72,7 @@ def join(
 @site.command()
 def status(run: RunName = "last", state: State = RUNS, json: Json = False) -> None:
     """List a run's connected, lost and missing sites. Run this on the server."""
-    from ripieno.orchestrator.cli.run_rendering import render_sites
+    from ripieno.orchestrator.cli.run_output_formatting import render_sites
     from ripieno.orchestrator.replay.federated_site_status import read_site_statuses
     from ripieno.orchestrator.replay.run_status import read_status
 

@@ -14,7 +14,7 @@ from rich.console import Console
 from ripieno.orchestrator.cli.interrupt_handling import Interrupts
 from ripieno.orchestrator.cli.log_config import log_to_stderr
 from ripieno.orchestrator.cli.os_error_handling import wrap_stream
-from ripieno.orchestrator.cli.run_rendering import render_outcome
+from ripieno.orchestrator.cli.run_output_formatting import render_outcome
 from ripieno.orchestrator.cli.terminal_output import print_blocks
 from ripieno.orchestrator.progress import open_json_view, open_plain_view, open_terminal_view, text_and_json_output
 from ripieno.orchestrator.spec import Spec

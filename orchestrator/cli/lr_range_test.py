@@ -57,7 +57,7 @@ def range_test(
 
 def _print_result(result: RangeTestResult, training: Path | None, plot_file: Path, json: bool) -> None:
     """Print the suggested learning rate. `training` is the spec file, or None if the spec is a search."""
-    from ripieno.orchestrator.cli.run_rendering import render_commands, render_pairs
+    from ripieno.orchestrator.cli.run_output_formatting import render_commands, render_pairs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
     from ripieno.orchestrator.lr_range_test import render_curve
 

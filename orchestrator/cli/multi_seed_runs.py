@@ -8,7 +8,7 @@ from statistics import fmean, stdev
 
 from rich.console import Group, RenderableType
 
-from ripieno.orchestrator.cli.run_rendering import render_heading, render_pairs
+from ripieno.orchestrator.cli.run_output_formatting import render_heading, render_pairs
 from ripieno.orchestrator.cli.terminal_output import print_blocks
 from ripieno.orchestrator.progress import text_and_json_output
 from ripieno.orchestrator.spec import Spec

@@ -30,7 +30,7 @@ def replay(run: RunName, state: State = RUNS, json: Json = False) -> None:
     forward_if_remote("replay", [run], state, json=json)
     add_import_paths(Path.cwd())
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.cli.run_rendering import render_replay
+    from ripieno.orchestrator.cli.run_output_formatting import render_replay
     from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
     from ripieno.orchestrator.replay.weight_verification import replay as do_again
 
@@ -67,7 +67,7 @@ def report(
 ) -> None:
     """Write a self-contained HTML report of one or more runs."""
     forward_if_remote("report", runs, state, to)
-    from ripieno.orchestrator.cli.run_rendering import render_run, render_text
+    from ripieno.orchestrator.cli.run_output_formatting import render_run, render_text
     from ripieno.orchestrator.html_report import write_report
     from ripieno.orchestrator.replay.run_status import read_status
     from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
@@ -106,7 +106,7 @@ def download(
     """Copy a run's models and result files, or a registered model, to a folder on this machine."""
     source = source.removeprefix("run:")
     forward_if_remote("download", [source], state, folder)
-    from ripieno.orchestrator.replay.model_download import download as copy
+    from ripieno.orchestrator.replay.artifact_download import download as copy
 
     copy(source, state, folder, link=link)
     print(f"downloaded to {folder}: {', '.join(sorted(file.name for file in folder.iterdir()))}")
@@ -115,7 +115,7 @@ def download(
 def diff(run: RunName, other: RunName, state: State = RUNS, json: Json = False) -> None:
     """Compare two runs: spec, code, machine, task files and results."""
     forward_if_remote("diff", [run, other], state, json=json)
-    from ripieno.orchestrator.cli.run_rendering import render_diff
+    from ripieno.orchestrator.cli.run_output_formatting import render_diff
     from ripieno.orchestrator.replay.run_diff import diff_runs
 
     first, second = find_run_or_bundle(run, state), find_run_or_bundle(other, state)
@@ -150,7 +150,7 @@ def list_(
     json: Json = False,
 ) -> None:
     """List runs, newest first."""
-    from ripieno.orchestrator.cli.run_rendering import render_runs
+    from ripieno.orchestrator.cli.run_output_formatting import render_runs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
     from ripieno.orchestrator.replay.run_status import filter_runs, rank_runs, read_status_or_damage
     from ripieno.orchestrator.storage.run_lookup import list_run_folders
@@ -195,7 +195,7 @@ def list_(
 
 def _print_queue(queued: Sequence[Submitted], *, limited: bool, followed: bool) -> None:
     """Print the queued runs. `limited`: not all were requested. `followed`: another table comes next."""
-    from ripieno.orchestrator.cli.queue_rendering import render_queue
+    from ripieno.orchestrator.cli.queue_status_formatting import render_queue
     from ripieno.orchestrator.cli.terminal_output import print_blocks
 
     limit = queue_commands.MAX_QUEUED_SHOWN
@@ -275,7 +275,7 @@ def show(
     if advice:
         _print_advice(folder, json)
         return
-    from ripieno.orchestrator.cli.run_rendering import render_run
+    from ripieno.orchestrator.cli.run_output_formatting import render_run
     from ripieno.orchestrator.replay.run_archive import is_bundle
     from ripieno.orchestrator.replay.run_status import read_status
 
@@ -285,7 +285,7 @@ def show(
     ):
         _print_queued(queued, state, json)
         return
-    from ripieno.orchestrator.cli.queue_rendering import list_queue_facts
+    from ripieno.orchestrator.cli.queue_status_formatting import list_queue_facts
 
     found = read_status(folder)
     bundled = [
@@ -319,7 +319,7 @@ def _print_advice(folder: Path, json: bool) -> None:
 
 def _print_queued(run: Submitted, state: Path, json: bool, *, why: bool = False) -> None:
     """Print the controller's record of a run that has not started, or whose files are on another machine."""
-    from ripieno.orchestrator.cli.queue_rendering import explain_status, render_submitted
+    from ripieno.orchestrator.cli.queue_status_formatting import explain_status, render_submitted
 
     if why and not json:
         print(explain_status(run))
@@ -338,7 +338,7 @@ def ui(
     state: State = RUNS,
 ) -> None:
     """Serve a web UI to monitor runs and manage the queue."""
-    from ripieno.orchestrator.cli.run_rendering import render_run, render_text
+    from ripieno.orchestrator.cli.run_output_formatting import render_run, render_text
     from ripieno.orchestrator.replay.run_status import read_status
     from ripieno.orchestrator.ui.server import serve
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.cli.run_rendering import render_text
+from ripieno.orchestrator.cli.run_output_formatting import render_text
 
 PIPE_WIDTH = 200  # columns when stdout is not a terminal
 

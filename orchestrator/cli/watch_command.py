@@ -15,8 +15,8 @@ import typer
 from rich.console import Console
 
 from ripieno.orchestrator.cli.interrupt_handling import end_command
-from ripieno.orchestrator.cli.queue_rendering import format_title, render_finished, render_live_block
-from ripieno.orchestrator.cli.run_rendering import build_commands, render_commands
+from ripieno.orchestrator.cli.queue_status_formatting import format_title, render_finished, render_live_block
+from ripieno.orchestrator.cli.run_output_formatting import build_commands, render_commands
 from ripieno.orchestrator.cli.terminal_output import Escaped
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable

@@ -9,16 +9,16 @@ from msgspec import structs
 
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.controller.auth import Caller, Role
-from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
-from ripieno.orchestrator.controller.run_deletion import DAY_S, delete_runs
-from ripieno.orchestrator.controller.team_policy_and_maintenance import (
+from ripieno.orchestrator.controller.admin_settings import (
     Maintenance,
     TeamPolicy,
     load_setting,
     parse_policy,
     save_setting,
 )
+from ripieno.orchestrator.controller.auth import Caller, Role
+from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
+from ripieno.orchestrator.controller.run_deletion import DAY_S, delete_runs
 from ripieno.orchestrator.controller.usage_and_quotas import Consumer, count_held, sum_usage_h
 from ripieno.protos import controller_pb2 as pb
 

@@ -25,6 +25,7 @@ from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller.admin_service import AdminService
+from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.admission_control import (
     AdmissionRules,
     require_free_name,
@@ -33,15 +34,14 @@ from ripieno.orchestrator.controller.admission_control import (
     resolve_tracking_uri,
 )
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
-from ripieno.orchestrator.controller.cli_commands_for_remote_users import CommandService
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
+from ripieno.orchestrator.controller.remote_command_service import CommandService
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import Submission, lock_name, submit
 from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated, has_allocation, list_size_options
-from ripieno.orchestrator.controller.team_policy_and_maintenance import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.progress import Frame

@@ -10,11 +10,11 @@ import structlog
 
 from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
+from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.auth import UserStore
 from ripieno.orchestrator.controller.engine_processes import get_log_path, get_refusal_path, get_spec_path
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import get_submission_path
-from ripieno.orchestrator.controller.team_policy_and_maintenance import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.replay.stored_run_reader import read_run

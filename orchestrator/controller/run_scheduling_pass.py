@@ -15,6 +15,7 @@ from msgspec import structs
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller import prometheus_metrics
+from ripieno.orchestrator.controller.admin_settings import Maintenance, TeamPolicy, load_setting
 from ripieno.orchestrator.controller.autoscaling import Autoscaling, get_max_capacity
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import Engines
@@ -39,7 +40,6 @@ from ripieno.orchestrator.controller.scheduling_policy_inputs import (
     limit_job,
     list_size_options,
 )
-from ripieno.orchestrator.controller.team_policy_and_maintenance import Maintenance, TeamPolicy, load_setting
 from ripieno.orchestrator.controller.usage_and_quotas import (
     MONTH_S,
     NO_LIMITS,

@@ -13,12 +13,12 @@ from typing import NamedTuple
 from msgspec import structs
 from sqlalchemy import Column, Double, Insert, Integer, MetaData, Table, case, func, insert, select
 
+from ripieno.orchestrator.controller.admin_settings import AccountPolicy, TeamPolicy
 from ripieno.orchestrator.controller.database import SafeString
 from ripieno.orchestrator.controller.node_pools import describe_pool, get_resource_kind
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
-from ripieno.orchestrator.controller.team_policy_and_maintenance import AccountPolicy, TeamPolicy
 
 MONTH_S = 30 * 24 * 3600.0
 _TABLE = Table(

@@ -14,9 +14,9 @@ import structlog
 from sqlalchemy import Column, Double, Insert, Integer, MetaData, String, Table, delete, insert, select, update
 
 from ripieno.orchestrator.controller import prometheus_metrics
+from ripieno.orchestrator.controller.admin_settings import TeamPolicy, Webhook, load_setting
 from ripieno.orchestrator.controller.database import SafeString
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.team_policy_and_maintenance import TeamPolicy, Webhook, load_setting
 
 TIMEOUT_S = 10.0
 RETRY_DELAYS_S = (5, 30, 120, 600, 1800, 3600, 3 * 3600)

@@ -15,7 +15,7 @@ from msgspec import structs
 from pydantic import ValidationError
 
 from ripieno.orchestrator.errors import BadInput, StorageInvalid
-from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
+from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, extract_stage, preview_stage, resolve_stage
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
@@ -80,9 +80,9 @@ def check_without_task(spec: Spec) -> Sequence[Violation]:
 
 def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True) -> Iterator[Violation]:
     """Check every stage. The dry run follows only if all tasks load and accept their model arguments."""
-    from ripieno.orchestrator.models.previous_stage_files import map_previous_files
-    from ripieno.orchestrator.preflight.check_boolean_arguments import check_booleans
+    from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
     from ripieno.orchestrator.preflight.check_step_hooks import check_sparse_sources
+    from ripieno.orchestrator.preflight.check_yaml_booleans import check_booleans
     from ripieno.orchestrator.preflight.dry_run import dry_run_stages
     from ripieno.orchestrator.workers.model_loading import open_previous
     from ripieno.trainers.devices import find_accelerator

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
+from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import Spec

@@ -19,13 +19,13 @@ from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServer
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
-from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
+from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.spec.yaml_loading import Source
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.json_remote_calls import decode_result, encode_value
+from ripieno.orchestrator.workers.rpc_serialization import decode_result, encode_value
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.ray_prestart import Prestart

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.environment.environment_activation import activate_environment
 from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code
-from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
+from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.preflight.user_code_checks import check_in_child, check_on_worker
 from ripieno.orchestrator.spec.field_validation import validate_fields

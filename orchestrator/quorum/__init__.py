@@ -12,13 +12,13 @@ from inspect import signature
 
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.quorum.adasync_quorum import AdaSync
+from ripieno.orchestrator.quorum.deadline_and_min_results import MIN_RESULTS, Deadline, MinimumResults
 from ripieno.orchestrator.quorum.dynamic_backup_workers import Dynamic
 from ripieno.orchestrator.quorum.fixed_backup_workers import First, Full, Static
 from ripieno.orchestrator.quorum.max_throughput_quorum import Rate
 from ripieno.orchestrator.quorum.original_dynamic_backup_workers import Dbw
 from ripieno.orchestrator.quorum.partial_local_steps import Bell
 from ripieno.orchestrator.quorum.quorum_config_requirements import Need
-from ripieno.orchestrator.quorum.round_deadline_wrappers import MIN_RESULTS, Deadline, MinimumResults
 from ripieno.plugins import Registry
 
 __all__ = [

@@ -10,7 +10,7 @@ from typing import Annotated, Any, ClassVar, cast
 from msgspec import Meta
 
 from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence
-from ripieno.orchestrator.quorum.gradient_step_statistics import get_finite_signal
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import get_finite_signal
 from ripieno.orchestrator.quorum.quorum_config_requirements import Need
 
 SMOOTHING = 0.1

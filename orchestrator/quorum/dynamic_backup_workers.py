@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence, Json
 from ripieno.orchestrator.quorum.gradient_noise_estimation import estimate_variance
-from ripieno.orchestrator.quorum.gradient_step_statistics import Step, read_step
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step, read_step
 from ripieno.orchestrator.quorum.quorum_config_requirements import Need
 from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 from ripieno.orchestrator.quorum.round_time_monte_carlo import estimate_round_times

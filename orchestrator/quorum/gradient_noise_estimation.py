@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import isfinite
 
-from ripieno.orchestrator.quorum.gradient_step_statistics import Step
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
 
 
 def estimate_variance(step: Step, previous_k: int | None) -> float | None:

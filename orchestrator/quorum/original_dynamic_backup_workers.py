@@ -18,7 +18,7 @@ from ripieno.orchestrator.quorum.gradient_noise_estimation import (
     estimate_gradient_norm2,
     estimate_variance,
 )
-from ripieno.orchestrator.quorum.gradient_step_statistics import Step, read_step
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step, read_step
 from ripieno.orchestrator.quorum.quorum_config_requirements import Need
 from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes, estimate_tail
 

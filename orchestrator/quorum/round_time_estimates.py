@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ripieno.orchestrator.core.event_and_action_types import Evidence, Json
-from ripieno.orchestrator.quorum.gradient_step_statistics import get_finite_signal
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import get_finite_signal
 
 STEPS = 4
 STEP_RATIO = 1.25

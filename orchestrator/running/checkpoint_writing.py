@@ -36,7 +36,7 @@ from ripieno.orchestrator.storage.uris import join_uri
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
 from ripieno.trainers import Tensors
-from ripieno.trainers.models.reserved_model_arguments import strip_freeze_patterns
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 

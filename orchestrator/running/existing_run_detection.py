@@ -11,7 +11,7 @@ from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
 from ripieno.orchestrator.journal.lock import JournalLock
 from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.models.previous_stage_files import resolve_previous
+from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.replay.run_diff import diff_json
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running.last_run_lookup import resolve_last

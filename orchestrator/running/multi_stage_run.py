@@ -10,7 +10,7 @@ from typing import Protocol
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Started
-from ripieno.orchestrator.models.previous_stage_files import resolve_previous
+from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.running.final_status_reporting import TRACKER_TIMEOUT_S

@@ -19,7 +19,7 @@ from ripieno.orchestrator.errors import JournalDamaged, RunFailed
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
-from ripieno.orchestrator.models.previous_stage_files import resolve_previous
+from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable, require_folders, require_records
 from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved

@@ -12,7 +12,7 @@ from pathlib import Path
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import NoPlace, RunFailed
-from ripieno.orchestrator.models.previous_stage_files import map_previous_files
+from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
 from ripieno.orchestrator.models.streaming_merge_plan import build_merge_plan
 from ripieno.orchestrator.preflight.check_cluster_capacity import require_capacity
 from ripieno.orchestrator.spec import Spec

@@ -14,7 +14,7 @@ from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import Snapshots
-from ripieno.orchestrator.models.previous_stage_files import map_previous_files
+from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import (

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_latency, parse_slow
 from ripieno.orchestrator.simulation.communication_time_model import estimate_exchange
-from ripieno.orchestrator.simulation.measured_losses_and_gradients import StepRecorder
 from ripieno.orchestrator.simulation.noisy_quadratic_model import Curve, fit_curve
+from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
 from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, read_recorded_run
 from ripieno.orchestrator.simulation.simulated_gradient_computation import Learner, QuadraticLearner, TaskLearner
 from ripieno.orchestrator.simulation.step_time_measurement import Probe, run_probe

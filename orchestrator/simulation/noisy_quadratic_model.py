@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ripieno.orchestrator.simulation.measured_losses_and_gradients import Step, average_present
+from ripieno.orchestrator.simulation.recorded_step_metrics import Step, average_present
 
 Vector = NDArray[np.float64]
 
@@ -49,7 +49,7 @@ class Curve:
 
 
 class Statistics(NamedTuple):
-    """Expected statistics of a step with k gradients; see `Step` and `quorum.gradient_step_statistics.Step`."""
+    """Expected statistics of a step with k gradients; see `Step` and `quorum.loss_and_gradient_norms.Step`."""
 
     norm2: float
     change_norm2: float

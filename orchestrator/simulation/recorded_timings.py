@@ -10,7 +10,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.replay.journal_replay import replay_actions
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.simulation.cluster_assumptions import CannotSimulate
-from ripieno.orchestrator.simulation.measured_losses_and_gradients import Step, StepRecorder
+from ripieno.orchestrator.simulation.recorded_step_metrics import Step, StepRecorder
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.worker_timings import Timings
 from ripieno.orchestrator.verbs.state_machine_factory import build_core

@@ -10,7 +10,7 @@ from time import perf_counter
 from ripieno.orchestrator.core.event_and_action_types import Work
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.simulation.measured_losses_and_gradients import StepRecorder
+from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
 from ripieno.orchestrator.simulation.simulated_gradient_computation import Answer, TaskLearner
 from ripieno.orchestrator.spec import Quorum, Spec
 from ripieno.orchestrator.spec.shared_sections import EveryRounds

@@ -9,9 +9,9 @@ from pydantic import BeforeValidator, Field, WithJsonSchema
 
 from ripieno.orchestrator.quorum.quorum_config_requirements import MIN_SITES
 from ripieno.orchestrator.spec.gradient_compression import Compression
-from ripieno.orchestrator.spec.options_from_signatures import LoopSection, add_choices
 from ripieno.orchestrator.spec.performance_options import PRECISION, read_switch
 from ripieno.orchestrator.spec.quorum_options import Quorum
+from ripieno.orchestrator.spec.schema_generation import LoopSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import (
     START,
     EveryRounds,

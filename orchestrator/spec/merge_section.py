@@ -9,8 +9,8 @@ from typing import Annotated, Any, TypeAlias
 from pydantic import Discriminator, Field, JsonValue, Tag, WithJsonSchema, field_validator
 
 from ripieno.orchestrator.searching.merge_search_space import is_range
-from ripieno.orchestrator.spec.options_from_signatures import LoopSection
 from ripieno.orchestrator.spec.performance_options import PRECISION
+from ripieno.orchestrator.spec.schema_generation import LoopSection
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer, Section, VerbSection, Workers
 from ripieno.trainers.model_execution_options import Precision
 

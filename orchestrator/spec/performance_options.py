@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from pydantic import Field
 
-from ripieno.orchestrator.spec.options_from_signatures import build_options_section
+from ripieno.orchestrator.spec.schema_generation import build_options_section
 from ripieno.orchestrator.spec.shared_sections import Section
 from ripieno.trainers.model_execution_options import (
     CompileOptions,

@@ -15,8 +15,8 @@ from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
-from ripieno.orchestrator.spec.options_from_signatures import LoopSection, add_choices
 from ripieno.orchestrator.spec.performance_options import PRECISION
+from ripieno.orchestrator.spec.schema_generation import LoopSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import ByMetric, OneOf, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.trainers.model_execution_options import Precision

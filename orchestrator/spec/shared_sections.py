@@ -19,7 +19,7 @@ from pydantic import (
 from pydantic_core import CoreSchema
 
 from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
-from ripieno.trainers.models.reserved_model_arguments import FROZEN
+from ripieno.trainers.models.reserved_kwarg_names import FROZEN
 
 
 class Section(BaseModel):

@@ -10,8 +10,8 @@ from pydantic import ConfigDict, Field, JsonValue
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
 from ripieno.orchestrator.spec.gradient_compression import Compression
-from ripieno.orchestrator.spec.options_from_signatures import TrainSection
 from ripieno.orchestrator.spec.quorum_options import Quorum
+from ripieno.orchestrator.spec.schema_generation import TrainSection
 from ripieno.orchestrator.spec.shared_sections import (
     START,
     ByMetric,

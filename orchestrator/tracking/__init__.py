@@ -1,6 +1,6 @@
 """MLflow tracking. A separate writer process does all logging, so an MLflow failure never affects the run."""
 
-from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles, ParentRun, load_final
+from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles, ParentRun, load_final
 from ripieno.orchestrator.tracking.git_commit import get_git_commit
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
 from ripieno.orchestrator.tracking.mlflow_tracker import Tracker, TrackingReport

@@ -17,10 +17,10 @@ from mlflow.utils.mlflow_tags import MLFLOW_DATASET_CONTEXT, MLFLOW_PARENT_RUN_I
 from torch.utils._pytree import tree_leaves
 
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.models.previous_stage_files import load_task_with_previous
+from ripieno.orchestrator.models.previous_stage_artifacts import load_task_with_previous
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.end_of_run_record import CHILD, ParentRun
+from ripieno.orchestrator.tracking.final_results_payload import CHILD, ParentRun
 from ripieno.orchestrator.tracking.mlflow_logged_model import find_logged_model
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.user_code.import_path import add_import_paths

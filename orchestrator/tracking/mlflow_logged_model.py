@@ -14,7 +14,7 @@ import torch
 from mlflow.entities import LoggedModel, LoggedModelOutput, LoggedModelStatus
 from torch import nn
 
-from ripieno.orchestrator.tracking.end_of_run_record import ModelFiles
+from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.model_export_on_worker import export_on_worker

@@ -15,7 +15,7 @@ from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
-from ripieno.orchestrator.tracking.end_of_run_record import FinalRecord, ModelFiles, save_final
+from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, save_final
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (

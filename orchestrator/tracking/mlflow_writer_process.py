@@ -27,7 +27,7 @@ from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles, ParentRun
+from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles, ParentRun
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_metrics, import_for_models
 from ripieno.orchestrator.tracking.metrics_from_events import Point, make_points
 from ripieno.orchestrator.tracking.mlflow_preflight import ExperimentDeleted

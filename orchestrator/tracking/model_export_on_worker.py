@@ -21,8 +21,8 @@ from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.end_of_run_record import ModelFiles
-from ripieno.orchestrator.workers.json_remote_calls import import_function, name_function
+from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
+from ripieno.orchestrator.workers.rpc_serialization import import_function, name_function
 
 WriteFlavor: TypeAlias = Callable[[ModelFiles, Sequence[str], Path, LoggedModel], None]
 

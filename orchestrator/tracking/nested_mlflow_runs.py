@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from mlflow.entities import Param, Run
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
-from ripieno.orchestrator.tracking.end_of_run_record import CHILD, ChildRun
+from ripieno.orchestrator.tracking.final_results_payload import CHILD, ChildRun
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_logged_model import log_model
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun

@@ -46,8 +46,8 @@ from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.errors import ExchangeAborted, Interrupted, OverlapUnsafe
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import (
     Mailbox,

@@ -14,7 +14,7 @@ import msgspec
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
-from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV, find_interface
+from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV, find_interface
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, RunEnvironment
 from ripieno.cluster.worker_connections import SessionCredentials
 

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from ripieno.cluster.forkserver import Child, ForkServer
-from ripieno.cluster.multi_host_worker_sockets import find_interface
+from ripieno.cluster.peer_host_connections import find_interface
 from ripieno.orchestrator.workers.rank_messages import ENTRY, LOOPBACK, STOP, RankReply, RankSettings, Rendezvous
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 

@@ -12,7 +12,7 @@ from weakref import finalize
 
 import msgspec
 
-from ripieno.cluster.multi_host_worker_sockets import connect_to_peer, get_local_address, get_peer_hosts
+from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import Cause, Ref, Work

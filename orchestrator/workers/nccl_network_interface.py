@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from ripieno.cluster.multi_host_worker_sockets import find_interface
+from ripieno.cluster.peer_host_connections import find_interface
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.cluster.worker_connections.addresses_and_credentials import Address
 

@@ -23,7 +23,7 @@ from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED, forget_comm
 
 WORKER_MODULES = (
     "torch",
-    "ripieno.trainers.public_names",
+    "ripieno.trainers.package_exports",
     "ripieno.orchestrator.workers.work_item_execution",
     "ripieno.orchestrator.tensor_store.shared_memory_store",
 )

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from ripieno.cluster.multi_host_worker_sockets import accept_peers, get_local_address
+from ripieno.cluster.peer_host_connections import accept_peers, get_local_address
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX

@@ -26,16 +26,16 @@ from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.user_code.import_path import add_import_paths, list_user_folders
 from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
-from ripieno.orchestrator.workers.json_remote_calls import (
+from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
+from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
+from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, get_worker_resources
+from ripieno.orchestrator.workers.rpc_serialization import (
     decode_arguments,
     decode_result,
     encode_value,
     import_function,
     name_function,
 )
-from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
-from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
-from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, get_worker_resources
 from ripieno.orchestrator.workers.worker_launch import find_own_host, pack_code
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, describe_device, work_for_engine
 from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
@@ -95,7 +95,7 @@ class SingleWorker:
         """Return `function(folder, *args)`, computed by the worker. What it prints goes to this process's stderr.
 
         Args:
-            function: A module-level function with type annotations; see `json_remote_calls`.
+            function: A module-level function with type annotations; see `rpc_serialization`.
             inputs: Values of `folder` that the function reads.
             work_id: Values that the function stores as "<work_id>.<name>" are copied back.
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
-from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
+from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.worker_pools.executor_interface import Execute

@@ -23,9 +23,9 @@ import torch
 from torch import nn
 
 from ripieno import Task
-from ripieno.trainers.dry_run import unsaved_state_check
+from ripieno.trainers.dry_run import state_dict_completeness
 
-unsaved_state_check.MAX_MODEL_BYTES = {MODEL_BYTES // 8}  # treat this model as a large one
+state_dict_completeness.MAX_MODEL_BYTES = {MODEL_BYTES // 8}  # treat this model as a large one
 if "RANK" not in os.environ:
     (Path(__file__).parent / "processes" / str(os.getpid())).touch()
 

@@ -14,8 +14,8 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from ripieno.trainers import Context, Weighted, fingerprint, run_kind
 from ripieno.trainers.errors import ModelChanged, NonFinite
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams
 from ripieno.trainers.operations.batch_gradient import GradientParams

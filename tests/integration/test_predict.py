@@ -10,9 +10,9 @@ from structlog.testing import capture_logs
 
 import ripieno
 from ripieno import Split
-from ripieno.orchestrator.models.previous_stage_files import map_previous_files
+from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.replay.model_download import download
+from ripieno.orchestrator.replay.artifact_download import download
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.replay.weight_verification import replay, replay_all
 from ripieno.orchestrator.running.debug_run import check_for_debugging

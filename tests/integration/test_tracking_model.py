@@ -16,7 +16,7 @@ from torch.utils.data import Dataset
 
 from ripieno.orchestrator.tracking import Destination, FinalRecord, ModelFiles, Tracker, TrackingReport
 from ripieno.trainers import Split, Task, build_model
-from ripieno.trainers.models.reserved_model_arguments import MEMBERS
+from ripieno.trainers.models.reserved_kwarg_names import MEMBERS
 from ripieno.trainers.tasks.example_model_inputs import Call, save_call
 from tests.support.tracked_runs import only_run, sqlite_uri, started, track, training
 

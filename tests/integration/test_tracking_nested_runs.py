@@ -16,7 +16,7 @@ from mlflow.entities import Run
 
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.tracking import ChildRun, Destination, FinalRecord, Tracker
-from ripieno.orchestrator.tracking.end_of_run_record import CHILD
+from ripieno.orchestrator.tracking.final_results_payload import CHILD
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, open_run
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.nested_mlflow_runs import log_children

@@ -288,7 +288,7 @@ class ClusterSimulation(VirtualEngines):
         """Assert that the final status matches the engine's outcome or the user's request."""
         if entry.status is Status.CANCELLED:
             assert desired is DesiredState.CANCEL, f"nobody wanted that: {entry}"
-        elif "may have" in entry.why:
+        elif "quota" in entry.why:
             assert entry.size(entry.least) > self._quotas[entry.account], entry
         elif entry.status != self.ends.get(entry.run, NOT_YET).outcome:
             assert (entry.status, entry.deaths) == (Status.FAILED, entry.retries), entry

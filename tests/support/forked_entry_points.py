@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from ripieno.cluster.multi_host_worker_sockets import accept_peers, connect_to_peer, get_peer_hosts
+from ripieno.cluster.peer_host_connections import accept_peers, connect_to_peer, get_peer_hosts
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES
 
 

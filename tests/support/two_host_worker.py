@@ -12,7 +12,7 @@ from pathlib import Path
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.launchers.process_forking import fork_peer_host
-from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
+from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.core.event_and_action_types import Ref, Work

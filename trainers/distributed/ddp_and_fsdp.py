@@ -13,10 +13,10 @@ from torch.nn.parallel import DistributedDataParallel
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
-from ripieno.trainers.distributed.loss_forward_wrapper import LossModule, find_fsdp_blocks
-from ripieno.trainers.distributed.optimizer_and_gradient_recorder import build_gang_optimizer
+from ripieno.trainers.distributed.model_with_loss import LossModule, find_fsdp_blocks
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
+from ripieno.trainers.distributed.rank_optimizer_construction import build_gang_optimizer
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.optimizing.optimizer_construction import step_once
 from ripieno.trainers.weights.flat_parameter_layout import Layout, ParameterSlice

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from ripieno.trainers.distributed.backend_config import TrainerSettings, build_deepspeed_config
 from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
-from ripieno.trainers.distributed.loss_forward_wrapper import LossModule
-from ripieno.trainers.distributed.optimizer_and_gradient_recorder import build_gang_optimizer, record_zero_gradients
+from ripieno.trainers.distributed.model_with_loss import LossModule
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
+from ripieno.trainers.distributed.rank_optimizer_construction import build_gang_optimizer, record_zero_gradients
 from ripieno.trainers.mixed_precision import AUTOCAST, autocast
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from ripieno.trainers.weights.quantized_parameters import has_unregistered_quantized

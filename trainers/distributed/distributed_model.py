@@ -18,7 +18,7 @@ from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
 from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
-from ripieno.trainers.distributed.loss_forward_wrapper import LossModule
+from ripieno.trainers.distributed.model_with_loss import LossModule
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_control_flow_check import Lockstep, require_shardable
 from ripieno.trainers.errors import ModelUnsupported

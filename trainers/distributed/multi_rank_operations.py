@@ -20,9 +20,9 @@ import torch
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.distributed.backend_config import UNSHARDED_HINT, TrainerSettings
 from ripieno.trainers.distributed.distributed_model import Gang, GangModel
-from ripieno.trainers.distributed.optimizer_and_gradient_recorder import GRADIENT
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_local_parameters import can_shard, list_cuts
+from ripieno.trainers.distributed.rank_optimizer_construction import GRADIENT
 from ripieno.trainers.distributed.train_and_eval_steps import (
     allocate_result,
     collect_across_ranks,

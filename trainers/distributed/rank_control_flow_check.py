@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from ripieno.trainers.distributed.backend_config import UNSHARDED_HINT, TrainerSettings
-from ripieno.trainers.distributed.loss_forward_wrapper import find_fsdp_blocks
+from ripieno.trainers.distributed.model_with_loss import find_fsdp_blocks
 from ripieno.trainers.errors import ModelUnsupported
 
 

@@ -25,8 +25,8 @@ from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS
 from ripieno.trainers.distributed.rank_local_parameters import LocalView, can_shard
 from ripieno.trainers.distributed.train_and_eval_steps import parse_training
 from ripieno.trainers.errors import ExchangeAborted, WeightsMismatch
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import describe_machine, find_own_address
 from ripieno.trainers.operations.all_reduce_replica import (

@@ -21,7 +21,7 @@ from ripieno.trainers.dry_run.errors import USER_ERRORS, CheckFailed, TooFewSamp
 from ripieno.trainers.dry_run.hook_checks import check_hooks
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan, Finding, FindingTopic, Metrics
 from ripieno.trainers.dry_run.model_and_data_checks import DRY_RUN_SAMPLES, pick_spaced_indices
-from ripieno.trainers.dry_run.unsaved_state_check import ModelPair, build_model_pair, require_no_hidden_state
+from ripieno.trainers.dry_run.state_dict_completeness import ModelPair, build_model_pair, require_no_hidden_state
 from ripieno.trainers.errors import FreezePatternUnmatched, ModelUnsupported
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split

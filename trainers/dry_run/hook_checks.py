@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from ripieno.trainers.dry_run.errors import CheckFailed, report_user_errors
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
-from ripieno.trainers.dry_run.unsaved_state_check import ModelPair
+from ripieno.trainers.dry_run.state_dict_completeness import ModelPair
 from ripieno.trainers.errors import HookInvalid
 from ripieno.trainers.hooks.step_hooks import (
     COUNT,

@@ -24,7 +24,7 @@ from ripieno.trainers.dry_run.errors import (
     report_user_errors,
 )
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
-from ripieno.trainers.dry_run.unsaved_state_check import ModelPair
+from ripieno.trainers.dry_run.state_dict_completeness import ModelPair
 from ripieno.trainers.errors import MetricsInvalid, NotVectorizable
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions

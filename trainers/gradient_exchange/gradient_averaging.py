@@ -10,9 +10,9 @@ from typing import Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.fixed_point_gradients import choose_format
 from ripieno.trainers.gradient_exchange.gradient_buckets import Bucket, plan_buckets
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
 from ripieno.trainers.gradient_exchange.model_buffer_averaging import BufferMean
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.tensors.checksums import differ

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.aggregation.model_averaging import average_buffer
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.tensors.checksums import differ
 from ripieno.trainers.tensors.device_transfer import copy_to_device, copy_to_host

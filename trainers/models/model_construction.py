@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from ripieno.trainers.errors import FreezePatternUnmatched
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Quantiles, Stacked
 from ripieno.trainers.models.activation_checkpointing import enable_checkpointing
-from ripieno.trainers.models.reserved_model_arguments import (
+from ripieno.trainers.models.reserved_kwarg_names import (
     COVERING,
     FROZEN,
     MEMBERS,

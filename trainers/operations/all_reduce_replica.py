@@ -15,8 +15,8 @@ import msgspec
 import torch
 from torch import Tensor
 
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.hooks.step_hooks import FlatStep, step_with_hooks
 from ripieno.trainers.operations.operation_interface import Json, Outputs

@@ -18,7 +18,7 @@ from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.weight_and_optimizer_initialization import initialize
 from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.default_predictions import Targets, predicting
+from ripieno.trainers.tasks.default_prediction_columns import Targets, predicting
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors

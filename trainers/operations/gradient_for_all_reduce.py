@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ripieno.trainers.devices import Stopwatch
 from ripieno.trainers.errors import Interrupted, OverlapUnsafe
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.batch_gradient import (
     GradientParams,

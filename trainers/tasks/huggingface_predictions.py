@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from ripieno.trainers.tasks.default_predictions import (
+from ripieno.trainers.tasks.default_prediction_columns import (
     Targets,
     make_class_columns,
     make_default_columns,

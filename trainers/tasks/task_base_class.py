@@ -15,7 +15,7 @@ from torch.utils.data import Dataset, default_collate
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS, Step
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.default_predictions import Targets, make_default_columns
+from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
 from ripieno.trainers.tasks.example_model_inputs import record_inference_call
 from ripieno.trainers.tasks.metrics import (
     MetricValue,

@@ -6,9 +6,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.samplers import CANDIDATES, Startup, make_gp_sampler, make_tpe_sampler
 from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 
 
 class Tpe(FullBudgetSearcher):

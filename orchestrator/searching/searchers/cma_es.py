@@ -9,9 +9,9 @@ from typing import Annotated, Any
 import numpy as np
 from msgspec import Meta
 
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.unit_cube_encoding import MIDDLE, count_dimensions, decode_point, encode_config
 
 INITIAL_SIGMA = 1 / 6  # initial standard deviation, as a fraction of each range

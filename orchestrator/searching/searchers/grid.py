@@ -11,9 +11,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.space_discretization import count_combinations, get_combination
 
 MAX_CHECKED = 1_000_000  # maximum number of grid points checked against the constraints

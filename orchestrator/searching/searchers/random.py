@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import sample_uniform
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.samplers import sample_sobol
 from ripieno.orchestrator.searching.searcher_interface import Scope
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 
 
 class RandomSearch(FullBudgetSearcher):

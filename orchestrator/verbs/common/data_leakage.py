@@ -8,7 +8,7 @@ from pathlib import Path
 import structlog
 import torch
 
-from ripieno.orchestrator.models.previous_stage_files import load_task_with_previous
+from ripieno.orchestrator.models.previous_stage_artifacts import load_task_with_previous
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder

@@ -13,10 +13,10 @@ from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, sample_uniform
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner, Pruner
 from ripieno.orchestrator.searching.samplers import SAMPLERS
 from ripieno.orchestrator.searching.searcher_interface import Searcher
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.searchers.asha_and_hyperband import plan_brackets
 from ripieno.orchestrator.searching.trial_resources import TrialResources
 from ripieno.orchestrator.spec import Search, Spec

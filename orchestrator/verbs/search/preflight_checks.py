@@ -24,7 +24,7 @@ from ripieno.orchestrator.verbs.search.constraint_validation import apply_constr
 from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value
 from ripieno.orchestrator.verbs.train.preflight_checks import check_scheduler
 from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import count_schedule_steps
-from ripieno.trainers.models.reserved_model_arguments import strip_freeze_patterns
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 

@@ -7,8 +7,8 @@ from math import ceil
 
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.search_space import Choice, Float, Int, Option, Parameter, Space
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_discretization import Category, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters

@@ -20,7 +20,7 @@ from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import Method, get_search_section
 from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
-from ripieno.trainers.models.reserved_model_arguments import COVERING
+from ripieno.trainers.models.reserved_kwarg_names import COVERING
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

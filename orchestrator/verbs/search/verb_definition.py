@@ -11,9 +11,9 @@ from ripieno.orchestrator.core.event_and_action_types import WORKER, Json
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, sample_uniform
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.search_space import Choice, Domain
 from ripieno.orchestrator.searching.searcher_interface import Scope, Searcher, TrialRecord
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.searchers.population_based_training import Pbt
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters

@@ -7,7 +7,7 @@ import ripieno
 from examples.techniques import stages
 from examples.techniques.digits import load_digits
 from ripieno import Split
-from ripieno.orchestrator.models.previous_stage_files import map_previous_files
+from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.running.run_lifecycle import start

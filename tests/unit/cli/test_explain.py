@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from ripieno.orchestrator.cli.explain_command import NoSuchKey, list_key_facts, render_explanation, resolve_key
-from ripieno.orchestrator.cli.run_rendering import render_text
+from ripieno.orchestrator.cli.run_output_formatting import render_text
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.json_schema_lookup import list_child_keys, walk_keys
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides

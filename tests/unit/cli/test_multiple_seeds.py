@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.orchestrator.cli.multi_seed_runs import render_seed_summary, run_with_seeds
-from ripieno.orchestrator.cli.run_rendering import render_text
+from ripieno.orchestrator.cli.run_output_formatting import render_text
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from tests.unit.cli.test_run_listing import make_outcome

@@ -8,7 +8,12 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from ripieno.orchestrator.cli.queue_rendering import explain_status, render_live_block, render_queue, render_submitted
+from ripieno.orchestrator.cli.queue_status_formatting import (
+    explain_status,
+    render_live_block,
+    render_queue,
+    render_submitted,
+)
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.response_types import Submitted

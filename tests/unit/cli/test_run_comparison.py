@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.cli.run_rendering import render_diff, render_text
+from ripieno.orchestrator.cli.run_output_formatting import render_diff, render_text
 from ripieno.orchestrator.replay.run_diff import diff_json, diff_runs
 from ripieno.orchestrator.replay.run_status import filter_runs, list_all_runs, rank_runs
 from ripieno.orchestrator.running.run_lifecycle import start

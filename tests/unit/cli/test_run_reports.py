@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console, RenderableType
 
-from ripieno.orchestrator.cli import run_rendering
+from ripieno.orchestrator.cli import run_output_formatting
 from ripieno.orchestrator.cli.quorum_decision_report import HEADER, format_span, group_rounds
 from ripieno.orchestrator.core.event_and_action_types import ClosedRound, Decision, DecisionRecord
 from ripieno.orchestrator.replay.run_status import Run
@@ -56,13 +56,13 @@ def printed(report: RenderableType, width: int = 110) -> str:
 
 
 def test_a_finished_run_shows_its_results_and_next_steps(outcome: Outcome) -> None:
-    assert printed(run_rendering.render_outcome(outcome)) == DONE.strip("\n")
+    assert printed(run_output_formatting.render_outcome(outcome)) == DONE.strip("\n")
 
 
 @pytest.mark.parametrize("width", [60, 80, 120])
 def test_no_line_is_wider_than_the_terminal_but_commands_which_are_never_broken(outcome: Outcome, width: int) -> None:
     uri = f"sqlite:////{'long/' * 30}mlflow.db"
-    lines = printed(run_rendering.render_outcome(replace(outcome, tracking_uri=uri)), width).splitlines()
+    lines = printed(run_output_formatting.render_outcome(replace(outcome, tracking_uri=uri)), width).splitlines()
     assert [line for line in lines if len(line) > width] == [f"curves          mlflow ui --backend-store-uri {uri}"]
 
 
@@ -70,30 +70,30 @@ def test_no_line_is_wider_than_the_terminal_but_commands_which_are_never_broken(
     ("done", "expected"), [(5.0008, "5 epochs"), (12_345.0, "12,345 epochs"), (0.05, "0.05 epochs")]
 )
 def test_progress_is_formatted_readably(outcome: Outcome, done: float, expected: str) -> None:
-    assert f" {expected} ·" in printed(run_rendering.render_outcome(replace(outcome, done=done, total=done)))
+    assert f" {expected} ·" in printed(run_output_formatting.render_outcome(replace(outcome, done=done, total=done)))
 
 
 def test_an_interrupted_run_shows_how_to_resume(outcome: Outcome) -> None:
     stopped = replace(outcome, outcome="interrupted", model_file=None, weights_sha256="")
-    assert "ripieno resume r-7f3" in printed(run_rendering.render_outcome(stopped))
-    assert "replay" not in printed(run_rendering.render_outcome(stopped))
+    assert "ripieno resume r-7f3" in printed(run_output_formatting.render_outcome(stopped))
+    assert "replay" not in printed(run_output_formatting.render_outcome(stopped))
 
 
 def test_a_failed_run_shows_the_users_traceback_first(outcome: Outcome) -> None:
     failed = replace(
         outcome, outcome="failed", reason="Traceback (most recent call last):\n  boom\nboth workers failed"
     )
-    lines = printed(run_rendering.render_outcome(failed)).splitlines()
+    lines = printed(run_output_formatting.render_outcome(failed)).splitlines()
     assert lines[:3] == ["Traceback (most recent call last):", "  boom", "both workers failed"]
 
 
 def test_commands_name_the_state_folder_when_it_is_not_the_usual_one(outcome: Outcome) -> None:
     moved = replace(outcome, folder=outcome.folder.parents[1] / "my runs" / "r-7f3")
-    assert "ripieno replay r-7f3 --state 'my runs'" in printed(run_rendering.render_outcome(moved))
+    assert "ripieno replay r-7f3 --state 'my runs'" in printed(run_output_formatting.render_outcome(moved))
 
 
 def test_a_tracking_server_is_named_not_started(outcome: Outcome) -> None:
-    text = printed(run_rendering.render_outcome(replace(outcome, tracking_uri="https://mlflow.example.org")))
+    text = printed(run_output_formatting.render_outcome(replace(outcome, tracking_uri="https://mlflow.example.org")))
     assert "https://mlflow.example.org" in text
     assert "mlflow ui" not in text
 
@@ -101,7 +101,9 @@ def test_a_tracking_server_is_named_not_started(outcome: Outcome) -> None:
 def test_without_tracking_mlflow_is_not_mentioned(outcome: Outcome) -> None:
     assert (
         "mlflow"
-        not in printed(run_rendering.render_outcome(replace(outcome, tracking_uri="", mlflow_run_id=""))).lower()
+        not in printed(
+            run_output_formatting.render_outcome(replace(outcome, tracking_uri="", mlflow_run_id=""))
+        ).lower()
     )
 
 
@@ -112,7 +114,7 @@ def test_failures_and_stragglers_are_listed_worst_first(outcome: Outcome) -> Non
     )
     faults = Faults({"lost worker": 1, "non-finite": 2}, 1, 3, 1, 1, (4.2,), (), (31.0, 12.0))
     text = printed(
-        run_rendering.render_outcome(
+        run_output_formatting.render_outcome(
             replace(outcome, workers=workers, faults=faults, useful_time=0.61, peak_memory_bytes=412_000_000)
         )
     )
@@ -121,7 +123,7 @@ def test_failures_and_stragglers_are_listed_worst_first(outcome: Outcome) -> Non
 
 def test_only_the_worst_of_many_workers_are_listed(outcome: Outcome) -> None:
     workers = tuple(WorkerStats(f"worker-{number}", 10, 0, 0) for number in range(100))
-    lines = printed(run_rendering.render_outcome(replace(outcome, workers=workers))).splitlines()
+    lines = printed(run_output_formatting.render_outcome(replace(outcome, workers=workers))).splitlines()
     assert sum(line.startswith("worker-") for line in lines) == MAX_WORKERS_SHOWN
     assert "88 more in workers.arrow" in lines
 
@@ -129,20 +131,20 @@ def test_only_the_worst_of_many_workers_are_listed(outcome: Outcome) -> None:
 def test_throughput_is_formatted_readably(outcome: Outcome) -> None:
     speed = {"samples_per_s": 1.26, "tokens_per_s": 1290.2, "mfu": 0.4123}
     assert "1.3 samples/s, 1,290 tokens/s, 41.2% MFU" in printed(
-        run_rendering.render_outcome(replace(outcome, speed=speed))
+        run_output_formatting.render_outcome(replace(outcome, speed=speed))
     )
 
 
 def test_zero_time_saved_is_stated_plainly(outcome: Outcome) -> None:
     saved = TimeSaved(full_s=11.0, actual_s=10.5, same_data_s=10.0, workers=4, unfinished=0)
-    text = printed(run_rendering.render_outcome(replace(outcome, time_saved=saved)), 200)
+    text = printed(run_output_formatting.render_outcome(replace(outcome, time_saved=saved)), 200)
     (row,) = (line for line in text.splitlines() if line.startswith("time saved"))
     assert re.search(r"none: .*10\.5 s.*10\.0 s.* 4 workers$", row)
 
 
 def test_time_saved_is_a_lower_bound_if_some_workers_never_answered(outcome: Outcome) -> None:
     saved = TimeSaved(full_s=20.0, actual_s=5.0, same_data_s=10.0, workers=4, unfinished=1)
-    text = printed(run_rendering.render_outcome(replace(outcome, time_saved=saved)), 200)
+    text = printed(run_output_formatting.render_outcome(replace(outcome, time_saved=saved)), 200)
     (row,) = (line for line in text.splitlines() if line.startswith("time saved"))
     assert re.search(r"at least 50% .*5\.0 s.*10\.0 s.*75%.* 4 workers, 1 .*unfinished", row)
 
@@ -159,14 +161,14 @@ def test_a_plan_shows_what_would_run_and_that_nothing_ran(tmp_path: Path, monkey
         state=tmp_path / "runs",
         tracking_uri="sqlite:///mlflow.db",
     )
-    assert printed(run_rendering.render_plan(plan)) == PLAN.strip("\n")
+    assert printed(run_output_formatting.render_plan(plan)) == PLAN.strip("\n")
 
 
 def test_a_replay_reports_whether_it_matched() -> None:
     same = Replayed("r-7f3", 100, 20, (), "aa", "aa")
-    assert printed(run_rendering.render_replay(same)).startswith("r-7f3  identical\n")
+    assert printed(run_output_formatting.render_replay(same)).startswith("r-7f3  identical\n")
     other = replace(same, differing=("wake 7: another worker",), weights_sha256="bb")
-    assert printed(run_rendering.render_replay(other)).splitlines() == [
+    assert printed(run_output_formatting.render_replay(other)).splitlines() == [
         "r-7f3  different",
         "",
         "decisions       20 compared, from 100 journal entries",
@@ -179,7 +181,7 @@ def test_a_replay_reports_whether_it_matched() -> None:
 def test_runs_are_listed_one_per_line_even_with_missing_fields(outcome: Outcome) -> None:
     known = Run(outcome.folder, {"task": "examples.fashion_mnist.task:FashionMnist"}, 1.8e9, "done", outcome)
     unknown = Run(Path("runs/r-000"), {}, 1.7e9, "stopped", None)
-    header, first, second = printed(run_rendering.render_runs([known, unknown])).splitlines()
+    header, first, second = printed(run_output_formatting.render_runs([known, unknown])).splitlines()
     assert header.split() == ["run", "status", "task", "result", "took", "started"]
     assert first.split()[:6] == ["r-7f3", "done", "FashionMnist", "test", "accuracy", "0.9012"]
     assert second.split()[:3] == ["r-000", "stopped", "?"]
@@ -189,7 +191,7 @@ def test_runs_are_listed_one_per_line_even_with_missing_fields(outcome: Outcome)
 def test_however_long_the_reason_of_a_failure_the_list_names_every_run(outcome: Outcome, width: int) -> None:
     why = "every worker failed " * 20
     runs = [Run(outcome.folder, {"task": "task:Houses"}, 1.8e9, "failed", outcome, failure=why)] * 2
-    for line in printed(run_rendering.render_runs(runs), width).splitlines()[1:]:
+    for line in printed(run_output_formatting.render_runs(runs), width).splitlines()[1:]:
         assert line.split()[:4] == ["r-7f3", "failed", "Houses", "every"]
 
 
@@ -198,7 +200,7 @@ def test_a_run_that_stopped_can_be_resumed(outcome: Outcome) -> None:
         "task": "a:B",
         "train": {"workers": 4, "quorum": {"static": {"k": 3}}, "optimizer": {"name": "sgd", "lr": 1}},
     }
-    text = printed(run_rendering.render_run(Run(outcome.folder, spec, 1.8e9, "stopped", None)))
+    text = printed(run_output_formatting.render_run(Run(outcome.folder, spec, 1.8e9, "stopped", None)))
     assert text.startswith("stopped  r-7f3")
     assert "workers         4, quorum static: {k: 3}" in text
     assert "ripieno resume r-7f3" in text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ripieno.orchestrator.cli.performance_advice import RunAdvice, render_advice
-from ripieno.orchestrator.cli.run_rendering import render_text
+from ripieno.orchestrator.cli.run_output_formatting import render_text
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups

@@ -17,7 +17,7 @@ from ripieno.orchestrator.client.controller_client import Client, TransferFailed
 from ripieno.orchestrator.client.credentials_file import VARIABLE, Access, AccessFileInvalid
 from ripieno.orchestrator.client.errors import NotSubmitted, Refused
 from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
-from ripieno.orchestrator.controller import cli_commands_for_remote_users, uploaded_code_store
+from ripieno.orchestrator.controller import remote_command_service, uploaded_code_store
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.database import DatabaseInvalid, QueueUnusable, take_database_password
 from ripieno.orchestrator.controller.engine_processes import get_log_path
@@ -278,14 +278,14 @@ def test_commands_that_execute_a_task_are_for_its_owner(controlled, users):
 
 
 def replace_command(monkeypatch, code):
-    monkeypatch.setattr(cli_commands_for_remote_users, "make_python_command", lambda *_: [sys.executable, "-c", code])
-    return cli_commands_for_remote_users.CommandService._slots._taken
+    monkeypatch.setattr(remote_command_service, "make_python_command", lambda *_: [sys.executable, "-c", code])
+    return remote_command_service.CommandService._slots._taken
 
 
 def test_a_hanging_command_is_killed_and_frees_its_slot(users, monkeypatch):
     held, errors = replace_command(monkeypatch, "import time; time.sleep(600)"), []
-    monkeypatch.setattr(cli_commands_for_remote_users, "TIME_LIMIT_S", 0.0)
-    monkeypatch.setattr(cli_commands_for_remote_users, "POLL_S", 0.01)
+    monkeypatch.setattr(remote_command_service, "TIME_LIMIT_S", 0.0)
+    monkeypatch.setattr(remote_command_service, "POLL_S", 0.01)
     assert users["ann"].execute("list", (), (), None, lambda _, error: errors.append(error)) == 1
     assert b"time limit" in b"".join(errors)
     wait_until(lambda: not held)
@@ -293,13 +293,13 @@ def test_a_hanging_command_is_killed_and_frees_its_slot(users, monkeypatch):
 
 def test_a_client_that_stops_reading_loses_its_slot(users, monkeypatch):
     held = replace_command(monkeypatch, "while True: print('x' * 100_000)")
-    monkeypatch.setattr(cli_commands_for_remote_users, "STALL_S", 0.2)
+    monkeypatch.setattr(remote_command_service, "STALL_S", 0.2)
     with pytest.raises(Refused):
         users["ann"].execute("list", (), (), None, lambda *_: wait_until(lambda: not held))
 
 
 def test_one_user_cannot_hold_every_slot_for_code():
-    slots = cli_commands_for_remote_users._Slots()
+    slots = remote_command_service._Slots()
     with slots.hold("ann", True) as first, slots.hold("ann", True) as second, slots.hold("ben", True) as other:
         assert (first, second, other) == (True, False, True)
 

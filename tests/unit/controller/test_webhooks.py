@@ -8,9 +8,9 @@ from threading import Thread
 
 import pytest
 
+from ripieno.orchestrator.controller.admin_settings import parse_policy, save_setting
 from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.main_loop import run_background_tasks
-from ripieno.orchestrator.controller.team_policy_and_maintenance import parse_policy, save_setting
 from ripieno.orchestrator.controller.webhooks import RETRY_DELAYS_S, deliver_notifications
 from tests.support.remote_worker import wait_until
 from tests.unit.controller.test_controller import Cluster

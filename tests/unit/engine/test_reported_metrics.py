@@ -15,7 +15,7 @@ from safetensors.torch import load_model
 from torch import nn
 from torch.nn import functional
 
-from ripieno.orchestrator.cli.run_rendering import render_outcome
+from ripieno.orchestrator.cli.run_output_formatting import render_outcome
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.journal_replay import replay_actions

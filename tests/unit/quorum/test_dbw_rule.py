@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.quorum.gradient_step_statistics import Step
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
 from ripieno.orchestrator.quorum.original_dynamic_backup_workers import Landscape, maximize_decrease_rate
 from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.quorum.dynamic_backup_workers import Progress, maximize_progress_rate
-from ripieno.orchestrator.quorum.gradient_step_statistics import Step
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
 from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 
 STEP = Step(loss=1.0, k=16, sum_norm2=16.0, norm2=0.5, learning_rate=0.1)

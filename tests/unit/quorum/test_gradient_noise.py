@@ -12,7 +12,7 @@ from ripieno.orchestrator.quorum.gradient_noise_estimation import (
     estimate_gradient_norm2,
     estimate_variance,
 )
-from ripieno.orchestrator.quorum.gradient_step_statistics import Step
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
 
 SIZE, VARIANCE, NORM2, CURVATURE, ETA = 8, 3.0, 0.5, 2.0, 0.05
 TRUE = np.full(SIZE, (NORM2 / SIZE) ** 0.5)

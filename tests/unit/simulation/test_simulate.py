@@ -8,8 +8,8 @@ import pytest
 
 from ripieno import simulate
 from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, Simulated, simulate_quorums
-from ripieno.orchestrator.simulation.measured_losses_and_gradients import StepRecorder
 from ripieno.orchestrator.simulation.noisy_quadratic_model import fit_curve
+from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
 from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, record_entry
 from ripieno.orchestrator.simulation.simulated_gradient_computation import QuadraticLearner
 from ripieno.orchestrator.simulation.simulated_training_run import run_virtually

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.preflight.check_exception_handling import run_guarded
+from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.spec.json_schema_lookup import walk_keys
 from ripieno.orchestrator.spec.validation_errors import Violation

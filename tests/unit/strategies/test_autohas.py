@@ -15,7 +15,7 @@ from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures, searches_training
 from ripieno.orchestrator.searching.autohas_policy import PolicySettings
 from ripieno.orchestrator.searching.autohas_policy_metrics import find_most_likely
-from ripieno.orchestrator.searching.lower_learning_rate_candidate import add_conservative_candidate
+from ripieno.orchestrator.searching.conservative_lr_candidate import add_conservative_candidate
 from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.searching.search_space import Choice, Float, Option, Parameter, Space
 from ripieno.orchestrator.searching.space_discretization import Category, discretize

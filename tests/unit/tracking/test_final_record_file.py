@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.tracking.end_of_run_record import (
+from ripieno.orchestrator.tracking.final_results_payload import (
     FILE,
     ChildRun,
     FinalRecord,

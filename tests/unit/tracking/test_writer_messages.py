@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.orchestrator.core.event_and_action_types import Row
-from ripieno.orchestrator.tracking.end_of_run_record import ChildRun, FinalRecord, ModelFiles
+from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles
 from ripieno.orchestrator.tracking.metrics_from_events import Entry
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     Entries,

@@ -15,9 +15,9 @@ from torch.utils.checkpoint import checkpoint
 from ripieno.trainers import Context, Weighted, fingerprint, run_kind
 from ripieno.trainers.errors import ExchangeAborted, OverlapUnsafe
 from ripieno.trainers.gradient_exchange import process_group
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
 from ripieno.trainers.gradient_exchange.gradient_buckets import plan_buckets
-from ripieno.trainers.gradient_exchange.gradient_during_backward import LocalGradient
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import Mailbox, RelayedStore, find_unreachable
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export

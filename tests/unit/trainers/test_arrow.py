@@ -23,7 +23,7 @@ from PIL import Image, ImageOps
 from torch import Tensor
 
 from ripieno.trainers.data import ArrowData
-from ripieno.trainers.data.arrow.mapped_file import convert_cached
+from ripieno.trainers.data.arrow.memory_mapped_file import convert_cached
 from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.class_labels import read_labels
 from ripieno.trainers.data.client_partition import Dirichlet, partition

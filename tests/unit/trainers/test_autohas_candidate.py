@@ -14,8 +14,8 @@ from ripieno.testing.example_tasks import ADAMW, SGD, Digits
 from ripieno.trainers import Context, Split, Tensors, decode, encode, fingerprint, run_kind
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.training.epoch_batches import get_block
+from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
 from ripieno.trainers.training.training_loop_options import StepOptions
-from ripieno.trainers.training.training_steps import BatchSequence, take_steps
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.unit.trainers.test_supernet import EVERY, LARGEST, SHARE, Searched, by_name
 

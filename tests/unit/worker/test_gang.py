@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
-from ripieno.cluster.multi_host_worker_sockets import PEER_HOSTS_ENV
+from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues

@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeAlias
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ripieno.trainers.data.arrow.mapped_file import MappedFile, map_converted
+from ripieno.trainers.data.arrow.memory_mapped_file import MappedFile, map_converted
 from ripieno.trainers.errors import DataInvalid, suggest_name
 from ripieno.trainers.tabular_files.column_types import conform_batch, get_column, select_schema
 

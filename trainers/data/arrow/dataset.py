@@ -24,7 +24,7 @@ from ripieno.trainers.data.arrow.column_readers import (
     require_pillow,
 )
 from ripieno.trainers.data.arrow.column_selection import Nulls, Selection
-from ripieno.trainers.data.arrow.mapped_file import MappedFile, map_data_file
+from ripieno.trainers.data.arrow.memory_mapped_file import MappedFile, map_data_file
 from ripieno.trainers.errors import DataInvalid, LabelsMissing, suggest_name
 from ripieno.trainers.tabular_files.column_types import conform_batch, list_data_columns, select_schema
 from ripieno.trainers.tabular_files.path_resolution import Paths, resolve_data_files

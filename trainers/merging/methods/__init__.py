@@ -11,7 +11,7 @@ from ripieno.trainers.merging.methods.dare_and_della import dare, dare_ties, del
 from ripieno.trainers.merging.methods.isotropic_merging import iso_c, iso_cts
 from ripieno.trainers.merging.methods.model_breadcrumbs import breadcrumbs
 from ripieno.trainers.merging.methods.model_stock import model_stock
-from ripieno.trainers.merging.methods.select_calculate_erase import sce
+from ripieno.trainers.merging.methods.sce_merging import sce
 from ripieno.trainers.merging.methods.spherical_interpolation import karcher, nuslerp, slerp
 from ripieno.trainers.merging.methods.task_arithmetic import task_arithmetic
 from ripieno.trainers.merging.methods.task_singular_vectors import tsv_m

@@ -15,7 +15,7 @@ from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import fit_ensem
 from ripieno.trainers.merging.ensembles.predictions import FOLDS, MemberPredictions
 from ripieno.trainers.merging.method_registry import ENSEMBLE
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.models.reserved_model_arguments import MEMBERS, OUTPUTS, VALUES
+from ripieno.trainers.models.reserved_kwarg_names import MEMBERS, OUTPUTS, VALUES
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split

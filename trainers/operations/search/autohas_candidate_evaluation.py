@@ -26,9 +26,9 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
 from ripieno.trainers.training.flops_and_latency import measure_costs
 from ripieno.trainers.training.training_loop_options import LoopOptions
-from ripieno.trainers.training.training_steps import BatchSequence, take_steps
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 

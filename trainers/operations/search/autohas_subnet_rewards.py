@@ -11,9 +11,9 @@ from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.operations.evaluate import collect_metrics, compute_validation_metrics
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
 from ripieno.trainers.training.flops_and_latency import measure_costs
 from ripieno.trainers.training.training_loop_options import StepOptions
-from ripieno.trainers.training.training_steps import BatchSequence, take_steps
 from ripieno.trainers.training.worker_context import Context
 
 

@@ -19,8 +19,8 @@ from ripieno.trainers.models.supernet_weight_slicing import (
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
 from ripieno.trainers.training.training_loop_options import LoopOptions
-from ripieno.trainers.training.training_steps import BatchSequence, take_steps
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 

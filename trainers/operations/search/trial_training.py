@@ -23,9 +23,9 @@ from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.device_transfer import copy_to_host, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples
+from ripieno.trainers.training.fixed_step_loop import BatchSequence
 from ripieno.trainers.training.flops_and_latency import measure_costs
 from ripieno.trainers.training.training_loop_options import LoopOptions
-from ripieno.trainers.training.training_steps import BatchSequence
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 

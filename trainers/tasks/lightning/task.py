@@ -30,7 +30,7 @@ from torch.utils.data import (
 
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.default_predictions import Targets, make_default_columns
+from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
 from ripieno.trainers.tasks.lightning import logged_metrics
 from ripieno.trainers.tasks.lightning.hooks import (
     TRANSFER_HOOKS,

@@ -32,7 +32,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy, PolicySettings, PolicyState, Sample
 from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy_metrics
-from ripieno.orchestrator.searching.lower_learning_rate_candidate import add_conservative_candidate
+from ripieno.orchestrator.searching.conservative_lr_candidate import add_conservative_candidate
 from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.space_discretization import Category, build_config

@@ -26,8 +26,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.searcher_interface import Searcher
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.trial_score import WORST, Scores, to_score
 from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation, read_split_sizes
 from ripieno.orchestrator.strategies.worker_metric_aggregation import select_hook_metrics

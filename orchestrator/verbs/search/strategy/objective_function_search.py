@@ -24,6 +24,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.objective_function_trial_requests import (
     ENDED,
     METRIC,
@@ -35,7 +36,6 @@ from ripieno.orchestrator.searching.objective_function_trial_requests import (
 )
 from ripieno.orchestrator.searching.pruners import Comparisons, Pruner, PruningState
 from ripieno.orchestrator.searching.searcher_interface import Searcher, Segment
-from ripieno.orchestrator.searching.searcher_without_pruning import FullBudgetSearcher
 from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_resources import Allocation, TrialResources
 from ripieno.orchestrator.searching.trial_score import WORST, Mode, Scores, add_to_front, to_score

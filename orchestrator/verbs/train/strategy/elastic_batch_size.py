@@ -8,7 +8,7 @@ from math import ceil
 from msgspec import Struct, field
 
 from ripieno.orchestrator.quorum.gradient_noise_estimation import estimate_gradient_norm2, estimate_variance
-from ripieno.orchestrator.quorum.gradient_step_statistics import Step
+from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
 from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import GlobalBatch
 
 WINDOW_GRADIENTS = 1000.0  # gradients

@@ -32,10 +32,10 @@ from ripieno.orchestrator.strategies.model_evaluation import read_split_sizes
 from ripieno.orchestrator.strategies.worker_metric_aggregation import select_hook_metrics
 from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest
 from ripieno.orchestrator.verbs.train.strategy import worker_requests
-from ripieno.orchestrator.verbs.train.strategy.batch_prefetch_reservations import choose_block
 from ripieno.orchestrator.verbs.train.strategy.continued_run_state import restore_state
 from ripieno.orchestrator.verbs.train.strategy.gradient_statistics import are_statistics_due, compute_signals
 from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import compute_lr_exponent, list_range_test_ks
+from ripieno.orchestrator.verbs.train.strategy.prefetch_batch_assignment import choose_block
 from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import GlobalBatch, SyncTrainingSettings
 from ripieno.orchestrator.verbs.train.strategy.training_state import EvaluatedVersion, Gradient, Phase, State
 from ripieno.orchestrator.verbs.train.strategy.validation_and_test_evaluation import Evaluations

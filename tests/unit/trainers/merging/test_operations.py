@@ -16,7 +16,7 @@ from ripieno.trainers.errors import WeightsMismatch
 from ripieno.trainers.merging import METHODS
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble
 from ripieno.trainers.merging.errors import MethodNeeds, OptionInvalid
-from ripieno.trainers.models.reserved_model_arguments import MEMBERS
+from ripieno.trainers.models.reserved_kwarg_names import MEMBERS
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 CONTEXT = Context(Digits(), 3)

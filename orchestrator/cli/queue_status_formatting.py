@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Group, RenderableType
 from rich.table import Table
 
-from ripieno.orchestrator.cli.run_rendering import (
+from ripieno.orchestrator.cli.run_output_formatting import (
     build_commands,
     render_commands,
     render_heading,

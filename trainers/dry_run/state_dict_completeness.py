@@ -19,7 +19,7 @@ from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
 from ripieno.trainers.errors import FreezePatternUnmatched
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.model_construction import build_model
-from ripieno.trainers.models.reserved_model_arguments import strip_freeze_patterns
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_raw_loss

@@ -27,7 +27,7 @@ from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.rpc_authorization import GuardedService, require_role
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.controller.run_submission import make_secrets_environment
-from ripieno.orchestrator.replay.model_download import is_mlflow_reference
+from ripieno.orchestrator.replay.artifact_download import is_mlflow_reference
 from ripieno.orchestrator.storage.run_folder import STAGE_NAME_PATTERN, RunFolder
 from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE, LAST, NoSuchRun, find_run
 from ripieno.protos import controller_pb2 as pb
