@@ -1,7 +1,7 @@
 """A single-node Ray instance without the dashboard, autoscaler and runtime environment agent.
 
 Those cost 6 CPU-seconds and the raylet waits for most of them. Without them Ray starts four times faster.
-This relies on Ray's internals; if they differ, `connection` falls back to plain `ray.init`.
+This relies on Ray's internals; if they differ, `ray_connection` falls back to plain `ray.init`.
 """
 
 from __future__ import annotations

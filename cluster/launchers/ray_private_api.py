@@ -1,4 +1,4 @@
-"""The one module that queries Ray through its private API. pyproject.toml pins Ray's minor version for it.
+"""Queries of a Ray cluster through Ray's private API. pyproject.toml pins Ray's minor version for them.
 
 Ray's public equivalents need the dashboard, have no timeouts, or make the caller a driver, which is terminated when the
 head dies. These queries go directly to the head (GCS) and take milliseconds.
