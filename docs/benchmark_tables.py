@@ -91,6 +91,7 @@ class Table:
         where: A further filter.
         pivot: The heading and the cell that each row adds to its line.
         note: A sentence that explains the command's arguments.
+        source: The first word of the caption, which says how the figures were obtained.
     """
 
     command: str
@@ -100,6 +101,7 @@ class Table:
     where: Callable[[Row], bool] = field(default=lambda row: True)
     pivot: tuple[Cell, Cell] | None = None
     note: str = ""
+    source: str = "Measured"
 
     def __call__(self) -> str:
         files = [file for pattern in self.results.split() for file in sorted(RESULTS.glob(f"{pattern}.json"))]
@@ -111,7 +113,9 @@ class Table:
         if not rows:
             raise ValueError(f"no rows in {RESULTS}/{self.results}.json match the table")
         reproduce = f"To reproduce, run `python -m benchmarks {self.command}`. {self.note}".rstrip()
-        return f"{self._format(rows)}\n\nMeasured on {format_hardware(reports)}. {reproduce}"
+        commits = list(dict.fromkeys(f"`{report['commit']}`" for report in reports))
+        version = f"at commit{'s' * (len(commits) > 1)} {', '.join(commits)}"
+        return f"{self._format(rows)}\n\n{self.source} on {format_hardware(reports)} {version}. {reproduce}"
 
     def _format(self, rows: Sequence[Row]) -> str:
         lines = [tuple(format_cell(cell, row) for cell in self.columns.values()) for row in rows]
@@ -240,7 +244,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "multi_node", "multi_node",
         {"Parameters": "parameters", "Nodes": "nodes", "Gradient, s": "mean gradient, s",
          "Collective step, s": "collective step, s", "Central step, s": "central step, s"},
-        "collective step, s",
+        "collective step, s", source="Simulated",
     ),
     "step_overhead": Table(
         "step_overhead", "step_overhead",
